@@ -36,6 +36,8 @@ _LARGEST = (1 << 20) - 16
 _LARGES = (0.03, 0.03, 0.03, 0.3)
 _PERIODIC_SHARE = 0.08
 """Of the keyspaces, in which nobody waits for the log: what lost power takes there is no bug."""
+_DRAINS = 0.2
+"""The share of plans at whose end copies move once more."""
 _QUORUMS = {
     (3, 2, 2): 56, (3, 1, 3): 7, (3, 3, 2): 5, (3, 1, 2): 6, (3, 2, 3): 6, (2, 1, 2): 6,
     (2, 2, 2): 4, (4, 2, 3): 5, (4, 3, 2): 5,
@@ -130,6 +132,7 @@ def generate(
         liveness_us=liveness_us,
         core=core,
         core_is_cut=is_cut,
+        drains=random.Random(f"{seed} drains").random() < _DRAINS,
         is_unsafe=is_unsafe,
     )
 

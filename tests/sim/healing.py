@@ -118,7 +118,7 @@ def _read_twice(
 ) -> tuple[NodeNumber, ...]:
     """Return who was mended by the second of two full reads."""
     name, began_ms = storage_key(keyspace, key), world.wall_ms
-    first, second = (_read(world, reader, keyspace, key) for reader in readers)
+    first, second = (read_from_all(world, reader, keyspace, key) for reader in readers)
     if first.outcome != OK or second.outcome != OK:
         world.fail(name, "a healed cluster gives no answer", name="8-healed-serves")
     if first.value != second.value and not _has_expired(world, name, began_ms):
@@ -135,7 +135,7 @@ def _has_expired(world: Cluster, name: StorageKey, since_ms: int) -> bool:
     return any(since_ms <= one.expires_ms <= world.wall_ms + lead_ms for one in versions)
 
 
-def _read(world: Cluster, reader: Client, keyspace: str, key: bytes) -> Read:
+def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> Read:
     """Read from all owners. If one knows that its record is damaged, or finds that by this, nobody
     can be told what all of them hold until it has the others' back."""
     n = world.keyspace_of(storage_key(keyspace, key)).n

@@ -96,6 +96,8 @@ class Plan:
     """Nodes that serve in the liveness phase; all others are down, or cut off."""
     core_is_cut: bool = False
     """Whether those others run, cut off from the core."""
+    drains: bool = False
+    """Whether a member hands on all its copies in the end, while nobody writes."""
     is_unsafe: bool = False
     """Whether faults may damage every copy of a record at a time: what is lost then is no bug."""
     comment: str = ""

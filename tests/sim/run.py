@@ -3,7 +3,7 @@
 What it decides: the phases. *Safety*: operations and faults. *Liveness*: a core of nodes is well
 and the others stay away; what the core can serve must succeed, and the core becomes equal among
 itself. *Healing*: everything is well; hints leave, owners become equal, tombstones go, and every
-invariant is checked in full.
+invariant is checked in full. Some plans then drain a member, and check all again.
 Laws: a run changes nothing but its own world; the same plan gives the same verdict and digest.
 Its tests are tests/sim/test_run.py. Left out: what is checked (tests/sim/invariants.py).
 """
@@ -28,6 +28,7 @@ from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.faults import Faults
+from tests.sim.handing_on import can_spare, check_drain
 from tests.sim.healing import end_well, let_end, told_differences, wait_until
 from tests.sim.history import OK
 from tests.sim.invariants import check_bounds, check_core, check_phase
@@ -345,10 +346,13 @@ class Running:
         self.faults.heal_core()
         let_end(self.world, self.workloads.are_over)
         wait_until(self.world, self.faults.operator.told_waiting, "8-nothing-waits")
-        keys = {
-            (item.keyspace, key)
+        named = {
+            (item.keyspace, key.encode())
             for item in self.plan.operations
             for key in (item.key, *item.beside)
         }
-        reader = end_well(self.world, [(space, key.encode()) for space, key in sorted(keys)])
-        self.workloads.check_sets(reader)
+        keys = sorted(named)
+        self.workloads.check_sets(end_well(self.world, keys))
+        if self.plan.drains and (spare := can_spare(self.world)):
+            check_drain(self.world, self.world.chance("drained").choice(spare), keys)
+            end_well(self.world, ())

@@ -91,6 +91,8 @@ class Shrinking:
         """Yield plans that differ from the shortest so far in one respect each."""
         if self.plan.liveness_us:
             yield replace(self.plan, liveness_us=0)
+        if self.plan.drains:
+            yield replace(self.plan, drains=False)
         for name in list(self.plan.knobs):
             yield replace(self.plan, knobs=_without(self.plan.knobs, name))
         for name in list(self.plan.limits):

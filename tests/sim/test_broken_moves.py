@@ -8,21 +8,24 @@ from typing import NamedTuple
 
 import pytest
 
+from kvnode.core.batch import Family
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
-from kvnode.core.messages import NodeNumber
+from kvnode.core.messages import NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.membership import SetNode, Steering, SteerTransfers
+from kvnode.core.ring.parts import NOBODY
 from kvnode.core.ring.rows import Rows
 from kvnode.core.ring.standings import View
 from kvnode.core.ring.topology import Keyspace, Topology, Transfer
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.resolve import Decision
+from kvnode.core.versions.resolve import Decision, counted_votes
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.handing_on import check_drain
 from tests.sim.history import OK
+from tests.sim.invariants import states_of
 from tests.sim.planted import Mutant, Place, planted
 from tests.sim.story import Broken
 from tests.sim.test_cluster import conflicted
@@ -75,6 +78,11 @@ def present_votes_alone() -> Sequence[Place]:
         return majority(record._replace(votes=votes), owners, unheard, now_ms)
 
     return [(resolve, "_majority", broken)]
+
+
+def copied_from_anybody() -> Sequence[Place]:
+    """A newcomer copies from whoever answers first, who may lack the votes of the one that goes."""
+    return [(Topology, "predecessor", lambda self, partition, newcomer: NOBODY)]
 
 
 # ---- plans ---------------------------------------------------------------------------------------
@@ -149,7 +157,23 @@ def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
 def a_conflict_moves(calm: Cluster) -> None:
     """Two of three owners have voted for the older value; one of them leaves, and nobody writes."""
     cluster, (leaving, *_) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
-    check_drain(cluster, leaving, [KEY])
+    check_drain(cluster, leaving, [("default", KEY)])
+
+
+def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
+    """Likewise; who leaves was mended last, by an owner that had no use for its answer."""
+    cluster, (a, leaving, c) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
+    for source, target in ((a, c), (c, a), (a, leaving)):
+        (held,) = cluster.hosts[source].engine.multi_get(Family.RECORDS, [NAME])
+        repair = ReplicaWrite(0, NAME, held, cluster.now_us + S, WriteKind.REPAIR, 0)
+        cluster.inject(source, target, repair)
+        cluster.run(S // 100)
+    cluster.heal()
+    knows = [node for node, held in states_of(cluster, NAME) if leaving in counted_votes(held)]
+    assert knows == [leaving]
+    for node in cluster.hosts:  # others answer sooner
+        cluster.network.link(leaving, node).delay_us = (20_000, 30_000)
+    check_drain(cluster, leaving, [("default", KEY)])
 
 
 class Case(NamedTuple):
@@ -170,6 +194,7 @@ CASES = (
         "10-former-owners-keep",
     ),
     Case(present_votes_alone, a_conflict_moves, "7-a-transfer-decides-nothing"),
+    Case(copied_from_anybody, a_vote_is_with_who_leaves_alone, "7-a-transfer-decides-nothing"),
 )
 
 

@@ -1,7 +1,9 @@
 """Copies: whole records that come in slices, to an owner that has hardly any of a partition.
 
 Laws: a slice is stored in one turn, or the exchange that asked for it is broken off; over any time
-no more than `transfer_bytes_per_s` come, but for the slice that is under way.
+no more than `transfer_bytes_per_s` come, but for the slice that is under way; a newcomer's come from
+the owner whose place it takes, if that answers: votes are kept where they were cast, and would else
+go with its copy.
 Tests: tests/unit/core/antientropy/test_copies.py. Left out: who lacks so much that it pays
 (kvnode.core.antientropy.exchange), when the next slice is asked for
 (kvnode.core.antientropy.exchanges), what becomes of a record (kvnode.core.replica.copied).
@@ -9,11 +11,11 @@ Tests: tests/unit/core/antientropy/test_copies.py. Left out: who lacks so much t
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from kvnode.core.background_messages import TellKeys
 from kvnode.core.bounds import SERVED_US
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant
 from kvnode.core.versions.record import Encoded
 
@@ -23,6 +25,30 @@ SLICE_BUSY_BYTES = 1 << 18
 """So much it is while clients are served, who would wait behind more."""
 RECORD_S = 40e-6
 """What a record takes the node that gets it: of 1,000 bytes 30 us to store, the rest to compare."""
+SOURCE_US = 5_000_000
+"""How long a newcomer takes nothing from others, for the owner whose place it takes to answer."""
+
+
+class Sources:
+    """Whom one node lets wait, in partitions that it fills, until its predecessor had its turn."""
+
+    __slots__ = ("_until",)
+
+    def __init__(self) -> None:
+        self._until: dict[Partition, Instant] = {}
+
+    def waits(self, partition: Partition, now: Instant) -> bool:
+        """Say whether it is still the predecessor's turn; it begins with the first question."""
+        return now < self._until.setdefault(partition, Instant(now + SOURCE_US))
+
+    def on_tried(self, partition: Partition) -> None:
+        """An exchange with the predecessor has ended: others go on where it did."""
+        self._until[partition] = Instant(0)
+
+    def forget(self, partitions: Iterable[Partition]) -> None:
+        """These have other owners."""
+        for partition in partitions:
+            self._until.pop(partition, None)
 
 
 class Copies:

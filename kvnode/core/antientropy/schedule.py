@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from typing import assert_never
 
+from kvnode.core.antientropy.copies import Sources
 from kvnode.core.antientropy.exchange import Tally
 from kvnode.core.antientropy.exchanges import ANSWER_US, EXCHANGE_ID, Begun, Exchanges
 from kvnode.core.antientropy.former import Former
@@ -84,6 +85,7 @@ class Schedule:
         "_out",
         "_peers",
         "_questions",
+        "_sources",
         "_wakes_at",
         "changed_after",
         "exchanges",
@@ -106,6 +108,7 @@ class Schedule:
         self._on_peer_floors = on_peer_floors
         self._questions = questions
         self._peers: dict[NodeNumber, _Peer] = {}
+        self._sources = Sources()
         self._now = Instant(0)
         self._out = Outbox()
         self._wakes_at: Instant | None = None
@@ -138,6 +141,7 @@ class Schedule:
         """These partitions have other owners: what was compared of them is void, and where this
         node is new it asks at once."""
         self.stop(changed)
+        self._sources.forget(changed)
         self.progress.forget(changed)
         self.former.look(now)
         for number, peer in self._peers.items():
@@ -297,7 +301,7 @@ class Schedule:
                 self._on_peer_floors(begun.peer, begun.view, begun.peer_floors)
                 # Who alone is in doubt asks by itself, and has whole records sent.
                 is_left_to_it = not answer.is_proven and not begun.doubt
-                if is_left_to_it or self._is_under_way(begun.peer, answer.partition):
+                if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
                 self.progress.on_begin(begun.peer, answer.partition)
                 self.exchanges.add(begun)
@@ -312,6 +316,17 @@ class Schedule:
         others = self._peers if self._holdings.proving.may_lack_most(partition) else (peer,)
         return any(self.exchanges.is_under_way(other, partition) for other in others)
 
+    def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
+        """Say whether an exchange is under way, or that with a predecessor is to come first."""
+        first = self._predecessor(partition)
+        is_second = first != peer and first in self._peers
+        return self._is_under_way(peer, partition) or (
+            is_second and self._sources.waits(partition, self._now)
+        )
+
+    def _predecessor(self, partition: Partition) -> NodeNumber:
+        return self._holdings.topology().predecessor(partition, self._holdings.number)
+
     def _on_end(
         self,
         begun: Begun,
@@ -323,6 +338,8 @@ class Schedule:
         self._now, self._out = now, out
         partition = begun.view.partition
         self.progress.on_end(begun.peer, partition, tally, is_complete=is_complete)
+        if begun.peer == self._predecessor(partition):
+            self._sources.on_tried(partition)
         if is_complete:
             self._complete(begun)
         if tally.copied or (begun.doubt and is_complete):

@@ -189,6 +189,15 @@ class Topology:
         row = _present(transfer.row if is_new else self.owner_numbers[partition])
         return tuple(each for each in row if self.term(partition, each) >= transfer.since)
 
+    def predecessor(self, partition: int, newcomer: int) -> int:
+        """Return whose place a newcomer takes in a partition that fills; NOBODY: no one's."""
+        transfer, read = self._moving.get(partition), self.owner_numbers[partition]
+        if transfer is None or transfer.stage is not Stage.FILLING:
+            return NOBODY
+        both = {*read}.intersection(transfer.row) - {NOBODY}
+        come, go = ([each for each in row if each not in both] for row in (transfer.row, read))
+        return go[come.index(newcomer)] if newcomer in come else NOBODY
+
     def term(self, partition: int, owner: int) -> int:
         """Return the epoch since which a holder has been one without a break."""
         return self._terms.get((partition, owner), FIRST_EPOCH)
