@@ -134,8 +134,7 @@ class Steps:
         held = self._stores.held.get((source, Family.RECORDS, message.key))
         if held is not None and held.record.versions != versions:
             self._note_passing(source, message.key, versions, held.record)
-        came = self._came.setdefault((target, message.key), deque(maxlen=_PASSING))
-        came.extend(version for version in versions if version not in came)
+        self._note_came(target, message.key, versions)
         if message.kind is WriteKind.WRITE and message.version < len(versions):
             self.offer(target, message.key, versions[message.version].dot)
 
@@ -148,6 +147,10 @@ class Steps:
         for version in versions:
             self._fates.note_version(message.key, version)
         return versions
+
+    def _note_came(self, node: NodeNumber, key: StorageKey, versions: Sequence[Version]) -> None:
+        came = self._came.setdefault((node, key), deque(maxlen=_PASSING))
+        came.extend(version for version in versions if version not in came)
 
     def _note_passing(
         self,
@@ -204,7 +207,8 @@ class Steps:
         (loser,) = entry.loser.versions
         self._logged.setdefault(node, set()).add((entry.time_ms, entry.key, loser.dot))
         if entry.rule == CROWDED_OUT:  # in the batch with which it goes
-            self._fates.note_gone(loser_of(name, data)[1], Fates.SETTLED)
+            self._fates.note_gone(loser.write_id, Fates.SETTLED)
+            self._note_came(node, entry.key, (loser,))  # it may have come in this very turn
 
     def _note_crowded_out(
         self, node: NodeNumber, key: StorageKey, version: Version, old: Record, new: Record

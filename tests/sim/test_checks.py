@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -28,6 +29,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
+from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvnode.core.ring.topology import Keyspace, Resolve, Stage, Transfer
 from kvnode.core.versions.context import seal_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record, Vote
@@ -669,6 +671,25 @@ def test_a_loser_that_was_logged_may_give_way_to_a_write_of_the_same_millisecond
     world.holds(node, both)
     world.stores(node, (Family.CONFLICT_LOG, *encode_entry(entry)))
     world.holds(node, record(won, new, seen=ctx("a1", "b1", "c1")))
+
+
+@pytest.mark.parametrize(("plain_ms", "is_sound"), [(3, True), (1, False)])
+def test_a_put_that_is_crowded_out_in_its_own_turn_has_replaced_what_is_older(
+    seed: int, plain_ms: int, is_sound: bool
+) -> None:
+    world = World(seed)
+    node = world.owners[0]
+    plain, new = (
+        version("a2", ms=plain_ms, key=NAME),
+        version("a3", ms=4, key=NAME, is_explicit=True),
+    )
+    entry = entry_of(
+        record(plain, new), NAME, time_ms=4, winner=new.dot, loser=plain.dot, rule=CROWDED_OUT
+    )
+    world.holds(node, record(version("a1", ms=2, key=NAME, is_explicit=True)))
+    stored = (Family.RECORDS, NAME, encode(NAME, record(new)))
+    with nullcontext() if is_sound else pytest.raises(Broken, match="1-nothing-vanishes"):
+        world.stores(node, (Family.CONFLICT_LOG, *encode_entry(entry)), stored)
 
 
 def test_a_sloppy_keyspace_may_miss_what_stand_ins_hold_until_all_is_healed(seed: int) -> None:
