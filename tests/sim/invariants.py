@@ -25,7 +25,7 @@ from kvnode.core.keys import Partition, StorageKey, decode_key, keyspace_of
 from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.waiting import unmade
+from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,
@@ -155,7 +155,7 @@ def misplaced(cluster: Cluster) -> str:
     not own; empty: none does."""
     topology = cluster.topology
     if lacking := unmade(topology):
-        return lacking
+        return f"partitions {lacking} lack copies"
     if moving := (*topology.transfers, *topology.goals, *topology.altering):
         return f"{moving[0]} is not over"
     owned = {number: {*topology.partitions_of(number)} for number in cluster.hosts}
@@ -170,6 +170,15 @@ def misplaced(cluster: Cluster) -> str:
             if (partition := int.from_bytes(name[:4], "big")) not in owned[number]:
                 return f"node {number} has floors of partition {partition}, and does not own it"
     return ""
+
+
+def unmade(topology: Topology) -> list[int]:
+    """Return the partitions with an open place that a member could take, while nothing moves."""
+    if topology.transfers or topology.goals or topology.altering:
+        return []
+    owning = {member.number for member in topology.members if member.owns}
+    rows = [topology.row(partition, topology.replicas) for partition in range(topology.partitions)]
+    return [at for at, row in enumerate(rows) if len(row) < min(len(owning), topology.replicas)]
 
 
 def check_bounds(cluster: Cluster) -> None:

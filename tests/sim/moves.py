@@ -28,9 +28,9 @@ from kvnode.core.ring.membership import (
     SteerTransfers,
     can_decide,
 )
-from kvnode.core.ring.waiting import unmade
 from tests.sim.atlas import Atlas
 from tests.sim.host import Host
+from tests.sim.invariants import unmade
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster

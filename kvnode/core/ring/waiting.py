@@ -29,10 +29,8 @@ def waiting(topology: Topology, view: View) -> tuple[str, ...]:
     lines += _newcomers(topology, view)
     lines += _old_owners(topology, view)
     lines += _members(topology, view)
-    if lacking := unmade(topology):
-        lines.append(f"{lacking}: kvnode transfers --resume has them made")
-    elif not (topology.transfers or topology.goals or topology.altering):
-        lines += _narrow(topology)
+    if not (topology.transfers or topology.goals or topology.altering):
+        lines += [*_unmade(topology)] or _narrow(topology)
     return tuple(lines)
 
 
@@ -92,15 +90,13 @@ def _old_owners(topology: Topology, view: View) -> Iterator[str]:
             yield f"{names} may not know yet who owns {what}: start who does not answer"
 
 
-def unmade(topology: Topology) -> str:
-    """Say where copies are missing that a member could hold, and none is on its way: that was
-    cancelled. Empty: nowhere."""
-    if topology.transfers or topology.goals or topology.altering:
-        return ""
+def _unmade(topology: Topology) -> Iterator[str]:
+    """Say where copies are missing that a member could hold: making them was cancelled."""
     could = min(sum(member.owns for member in topology.members), topology.replicas)
     rows = topology.owner_numbers
-    lacking = sum(sum(each != NOBODY for each in row) < could for row in rows)
-    return f"{count(lacking, 'partition')} with fewer than {could} copies" if lacking else ""
+    if lacking := sum(sum(each != NOBODY for each in row) < could for row in rows):
+        what = count(lacking, "partition")
+        yield f"{what} with fewer than {could} copies: kvnode transfers --resume has them made"
 
 
 def _narrow(topology: Topology) -> Iterator[str]:
