@@ -1,12 +1,12 @@
 """Copies that move while nobody writes.
 
-What it decides: whether a transfer is a violation.
+What it decides: whose copies move at the end of a plan, and whether a transfer is a violation.
 
     7-a-transfer-decides-nothing  a full read of each key answers the same before and after
 
-Law: nothing is written here. Source: docs/testing.md. Its tests are tests/sim/test_broken_moves.py
-and tests/sim/test_run.py. Left out: whether nodes are well; settling, which may leave fewer
-siblings; keys of which something is yet to expire, which changes answers by itself.
+Law: nothing is written while copies move. Source: docs/testing.md. Its tests are
+tests/sim/test_broken_moves.py. Left out: settling, which may leave fewer siblings; keys of which
+something is yet to expire, which changes answers by itself.
 """
 
 from __future__ import annotations
@@ -16,24 +16,49 @@ from collections.abc import Collection
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.membership import SetNode
+from kvnode.core.ring.topology import Resolve
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
-from tests.sim.healing import read_from_all, wait_until
+from tests.sim.healing import end_well, read_from_all, wait_until
 from tests.sim.history import OK
 from tests.sim.invariants import misplaced, states_of
 from tests.sim.keys import storage_key
 
 _READER = 95
+_CONTESTED = b"contested"
+_WRITE_US = 300_000
 
 Named = tuple[str, bytes]
 """A key, behind its keyspace."""
 
 
-def can_spare(world: Cluster) -> list[NodeNumber]:
-    """Return the members that have copies, for all of which others have a place."""
-    topology = world.topology
-    owning = [member.number for member in topology.members if member.owns]
-    return [*filter(topology.partitions_of, owning)] if len(owning) > topology.replicas else []
+def drain_a_voter(world: Cluster, keys: Collection[Named]) -> None:
+    """Leave a conflict in a healed cluster, and drain one of its owners, if one can be spared."""
+    topology, chance = world.topology, world.chance("drained")
+    if sum(member.owns for member in topology.members) <= topology.replicas:
+        return
+    keyspace = next((k for k in world.keyspaces if k.resolve is Resolve.MAJORITY), world.keyspace)
+    contested = keyspace.name, _CONTESTED
+    owners = world.owners(storage_key(*contested))
+    _contest(world, contested, *chance.sample(owners, 2))
+    check_drain(world, chance.choice(owners), [*keys, contested])
+    end_well(world, ())
+
+
+def _contest(world: Cluster, key: Named, first: NodeNumber, apart: NodeNumber) -> None:
+    """Have all owners of a key but one take a value, and that one a newer one: the older one wins,
+    by as few votes as can be."""
+    keyspace, name = key
+    writers = {node: Client(world, _READER + at) for at, node in enumerate((first, apart), 1)}
+    nothing = read_from_all(world, writers[first], *key)
+    world.isolate(apart)
+    for node, writer in writers.items():
+        for other in world.hosts.keys() - {node}:
+            writer.cut(other)
+        how = {"keyspace": keyspace, "at": node, "context": nothing, "timeout_us": _WRITE_US}
+        writer.put(name, b"of node %d" % node, **how)
+    world.heal()
+    end_well(world, ())
 
 
 def check_drain(world: Cluster, leaving: NodeNumber, keys: Collection[Named]) -> None:

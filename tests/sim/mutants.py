@@ -5,7 +5,7 @@ and the invariant that it broke. Plans are those of any run (tests/sim/generate.
 knows which faults a mutant needs.
 Laws: a mutant counts as found only by a plan that the sound store passes; the same seeds give the
 same table, but for times. Its tests are tests/sim/test_mutants.py.
-Left out: the bugs (tests/sim/bugs.py).
+Left out: the bugs (tests/sim/bugs).
 """
 
 from __future__ import annotations

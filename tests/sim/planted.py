@@ -1,4 +1,4 @@
-"""How bugs are planted in the store, for the simulator to find (tests/sim/bugs.py has them).
+"""How bugs are planted in the store, for the simulator to find (tests/sim/bugs has them).
 
 What it decides: a bug is a list of places (owner, name, what stands there instead), made when it
 is planted: what is imported by name is replaced wherever it went. Nothing is changed on disk.

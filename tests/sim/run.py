@@ -28,7 +28,7 @@ from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.faults import Faults
-from tests.sim.handing_on import can_spare, check_drain
+from tests.sim.handing_on import drain_a_voter
 from tests.sim.healing import end_well, let_end, told_differences, wait_until
 from tests.sim.history import OK
 from tests.sim.invariants import check_bounds, check_core, check_phase
@@ -353,6 +353,5 @@ class Running:
         }
         keys = sorted(named)
         self.workloads.check_sets(end_well(self.world, keys))
-        if self.plan.drains and (spare := can_spare(self.world)):
-            check_drain(self.world, self.world.chance("drained").choice(spare), keys)
-            end_well(self.world, ())
+        if self.plan.drains:
+            drain_a_voter(self.world, keys)

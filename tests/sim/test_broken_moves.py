@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 import pytest
 
+from kvnode.core.antientropy.former import Former
+from kvnode.core.antientropy.witnesses import Obstacle, Witnesses
 from kvnode.core.batch import Family
-from kvnode.core.keys import encode_key
+from kvnode.core.keys import Partition, encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
@@ -18,16 +20,17 @@ from kvnode.core.ring.parts import NOBODY
 from kvnode.core.ring.rows import Rows
 from kvnode.core.ring.standings import View
 from kvnode.core.ring.topology import Keyspace, Topology, Transfer
-from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.resolve import Decision, counted_votes
+from kvnode.core.versions.resolve import counted_votes
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.handing_on import check_drain
+from tests.sim.healing import end_well
 from tests.sim.history import OK
 from tests.sim.invariants import states_of
 from tests.sim.planted import Mutant, Place, planted
 from tests.sim.story import Broken
+from tests.sim.test_anti_entropy import CONVERGE_US, REAP_US
 from tests.sim.test_cluster import conflicted
 from tests.sim.test_transfers import is_still
 
@@ -69,15 +72,30 @@ def who_moves_forward_is_believed() -> Sequence[Place]:
     return [(Rows, "is_free", True)]
 
 
-def present_votes_alone() -> Sequence[Place]:
-    """Who has handed its copy on has no vote any more."""
-    majority = resolve._majority
+def reaped_by_the_row_that_is_read() -> Sequence[Place]:
+    """While copies move, a tombstone goes whatever the owners of the other row have seen."""
+    obstacle, is_proven = Witnesses._obstacle, Witnesses._is_proven
 
-    def broken(record: Record, owners: Sequence[int], unheard: int, now_ms: int) -> Decision:
-        votes = tuple(vote for vote in record.votes if vote.owner in owners)
-        return majority(record._replace(votes=votes), owners, unheard, now_ms)
+    def is_read(self: Witnesses, node: NodeNumber, partition: Partition) -> bool:
+        return node in self._replica.topology.owner_numbers[partition]
 
-    return [(resolve, "_majority", broken)]
+    def obstacle_of_read(
+        self: Witnesses, node: NodeNumber, partition: Partition, held: Record
+    ) -> Obstacle | None:
+        return obstacle(self, node, partition, held) if is_read(self, node, partition) else None
+
+    def is_proven_if_read(self: Witnesses, node: NodeNumber, partition: Partition) -> bool:
+        return is_proven(self, node, partition) or not is_read(self, node, partition)
+
+    return [
+        (Witnesses, "_obstacle", obstacle_of_read),
+        (Witnesses, "_is_proven", is_proven_if_read),
+    ]
+
+
+def former_owner_deletes_at_once() -> Sequence[Place]:
+    """A copy goes as soon as others own its partition, whatever they lack of it."""
+    return [(Former, "_is_empty", lambda self, partition: True)]
 
 
 def copied_from_anybody() -> Sequence[Place]:
@@ -154,14 +172,33 @@ def owners_of_different_numbers_of_copies_change(cluster: Cluster) -> None:
     assert [Client(cluster, 1).get(key, keyspace=ONE.name).value for key in keys] == [b"v"] * 40
 
 
-def a_conflict_moves(calm: Cluster) -> None:
-    """Two of three owners have voted for the older value; one of them leaves, and nobody writes."""
-    cluster, (leaving, *_) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
-    check_drain(cluster, leaving, [("default", KEY)])
+def a_proven_newcomer_misses_a_delete(cluster: Cluster) -> None:
+    _, newcomer = filled(cluster)
+    cluster.isolate(newcomer)
+    assert Client(cluster, 1).delete(KEY).outcome == OK
+    cluster.run(REAP_US + CONVERGE_US)
+    assert transfer(cluster) is not None
+    cluster.heal()
+    end_well(cluster, [("default", KEY)])
+
+
+def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
+    leaving, _ = filled(cluster)
+    writer, others = Client(cluster, 1), [node for node in cluster.hosts if node != leaving]
+    for node in others:
+        writer.cut(node)
+        cluster.network.link(leaving, node).holds = lambda told: type(told) is ReplicaWrite
+    writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
+    assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
+    for node in others:
+        cluster.network.release(leaving, node)  # too late to be taken
+    end_well(cluster, [("default", KEY)])
+    assert Client(cluster, 2).get(KEY).value == b"new"
 
 
 def a_vote_is_with_who_leaves_alone(calm: Cluster) -> None:
-    """Likewise; who leaves was mended last, by an owner that had no use for its answer."""
+    """Two of three owners have voted for the older value. One of them is mended last, so that
+    nobody else knows its vote; it leaves, and nobody writes."""
     cluster, (a, leaving, c) = conflicted(calm.seed, limits=Limits(settle_after_ms=86_400_000))
     for source, target in ((a, c), (c, a), (a, leaving)):
         (held,) = cluster.hosts[source].engine.multi_get(Family.RECORDS, [NAME])
@@ -193,7 +230,12 @@ CASES = (
         owners_of_different_numbers_of_copies_change,
         "10-former-owners-keep",
     ),
-    Case(present_votes_alone, a_conflict_moves, "7-a-transfer-decides-nothing"),
+    Case(reaped_by_the_row_that_is_read, a_proven_newcomer_misses_a_delete, "2-reaped-with-proof"),
+    Case(
+        former_owner_deletes_at_once,
+        who_leaves_has_the_only_copy_of_a_write,
+        "10-former-owners-keep",
+    ),
     Case(copied_from_anybody, a_vote_is_with_who_leaves_alone, "7-a-transfer-decides-nothing"),
 )
 

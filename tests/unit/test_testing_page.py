@@ -98,7 +98,8 @@ def test_every_invariant_is_seen_to_break_somewhere() -> None:
     """By a test that plants its violation, a mutant, or a kept plan without its fix."""
     tests = " ".join(path.read_text() for path in SIM.glob("test_*.py"))
     plans = " ".join(path.read_text() for path in SIM.glob("regressions/*.json"))
+    bugs = " ".join(path.read_text() for path in SIM.glob("bugs/*.py"))
     planted = set(re.findall(rf'"({INVARIANT})\b', tests))
-    mutants = set(re.findall(rf'breaks="({INVARIANT})"', (SIM / "bugs.py").read_text()))
+    mutants = set(re.findall(rf'breaks="({INVARIANT})"', bugs))
     broken = planted | mutants | set(re.findall(rf'"comment": "({INVARIANT})', plans))
     assert invariants_of_the_code() <= broken

@@ -1,9 +1,9 @@
 """Copies: whole records that come in slices, to an owner that has hardly any of a partition.
 
 Laws: a slice is stored in one turn, or the exchange that asked for it is broken off; over any time
-no more than `transfer_bytes_per_s` come, but for the slice that is under way; a newcomer's come from
-the owner whose place it takes, if that answers: votes are kept where they were cast, and would else
-go with its copy.
+no more than `transfer_bytes_per_s` come, but for the slice that is under way; a newcomer's come
+from the owner whose place it takes, if that answers: votes are kept where they were cast, and would
+else go with its copy.
 Tests: tests/unit/core/antientropy/test_copies.py. Left out: who lacks so much that it pays
 (kvnode.core.antientropy.exchange), when the next slice is asked for
 (kvnode.core.antientropy.exchanges), what becomes of a record (kvnode.core.replica.copied).

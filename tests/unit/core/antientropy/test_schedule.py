@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.antientropy.copies import SOURCE_US
 from kvnode.core.antientropy.schedule import SWEEP_ID, Schedule
-from kvnode.core.background_messages import AskRoots, RootAnswer, TellRoots, Verdict
+from kvnode.core.background_messages import AskKeys, AskRoots, RootAnswer, TellRoots, Verdict
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox
@@ -15,6 +16,7 @@ from kvnode.core.replica.hash_trees import Trees
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.topology import Keyspace
 from tests.support.sides import Side, Sides, keys_of, three_owners
+from tests.unit.core.antientropy.test_former import FILLING, A, B, C, D, cluster
 from tests.unit.core.builders import dot, record, version
 
 P, OTHER = Partition(0), Partition(1)
@@ -318,3 +320,46 @@ def test_a_node_in_doubt_waits_for_no_hints() -> None:
     asking = returned(hints=100)
     asking.side.proving.doubt([P])
     assert len(asking.asks_at_next_wake()) == 1
+
+
+# ---- newcomers ----------------------------------------------------------------------------------
+
+
+def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
+    """Have D begin to fill; returns where it will be noted whom it asks for records."""
+    asked: list[int] = []
+
+    def is_lost(source: int, target: int, message: object) -> bool:
+        if source == D and isinstance(message, AskKeys) and message.wants_records:
+            asked.append(target)
+        return source == silent
+
+    sides.lost = is_lost
+    sides.follow(FILLING)
+    return asked
+
+
+def test_a_newcomer_copies_from_whom_it_replaces_though_others_answer_first() -> None:
+    sides = cluster(B, C, D)
+    sides.link(A, D)
+    asked = asked_for_records(sides)
+    sides.run(1)
+    assert {*asked} == {A}
+    assert sides[D].proving.is_proven(P)
+
+
+def test_a_newcomer_waits_for_no_predecessor_that_is_down() -> None:
+    sides = cluster(B, C, D)
+    asked_for_records(sides)
+    sides.run(1)
+    assert sides[D].proving.is_proven(P)
+
+
+def test_a_newcomer_waits_for_a_silent_predecessor_a_while_only() -> None:
+    sides = cluster(A, B, C, D)
+    asked = asked_for_records(sides, silent=A)
+    sides.run(SOURCE_US / 1e6 - 0.5)
+    assert asked == []
+    sides.run(2)
+    assert sides[D].records == sides[A].records
+    assert sides[D].proving.is_proven(P)

@@ -6,6 +6,7 @@ from dataclasses import FrozenInstanceError, replace
 
 import pytest
 
+from kvnode.core.ring.parts import NOBODY
 from kvnode.core.ring.topology import (
     PREFERENCE_MAX,
     Keyspace,
@@ -228,3 +229,21 @@ def test_a_broken_invariant_is_noticed_when_the_value_is_made(broken: dict[str, 
 def test_a_keyspace_whose_quorums_cannot_be_met_is_a_bug(broken: dict[str, int]) -> None:
     with pytest.raises(AssertionError):
         replace(Keyspace(name="x"), **broken)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("read", "filled", "stage", "wanted"),
+    [
+        ((1, 2, 3), (4, 2, 3), Stage.FILLING, {4: 1}),
+        ((1, 2, 3), (3, 5, 4), Stage.FILLING, {5: 1, 4: 2}),
+        ((1, NOBODY, 3), (1, 4, 5), Stage.FILLING, {5: 3}),
+        ((1, 2, 3), (1, 2, 3), Stage.FILLING, {}),
+        ((4, 2, 3), (1, 2, 3), Stage.HANDING_OVER, {}),
+    ],
+)
+def test_each_newcomer_has_a_predecessor_of_its_own_while_it_fills(read, filled, stage, wanted):
+    moving = replace(
+        topology(partitions=1), owner_numbers=(read,), transfers=(Transfer(0, filled, stage, 2),)
+    )
+    found = {number: moving.predecessor(0, number) for number in range(1, 6)}
+    assert found == dict.fromkeys(found, NOBODY) | wanted

@@ -1,0 +1,174 @@
+"""Bugs in what is taken for durable, and in what becomes of damage.
+
+Its tests are tests/sim/test_mutants.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.keys import StorageKey
+from kvnode.core.messages import (
+    Instant,
+    NodeNumber,
+    Outbox,
+    ReplicaRead,
+    ReplicaReadReply,
+    ReplicaWriteReply,
+    Status,
+)
+from kvnode.core.node import Node
+from kvnode.core.replica.changes import Changes
+from kvnode.core.replica.common_writes import lone
+from kvnode.core.replica.fetched import Fetched
+from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.replica import Replica
+from kvnode.core.versions import record as records
+from kvnode.core.versions.dvvset import EMPTY, Record
+from kvnode.core.versions.record import DamagedRecord, decode
+from kvnode.runtime.lifecycle import store_doubts
+from kvnode.runtime.peers.identity import Identity
+from kvnode.storage import rebuild
+from kvnode.storage.port import Engine
+from tests.sim import disk
+from tests.sim.cluster import Cluster
+from tests.sim.planted import Place, everywhere, mutant
+
+
+@mutant("acknowledged before it is durable", breaks="1-ok-is-durable", seed=1)
+def _acknowledged_early() -> Sequence[Place]:
+    """Owners acknowledge writes that a loss of power can still take back."""
+    return [(Changes, "is_dirty", lambda self, key: False)]
+
+
+@mutant("hint acknowledged before it is durable", breaks="1-ok-is-durable", seed=2)
+def _hint_acknowledged_early() -> Sequence[Place]:
+    """Stand-ins acknowledge hints that a loss of power can still take back."""
+    on_requests = Node._on_requests
+
+    class Early:
+        def __init__(self, out: Outbox, early: frozenset[int]) -> None:
+            self.out, self.early = out, early
+
+        def send(self, target: NodeNumber, message: Any, *, durable: bool = False) -> None:
+            is_early = isinstance(message, ReplicaWriteReply) and message.id in self.early
+            self.out.send(target, message, durable=durable and not is_early)
+
+    def broken(self: Node, event: Any, out: Outbox, now: Instant) -> None:
+        early = frozenset(write.id for write in event.writes if write.stand_in_for)
+        on_requests(self, event, Early(out, early), now)  # type: ignore[arg-type]
+
+    return [(Node, "_on_requests", broken)]
+
+
+@mutant("read error taken for absence", breaks="1-error-is-not-absence", seed=8)
+def _error_is_absence() -> Sequence[Place]:
+    """What a disk cannot read is taken for not there."""
+    return [(Fetched, "_read_raw", lambda self, key: self._records.get(key))]
+
+
+@mutant("damage taken for absence", breaks="1-nothing-vanishes", seed=51)
+def _damage_is_absence() -> Sequence[Place]:
+    """A record whose checksum is wrong is taken for not there."""
+
+    def read(self: Fetched, key: StorageKey) -> bytes | None:
+        data = self._read_raw(key)
+        try:
+            if data:
+                records.verify(key, data)
+        except DamagedRecord:
+            return None
+        return data
+
+    def load(self: Fetched, key: StorageKey) -> Record:
+        data = read(self, key)
+        return decode(key, data) if data else EMPTY
+
+    return [(Fetched, "_read", read), (Fetched, "_load", load)]
+
+
+_IN_TEXT = [
+    (module, name, lambda *_: None)
+    for module, name in ((lone, "_taken"), (lone, "_renewed"), (records, "_is_sound"))
+]
+"""Nothing is left to what is compiled, which cannot be broken."""
+
+
+@mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)
+def _no_checksums() -> Sequence[Place]:
+    """Whatever bytes a disk gives are believed."""
+    return [(records, "_hash", lambda *_: 0), *_IN_TEXT, (lone, "_checksum", lambda *_: 0)]
+
+
+@mutant("a node never doubts itself", breaks="5-damage-is-doubted", seed=2)
+def _no_doubt() -> Sequence[Place]:
+    """A store that is restored, wiped or damaged counts as if nothing were missing."""
+    return [(Changes, "doubt", lambda self, partitions: None)]
+
+
+@mutant("an unproven owner counts towards r", breaks="5-unproven-says-so", seed=2)
+def _unproven_counts() -> Sequence[Place]:
+    """An owner that may have lost records is believed like any other."""
+    on_read = Replica.on_read
+
+    def broken(self: Replica, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
+        reply = on_read(self, request, now)
+        is_unproven = reply.status is Status.UNPROVEN
+        return reply._replace(status=Status.DONE) if is_unproven else reply
+
+    return [(Replica, "on_read", broken)]
+
+
+@mutant("floors kept where records were lost", breaks="1-nothing-vanishes", seed=8)
+def _floors_kept() -> Sequence[Place]:
+    """What a store has lost passes for superseded there."""
+    delete = WriteBatch.delete
+
+    def broken(self: WriteBatch, family: Family, key: bytes) -> None:
+        if family is not Family.FLOORS:
+            delete(self, family, key)
+
+    copied = (rebuild, "_COPIED", (*rebuild._COPIED, Family.FLOORS))
+    dropped = (Floors, "drop", lambda self, partition: None)
+    return [copied, dropped, (WriteBatch, "delete", broken)]
+
+
+@mutant("a lost life is not admitted", breaks="5-lost-life-is-doubted", seed=5)
+def _lost_life_ignored() -> Sequence[Place]:
+    """A wiped or restored store does not heed that others know of later lives of its node."""
+    return [(Identity, "_admit_lost_life", lambda self, hello: None)]
+
+
+@mutant("lost ends of the log are not told", breaks="5-damage-is-doubted", seed=2)
+def _damage_untold() -> Sequence[Place]:
+    """A store that dropped part of its log opens as if it were whole."""
+    judge = store_doubts.judge
+
+    class Quiet:
+        damage = ()
+
+        def __init__(self, engine: Engine) -> None:
+            self.engine = engine
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.engine, name)
+
+    def broken(engine: Engine, *args: Any, **more: Any) -> bytes | None:
+        engine.forget_damage()
+        return judge(Quiet(engine), *args, **more)
+
+    return everywhere(judge, broken)
+
+
+@mutant("a hole between two logs is not told", breaks="5-damage-is-doubted", seed=27)
+def _hole_untold() -> Sequence[Place]:
+    """An older log that lost its end passes for whole, though a newer one goes on behind it."""
+    return [(disk, "find_hole", lambda runs: None)]
+
+
+@mutant("an actor used again", breaks="3-one-payload-a-dot", seed=2)
+def _actor_reused() -> Sequence[Place]:
+    """Every life of a node issues its writes under the same name, also on a wiped disk."""
+    return [(Cluster, "new_actor", lambda self, number: 1_000 + number)]

@@ -1,0 +1,47 @@
+"""Bugs in who a node is taken for, and which epoch it goes by.
+
+Its tests are tests/sim/test_mutants.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvnode.core import keys
+from kvnode.core.replica.fetched import Fetched
+from kvnode.core.ring.founding import Founding
+from kvnode.runtime.peers import claims
+from kvnode.runtime.peers.identity import Identity
+from tests.sim.planted import Place, everywhere, mutant
+
+
+@mutant("an old epoch accepted", breaks="2.9-epoch", seed=2)
+def _old_epoch() -> Sequence[Place]:
+    """Requests of nodes that have not heard of the newest topology are carried out."""
+    return [(Identity, "is_older", lambda self, frame: False)]
+
+
+@mutant("a dropped keyspace's records under the new one", breaks="10-only-owners-hold", seed=72)
+def _lives_alike() -> Sequence[Place]:
+    """A keyspace that is made again under the name of one that was dropped finds what that held."""
+    unmarked = everywhere(keys.stored_name, lambda keyspace, life: keyspace)
+    # What encodes that name remembers it, also beyond the mutant's time.
+    unmarked += everywhere(keys._stored_bytes, lambda keyspace, life: keyspace.encode() + keys._END)
+    return [*unmarked, (Fetched, "is_dropped", lambda self, key: False)]
+
+
+@mutant("a copy of a folder is let in", breaks="one-life-an-identity", seed=5)
+def _copy_let_in() -> Sequence[Place]:
+    """Two lives under one identity go on beside one another: peers ask neither who it is."""
+    judged = (claims, "judge", lambda node, known, hello: "")
+    return [judged, (claims, "question", lambda node, known, hello, *, is_beside: None)]
+
+
+@mutant("added nodes found a second cluster", breaks="one-cluster", seed=131)
+def _second_cluster() -> Sequence[Place]:
+    """Most of the nodes that cluster.toml names are enough, whoever was added to it."""
+
+    def broken(self: Founding) -> bool:
+        return 2 * len(self._unheard) < self._members and (self.has_waited or not self._unheard)
+
+    return [(Founding, "is_due", property(broken))]
