@@ -151,13 +151,15 @@ def remains(cluster: Cluster) -> str:
 
 
 def misplaced(cluster: Cluster) -> str:
-    """Return which copies still move or are yet to be made, or which store holds what its node does
-    not own; empty: none does."""
+    """Return which copies still move or are yet to be made, who has yet to leave, or which store
+    holds what its node does not own; empty: none does."""
     topology = cluster.topology
     if lacking := unmade(topology):
         return f"partitions {lacking} lack copies"
     if moving := (*topology.transfers, *topology.goals, *topology.altering):
         return f"{moving[0]} is not over"
+    if leaving := [member.id for member in topology.members if not member.stays]:
+        return f"{leaving[0]} has yet to leave"
     owned = {number: {*topology.partitions_of(number)} for number in cluster.hosts}
     for number, host in cluster.hosts.items():
         for name in host.engine.spaces.families[Family.RECORDS]:

@@ -10,12 +10,12 @@ Tests: tests/unit/core/ring/test_standings.py. Left out: the steps that are due 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvnode.core.bounds import MIN_FREE_BYTES
-from kvnode.core.ring.parts import NOBODY
+from kvnode.core.ring.parts import NOBODY, Member
 from kvnode.core.ring.topology import Topology
 
 
@@ -30,7 +30,7 @@ class Standing(NamedTuple):
     """On its disk."""
     free_bytes: int = 0
     keeps: bool = False
-    """Whether it has hints, or copies of what it no longer owns, that others may need."""
+    """Whether it has hints, copies of what it no longer owns, or a conflict log to hand on."""
     voter: int = 0
     """The life of its store, as kvnode.core.ring.topology.Member has it."""
 
@@ -55,6 +55,11 @@ class View:
     def is_here(self, number: int) -> bool:
         """Say whether a member can be reached and has told how it stands."""
         return number in self.up and number in self.standings
+
+    def reaches_most(self, members: Iterable[Member]) -> bool:
+        """Say whether more than half of the voters among these can be reached."""
+        voters = [member.number for member in members if member.votes]
+        return 2 * sum(number in self.up for number in voters) > len(voters)
 
     def copy_bytes(self, topology: Topology) -> int:
         """Return what one copy of a partition takes, on average."""
@@ -91,9 +96,11 @@ class View:
         return ()
 
     def is_empty_handed(self, topology: Topology, number: int) -> bool:
-        """Say whether a member that owns nothing has told in this epoch that it keeps nothing."""
+        """Say whether a member owns nothing, and has told in this epoch that it keeps nothing: a
+        copy that it still holds is none of what it keeps."""
         told = self.standings.get(number)
-        return told is not None and told.epoch >= topology.epoch and not told.keeps
+        is_told = told is not None and told.epoch >= topology.epoch and not told.keeps
+        return is_told and not topology.partitions_of(number)
 
     def _epoch(self, number: int) -> int:
         told = self.standings.get(number)

@@ -165,7 +165,8 @@ def openings(
 
 
 def _members(topology: Topology, view: View, rows: Rows) -> tuple[Member, ...]:
-    """Return the members: who has its partitions has joined, who holds nothing has left."""
+    """Return the members: who has its partitions has joined; who holds nothing has left, unless too
+    few voters would answer without it to decide anything more."""
     arriving, holding = _arriving(topology, rows), _holding(rows)
     everyone = tuple(
         replace(member, state=MemberState.JOINED)
@@ -182,7 +183,7 @@ def _members(topology: Topology, view: View, rows: Rows) -> tuple[Member, ...]:
         or member.number in holding
         or not view.is_empty_handed(topology, member.number)
     )
-    return left if any(member.votes for member in left) else everyone
+    return left if view.reaches_most(left) else everyone
 
 
 def _arriving(topology: Topology, rows: Rows) -> set[int]:

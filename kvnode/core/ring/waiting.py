@@ -121,6 +121,9 @@ def _members(topology: Topology, view: View) -> Iterator[str]:
             yield f"{member.id} does not answer, and may keep what others need: {ways}"
         elif not view.is_empty_handed(topology, member.number):
             yield f"{member.id} leaves once others have what it keeps for them"
+        elif not view.reaches_most(each for each in topology.members if each.stays):
+            ways = "start who does not answer"
+            yield f"{member.id} stays until most of the other members can agree without it: {ways}"
 
 
 def _gone(node: str) -> str:

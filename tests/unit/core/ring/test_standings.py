@@ -67,8 +67,6 @@ def test_a_member_tells_of_the_partitions_that_wait_for_it() -> None:
 
 
 def test_who_leaves_may_go_once_it_says_in_this_epoch_that_it_keeps_nothing() -> None:
-    still = replace(born(4), epoch=9)
-    told = view(Standing(9), Standing(9, keeps=True), Standing(8))
-    assert [told.is_empty_handed(still, number) for number in (1, 2, 3, 4)] == [
-        True, False, False, False,
-    ]  # fmt: skip
+    still = replace(born(7, partitions=1), epoch=9, owner_numbers=((4, 6, 7),))
+    told = view(Standing(9), Standing(9, keeps=True), Standing(8), Standing(9))
+    assert [number for number in range(1, 6) if told.is_empty_handed(still, number)] == [1]

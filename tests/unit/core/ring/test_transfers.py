@@ -103,16 +103,22 @@ def test_while_paused_nothing_begins_and_what_moves_ends() -> None:
 
 
 def test_who_leaves_is_a_member_until_it_keeps_nothing() -> None:
-    leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
-    assert leaving.partitions_of(5) != ()
+    *_, handed, leaving, left = steps(changed(born(), [RemoveNode("n5")], b""))
+    assert handed.partitions_of(5) != ()  # what it tells then says nothing of these copies
+    member = leaving.by_number(5)
+    assert member is not None
+    assert (member.state, leaving.partitions_of(5)) == (MemberState.LEAVING, ())
     view = seen(leaving)
     keeps = {**view.standings, 5: view.standings[5]._replace(keeps=True)}
-    after = step(leaving, replace(view, standings=keeps))
-    member = after.by_number(5)
-    assert member is not None
-    assert (member.state, after.partitions_of(5)) == (MemberState.LEAVING, ())
-    assert due(after, seen(after, away=[5])) is None
-    assert step(after).by_number(5) is None
+    assert due(leaving, replace(view, standings=keeps)) is None
+    assert due(leaving, seen(leaving, away=[5])) is None
+    assert left.by_number(5) is None
+
+
+def test_who_leaves_stays_while_too_few_voters_would_answer_without_it() -> None:
+    leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
+    assert due(leaving, seen(leaving, away=[1, 2])) is None
+    assert step(leaving, seen(leaving, away=[1])).by_number(5) is None
 
 
 def test_a_keyspace_with_more_copies_than_any_may_be_made_while_others_move() -> None:

@@ -15,7 +15,7 @@ from kvnode.core.ring.standings import View
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.ring.transfers import due
 from kvnode.core.ring.waiting import waiting
-from tests.support.movers import born, seen, settled
+from tests.support.movers import born, seen, settled, steps
 
 GB = 10**9
 JOINING = changed(born(), [AddNode("n6", "a:6")], b"")
@@ -106,3 +106,9 @@ def test_who_leaves_and_keeps_something_says_so() -> None:
         "n6 does not answer, and may keep what others need: start it; only if its disk is gone, "
         "kvnode remove n6 --lost"
     )
+
+
+def test_who_leaves_and_is_needed_for_a_majority_says_so() -> None:
+    leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
+    (line,) = waiting(leaving, seen(leaving, away=[1, 2]))
+    assert line.startswith("n5 stays until most of the other members can agree without it: start")
