@@ -1,8 +1,9 @@
 """Background: the roof over what a node does in the background to be equal to the other owners.
 
 It owns the sweeps and exchanges that this node asks for, its answers to others', the mending, the
-rebuilding of trees, the reaping, the settling and the cleanup; gives each its time in a turn, and
-hands each the answers that are its own, by the top four bits of their ids.
+rebuilding of trees, the reaping, the settling, the handoff of the conflict log and the cleanup;
+gives each its time in a turn, and hands each the answers that are its own, by the top bits of their
+ids.
 
 Laws: nothing here is waited for by a client; a turn in which nothing is due costs a few
 comparisons; floors and trees are only ever compared as of one instant.
@@ -25,9 +26,9 @@ from kvnode.core.antientropy.responder import ANSWER_ID, Answers, Holdings, Peer
 from kvnode.core.antientropy.schedule import Schedule
 from kvnode.core.antientropy.tree_rebuild import REBUILD_ID, Rebuilding
 from kvnode.core.background_messages import (
-    SETTLE_ASKS,
     Ask,
     AskState,
+    KeepLosers,
     LogLosers,
     PeerAsks,
     PeerTells,
@@ -41,6 +42,7 @@ from kvnode.core.background_messages import (
     TellPruned,
     TellState,
 )
+from kvnode.core.conflicts.log_handoff import LogHandoff, is_log_handoff
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settling import SETTLE_ID, Settling
 from kvnode.core.keys import Partition, StorageKey
@@ -83,6 +85,7 @@ class Background:
         "answers",
         "cleanup",
         "holdings",
+        "log_handoff",
         "mender",
         "pruner",
         "reaping",
@@ -116,6 +119,7 @@ class Background:
         )
         self.pruner = Pruner(replica, limits)
         self.settling = Settling(replica, limits, is_healthy)
+        self.log_handoff = LogHandoff(replica, is_healthy)
         self.cleanup = Cleanup(replica)
         self.schedule.former.give_up = self._give_up
         self.schedule.exchanges.copies.store = partial(take_copy, replica)
@@ -146,10 +150,11 @@ class Background:
         self.answers.follow(changed)
         self.reaping.follow(changed)
         self.settling.follow(changed)
+        self.log_handoff.follow()
 
     def asked_for(self, event: PeerAsks) -> list[StorageKey]:
         """Return the records that the turn which answers must see."""
-        return [ask.key for ask in event.asks if isinstance(ask, SETTLE_ASKS)]
+        return [ask.key for ask in event.asks if isinstance(ask, AskState | LogLosers | Prune)]
 
     def told_of(self, event: PeerTells) -> list[StorageKey]:
         """Return the records that the turn which hears it must see."""
@@ -163,6 +168,8 @@ class Background:
         for ask in asks:
             if isinstance(ask, AskState | LogLosers | Prune):
                 self.pruner.on_ask(sender, ask, wall_ms, out)
+            elif isinstance(ask, KeepLosers):
+                self.log_handoff.on_ask(sender, ask, out)
             elif self._replica.has_reserve or not isinstance(ask, TakeOver):
                 # Floors for which there is no room are taken over after a later exchange.
                 self._replica.note_changes()
@@ -179,7 +186,9 @@ class Background:
         """A peer answers what we asked."""
         self._replica.note_changes()
         for tell in tells:
-            if isinstance(tell, TellState | TellLogged | TellPruned):
+            if isinstance(tell, TellLogged) and is_log_handoff(tell.id):
+                self.log_handoff.on_tell(sender, tell, now)
+            elif isinstance(tell, TellState | TellLogged | TellPruned):
                 self.settling.on_tell(sender, tell, now, wall_ms, out)
             elif tell.id & _KIND == REAP_ID:
                 self.reaping.on_tell(sender, tell)
@@ -213,6 +222,8 @@ class Background:
                 self.answers.on_scanned(event.id, event.pairs, out)
             case kind if kind == EXCHANGE_ID:
                 self.schedule.on_scanned(event.id, event.pairs, now, out)
+            case _ if is_log_handoff(event.id):
+                self.log_handoff.on_scanned(event, now, out)
             case kind if kind == SETTLE_ID:
                 self.settling.on_scanned(event.id, event.pairs, now)
             case kind if kind == REAP_ID:
@@ -240,6 +251,7 @@ class Background:
         self.mender.on_time(now, out)
         self.reaping.on_time(now, wall_ms, out, is_busy=is_busy, is_allowed=is_time_sure)
         self.settling.on_time(now, wall_ms, out, is_busy=is_busy, is_allowed=is_time_sure)
+        self.log_handoff.on_time(now, out)
         self.cleanup.on_time(now, out, is_busy=is_busy)
         self.rebuilding.on_time(now, out, is_busy=is_busy)
 
@@ -250,6 +262,7 @@ class Background:
             self.mender.next_wake(now),
             self.reaping.next_wake(),
             self.settling.next_wake(),
+            self.log_handoff.next_wake(),
             self.cleanup.next_wake(),
             self.rebuilding.next_wake(),
         )

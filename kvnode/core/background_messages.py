@@ -185,6 +185,14 @@ class LogLosers(NamedTuple):
     rule: str
 
 
+class KeepLosers(NamedTuple):
+    """Keep these entries in your conflict log: who has them leaves the cluster."""
+
+    id: int
+    entries: tuple[tuple[bytes, bytes], ...]
+    """Names and values as they are stored, in order."""
+
+
 class TellLogged(NamedTuple):
     """The losers are in the log, durably; or nothing was done."""
 
@@ -212,11 +220,11 @@ Ask = AskRoots | AskHashes | AskKeys | TakeOver
 Tell = TellRoots | TellHashes | TellKeys
 ASKS = (AskRoots, AskHashes, AskKeys, TakeOver, AskSlice)
 TELLS = (TellRoots, TellHashes, TellKeys, TellSlice)
-SettleAsk = AskState | LogLosers | Prune
+SettleAsk = AskState | LogLosers | Prune | KeepLosers
 SettleTell = TellState | TellLogged | TellPruned
 AnyAsk = Ask | SettleAsk | AskSlice
 AnyTell = Tell | SettleTell | TellSlice
-SETTLE_ASKS = (AskState, LogLosers, Prune)
+SETTLE_ASKS = (AskState, LogLosers, Prune, KeepLosers)
 SETTLE_TELLS = (TellState, TellLogged, TellPruned)
 
 
@@ -233,7 +241,7 @@ def refuse(ask: AnyAsk) -> AnyTell | None:
             return None
         case AskState():
             return TellState(ask.id, is_known=False, actor=0, is_same=False, record=b"")
-        case LogLosers():
+        case LogLosers() | KeepLosers():
             return TellLogged(ask.id, is_done=False)
         case Prune():
             return TellPruned(ask.id, is_done=False)

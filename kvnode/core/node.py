@@ -146,7 +146,8 @@ class Node:
 
     def _keeps(self) -> bool:
         """Say whether anything is kept here that others may need, and that is not this node's."""
-        return self.hints.pending > 0 or self.background.schedule.former.keeps_any
+        former, log = self.background.schedule.former, self.background.log_handoff
+        return self.hints.pending > 0 or former.keeps_any or log.keeps_any
 
     def _keeps_for(self, node: NodeNumber) -> bool:
         """Say whether anything is kept here that a node may lack: hints for others, too, since they

@@ -1036,22 +1036,26 @@ class SettleAsks(_message.Message):
     STATES_FIELD_NUMBER: _builtins.int
     LOGS_FIELD_NUMBER: _builtins.int
     PRUNES_FIELD_NUMBER: _builtins.int
+    KEEPS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___AskState]: ...
     @_builtins.property
     def logs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogLosers]: ...
     @_builtins.property
     def prunes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Prune]: ...
+    @_builtins.property
+    def keeps(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeepLosers]: ...
     def __init__(
         self,
         *,
         states: _abc.Iterable[Global___AskState] | None = ...,
         logs: _abc.Iterable[Global___LogLosers] | None = ...,
         prunes: _abc.Iterable[Global___Prune] | None = ...,
+        keeps: _abc.Iterable[Global___KeepLosers] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["logs", b"logs", "prunes", b"prunes", "states", b"states"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keeps", b"keeps", "logs", b"logs", "prunes", b"prunes", "states", b"states"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1212,6 +1216,37 @@ class Prune(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Prune: _TypeAlias = Prune  # noqa: Y015
+
+@_typing.final
+class KeepLosers(_message.Message):
+    """of a member that leaves; answered in `logged`"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    @_builtins.property
+    def name(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """entries of its conflict log as they are stored, in order"""
+
+    @_builtins.property
+    def value(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        name: _abc.Iterable[_builtins.bytes] | None = ...,
+        value: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepLosers: _TypeAlias = KeepLosers  # noqa: Y015
 
 @_typing.final
 class SettleTells(_message.Message):

@@ -31,6 +31,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.replica.conflict_log import encode_entry
+from kvnode.core.ring.membership import ReplaceNode
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import encode
@@ -440,3 +441,16 @@ def test_entries_outlive_their_node_and_are_purged_in_their_time(seed: int) -> N
     assert all(logged(cluster).values())
     cluster.run(300_000_000)
     assert not any(logged(cluster).values())
+
+
+def test_the_log_outlives_all_nodes_that_wrote_it(seed: int) -> None:
+    cluster, owners = conflicted(seed)
+    assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
+    for old in owners:
+        (new,) = cluster.add_strangers(1)
+        change = ReplaceNode(f"n{old}", f"n{new.number}", f"sim:{new.number}")
+        cluster.change(old, b"replaced %d" % old, change)
+        assert cluster.run(A_WHILE_US, until=lambda old=old: old not in cluster.hosts)
+    assert {*owners}.isdisjoint(cluster.owners(NAME))
+    assert logged(cluster) == {node: [b"B"] for node in cluster.owners(NAME)}
+    end_well(cluster, [("default", KEY)])

@@ -23,7 +23,6 @@ from kvnode.core.background_messages import (
     Fence,
     LogLosers,
     Prune,
-    SettleAsk,
     TellLogged,
     TellPruned,
     TellState,
@@ -56,7 +55,9 @@ class Pruner:
         self._limits = limits
         self._rows = RowEpochs(replica.topology)
 
-    def on_ask(self, sender: NodeNumber, ask: SettleAsk, wall_ms: int, out: Outbox) -> None:
+    def on_ask(
+        self, sender: NodeNumber, ask: AskState | LogLosers | Prune, wall_ms: int, out: Outbox
+    ) -> None:
         """Answer. Who asks acts on it, so it leaves only once all that it speaks of is durable."""
         match ask:
             case AskState():

@@ -19,13 +19,11 @@ from functools import partial
 from typing import Protocol
 
 from kvnode.core.background_messages import (
+    SETTLE_ASKS,
     AnyAsk,
     AnyTell,
     AskRoots,
-    AskState,
-    LogLosers,
     PeerAsks,
-    Prune,
     refuse,
 )
 from kvnode.core.batch import Family, WriteBatch
@@ -164,8 +162,8 @@ class Following:
     def _is_void(self, ask: AnyAsk, epoch: int) -> bool:
         if self._membership is not None:
             return True
-        if isinstance(ask, AskState | LogLosers | Prune):
-            return False  # it names its own epoch
+        if isinstance(ask, SETTLE_ASKS):
+            return False  # it names its own epoch, or holds in any
         lines = ask.lines if isinstance(ask, AskRoots) else (ask,)
         return any(self._rows.since(line.partition) > epoch for line in lines)
 

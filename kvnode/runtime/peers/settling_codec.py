@@ -13,6 +13,7 @@ from typing import assert_never
 from kvnode.core.background_messages import (
     AskState,
     Fence,
+    KeepLosers,
     LogLosers,
     Prune,
     SettleAsk,
@@ -22,6 +23,7 @@ from kvnode.core.background_messages import (
     TellState,
 )
 from kvnode.core.bounds import SIBLINGS_MAX
+from kvnode.core.conflicts.log_handoff import SLICE
 from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.versions.dvvset import Dot
 from kvproto import peer_pb2
@@ -51,6 +53,9 @@ def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> 
                 )
             case Prune(number, key, fence, losers):
                 rows.prunes.add(id=number, key=key, fence=_fence(fence), losers=_dots(losers))
+            case KeepLosers(number, entries):
+                names, values = ([entry[at] for entry in entries] for at in (0, 1))
+                rows.keeps.add(id=number, name=names, value=values)
             case _:
                 assert_never(ask)
 
@@ -69,6 +74,7 @@ def decode_settle_asks(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
         Prune(row.id, _key(row.key), _decode_fence(row.fence), _decode_dots(row.losers))
         for row in rows.prunes
     ]
+    asks += [_decode_keep(row) for row in rows.keeps]
     return asks
 
 
@@ -109,6 +115,8 @@ def payload(message: SettleAsk | SettleTell) -> int:
             return len(message.key)
         case LogLosers() | Prune():
             return len(message.key) + 32 + 16 * len(message.losers)
+        case KeepLosers():
+            return sum(len(name) + len(value) for name, value in message.entries)
         case TellState():
             return len(message.record)
         case TellLogged() | TellPruned():
@@ -130,6 +138,13 @@ def _decode_log(row: peer_pb2.LogLosers) -> LogLosers:
         _decode_dots(row.losers),
         row.rule,
     )
+
+
+def _decode_keep(row: peer_pb2.KeepLosers) -> KeepLosers:
+    names = [*row.name]
+    if len(names) != len(row.value) or len(names) > SLICE or names != sorted({*names}):
+        raise BadSettling(f"{len(names)} names of {len(row.value)} entries, or out of order")
+    return KeepLosers(row.id, tuple(zip(names, row.value, strict=True)))
 
 
 def _key(data: bytes) -> StorageKey:

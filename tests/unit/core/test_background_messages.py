@@ -11,6 +11,7 @@ from kvnode.core.background_messages import (
     AskRoots,
     AskState,
     Fence,
+    KeepLosers,
     LogLosers,
     Prune,
     SettleAsk,
@@ -34,6 +35,7 @@ REFUSED: list[tuple[Ask | SettleAsk, object]] = [
     (AskKeys(7, P, b"a", b"b", 9), TellKeys(7, False, (), (), False, b"")),
     (AskState(7, KEY, 1, b""), TellState(7, False, 0, False, b"")),
     (LogLosers(7, KEY, FENCE, WALL_MS, dot("a1"), dots("b1"), "rule"), TellLogged(7, False)),
+    (KeepLosers(7, ()), TellLogged(7, False)),
     (Prune(7, KEY, FENCE, dots("b1")), TellPruned(7, False)),
 ]
 

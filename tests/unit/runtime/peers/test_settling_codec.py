@@ -7,6 +7,7 @@ import pytest
 from kvnode.core.background_messages import (
     AskState,
     Fence,
+    KeepLosers,
     LogLosers,
     Prune,
     SettleAsk,
@@ -38,6 +39,7 @@ ASKS: list[SettleAsk] = [
     AskState(1, KEY, 3, b"d" * 16),
     LogLosers(2, KEY, FENCE, TOP, Dot(TOP, 1), (Dot(1, TOP), Dot(2, 1)), "most votes: 2 to 1"),
     Prune(3, KEY, Fence(0, 0, b""), (Dot(1, 1),)),
+    KeepLosers(4, ((b"a", b"one"), (b"b", b""))),
 ]
 TELLS: list[SettleTell] = [
     TellState(1, is_known=True, actor=TOP, is_same=False, record=b"record"),
@@ -96,8 +98,10 @@ def test_they_travel_in_the_frames_of_peers() -> None:
                 )
             ]
         ),
+        peer_pb2.SettleAsks(keeps=[peer_pb2.KeepLosers(name=[b"a"])]),
+        peer_pb2.SettleAsks(keeps=[peer_pb2.KeepLosers(name=[b"b", b"a"], value=[b"", b""])]),
     ],
-    ids=["key", "key of a prune", "columns", "too many", "no winner", "rule"],
+    ids=["key", "key of a prune", "columns", "too many", "no winner", "rule", "entries", "order"],
 )
 def test_what_cannot_be_is_refused(broken: peer_pb2.SettleAsks) -> None:
     with pytest.raises(BadSettling):

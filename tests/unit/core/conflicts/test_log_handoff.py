@@ -1,0 +1,147 @@
+"""The conflict log of a member that leaves: w owners have each entry before it says that it may."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.background_messages import KeepLosers, TellLogged
+from kvnode.core.batch import Family
+from kvnode.core.conflicts.log_handoff import ANSWER_US, SLICE, LogHandoff
+from kvnode.core.keys import encode_key, partition_of_key
+from kvnode.core.limits import Limits
+from kvnode.core.messages import Scanned, Status
+from kvnode.core.replica.conflict_log import encode_entry
+from kvnode.core.ring.membership import SetNode
+from kvnode.core.ring.topology import MemberState
+from tests.support.movers import born, settled
+from tests.support.settlers import Owner
+from tests.unit.core.builders import NOW, WALL_MS
+from tests.unit.core.conflicts.test_restoring import entry
+
+LEAVES = 5
+DRAINED = settled(born(partitions=8), SetNode("n5", weight=0))
+LEAVING = replace(
+    DRAINED,
+    members=(*DRAINED.members[:-1], replace(DRAINED.members[-1], state=MemberState.LEAVING)),
+)
+KEY = encode_key("default", b"k")
+OWNERS = LEAVING.row(partition_of_key(KEY, LEAVING.partition_bits), 3)
+ENTRIES = [entry(KEY, ms) for ms in range(2 * SLICE + 10)]
+
+
+class Members:
+    """Five nodes; what they send arrives at once."""
+
+    def __init__(self, logs, topology=LEAVING, limits=None):
+        self.now, self.down, self.silent = NOW, set(), set()
+        self.nodes = {n: Owner(n, topology, limits or Limits()) for n in range(1, 6)}
+        for number, entries in logs.items():
+            node = self.nodes[number]
+            node.store = {(Family.CONFLICT_LOG, n): v for n, v in map(encode_entry, entries)}
+            node.begin()
+            node.replica.conflicts._recent.clear()  # as in a log that is longer than memory
+        self.parts = {
+            number: LogHandoff(node.replica, lambda other: other not in self.down)
+            for number, node in self.nodes.items()
+        }
+
+    @property
+    def keeps_any(self):
+        return self.parts[LEAVES].keeps_any
+
+    def run(self, for_us=3 * ANSWER_US):
+        end, part = self.now + for_us, self.parts[LEAVES]
+        while (due := part.next_wake()) is not None and due <= end:
+            self.now = max(self.now, due)
+            self.turn(LEAVES, lambda out: part.on_time(self.now, out))
+
+    def turn(self, number, act):
+        node, part = self.nodes[number], self.parts[number]
+        out = node.turn(act, WALL_MS)
+        assert not any(told == TellLogged(told.id, True) for b in out.peers.values() for told in b)
+        for scan in out.scans:
+            held = [pair for pair in node.family(scan.family) if scan.start <= pair[0]]
+            pairs = [pair for pair in held if scan.end is None or pair[0] < scan.end]
+            event = Scanned(scan.id, pairs[: scan.limit])
+            self.turn(number, lambda out, event=event: part.on_scanned(event, self.now, out))
+        for target, messages in (*out.peers.items(), *out.held_peers.items()):
+            for message in messages if target not in self.silent else ():
+                self.deliver(number, target, message)
+
+    def deliver(self, source, target, message):
+        part = self.parts[target]
+        if isinstance(message, KeepLosers):
+            self.turn(target, lambda out: part.on_ask(source, message, out))
+        else:
+            part.on_tell(source, message, self.now)
+
+
+def test_the_owners_of_its_key_get_each_entry_and_nobody_else() -> None:
+    members = Members({LEAVES: ENTRIES})
+    assert members.keeps_any
+    members.run()
+    assert not members.keeps_any
+    for number in range(1, 5):
+        assert members.nodes[number].log() == (ENTRIES if number in OWNERS else [])
+
+
+def test_what_is_there_already_counts_once_however_much_lies_between() -> None:
+    members = Members({LEAVES: ENTRIES[::3], OWNERS[0]: ENTRIES[1:-1]})
+    members.run()
+    owner = members.nodes[OWNERS[0]]
+    assert owner.log() == [e for e in ENTRIES if e in ENTRIES[::3] or e in ENTRIES[1:-1]]
+    assert owner.replica.conflicts.entries == len(owner.log())
+
+
+@pytest.mark.parametrize("how", ["down", "silent"])
+def test_one_owner_that_is_away_holds_nobody_up_and_two_do_until_one_is_back(how: str) -> None:
+    members = Members({LEAVES: ENTRIES})
+    getattr(members, how).update(OWNERS[:2])
+    members.run()
+    assert members.keeps_any
+    getattr(members, how).remove(OWNERS[0])
+    members.run(10 * ANSWER_US)
+    assert not members.keeps_any
+    assert members.nodes[OWNERS[0]].log() == ENTRIES
+
+
+def test_owners_whose_disks_are_full_are_waited_for() -> None:
+    members = Members({LEAVES: ENTRIES})
+    for number in OWNERS[:2]:
+        members.nodes[number].replica.refuses = Status.REFUSED_FULL
+    members.run()
+    assert members.keeps_any
+
+
+def test_logs_that_are_full_take_what_fits_and_hold_nobody_up() -> None:
+    members = Members({LEAVES: ENTRIES}, limits=Limits(conflict_log_bytes=1_000))
+    members.run()
+    assert not members.keeps_any
+    assert 0 < members.nodes[OWNERS[0]].replica.conflicts.bytes <= 1_000
+
+
+def test_what_is_damaged_or_of_no_keyspace_stays_behind() -> None:
+    members = Members({LEAVES: [*ENTRIES[:2], entry(encode_key("dropped", b"k"))]})
+    members.nodes[LEAVES].store[Family.CONFLICT_LOG, encode_entry(ENTRIES[0])[0]] = b"?"
+    members.run()
+    assert not members.keeps_any
+    assert members.nodes[OWNERS[0]].log() == ENTRIES[1:2]
+
+
+def test_who_stays_keeps_its_log_also_if_its_removal_was_cancelled() -> None:
+    assert not Members({LEAVES: ENTRIES}, DRAINED).keeps_any
+    members = Members({LEAVES: ENTRIES})
+    members.nodes[LEAVES].replica.follow(DRAINED)
+    members.parts[LEAVES].follow()
+    assert members.parts[LEAVES].next_wake() is None
+
+
+def test_who_leaves_takes_nothing_of_another() -> None:
+    members, told = Members({}), []
+    members.deliver = lambda source, target, message: told.append(message)
+    ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))
+    members.turn(LEAVES, lambda out: members.parts[LEAVES].on_ask(1, ask, out))
+    assert told == [TellLogged(7, is_done=False)]
+    assert members.nodes[LEAVES].log() == []
