@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.topology import Keyspace, Made
 from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -188,7 +188,15 @@ class Running:
                 return
             if can_serve and item.at_us >= self._served_from_us and self._has_room(item):
                 self._must_serve.append(item)
+                made = self.world.topology.made
+                self.world.after(1_000 * item.timeout_ms, self._judge_anew, item, made)
         self.workloads.begin(item)
+
+    def _judge_anew(self, item: Operation, made: tuple[Made, ...]) -> None:
+        """An operation's time is up. A change that was made meanwhile may ask for more than the
+        core has; steps of copies that move excuse nothing."""
+        if self.world.topology.made != made and not self._can_serve(item):
+            self._must_serve.remove(item)
 
     def _begin(self, fault: Fault) -> None:
         if self.world.now_us < self.plan.safety_us:

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count, filterfalse, islice
 
 import pytest
 
 from kvnode.core.keys import encode_key
+from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs import MUTANTS
 from tests.sim.cluster import Cluster
+from tests.sim.front import Front
 from tests.sim.generate import generate
 from tests.sim.host import Host
 from tests.sim.plan import ClientPlan, Operation, Plan
 from tests.sim.planted import planted
-from tests.sim.run import run
+from tests.sim.run import Running, run
+from tests.sim.story import Broken
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
@@ -118,6 +122,24 @@ def test_stand_ins_of_the_core_must_serve_puts_of_a_sloppy_keyspace(
 
     assert violation is not None
     assert violation.invariant == "liveness-core-serves"
+
+
+@pytest.mark.parametrize("w", [2, 3])
+def test_a_change_while_an_operation_runs_excuses_it_if_the_core_is_too_small_for_that(
+    w: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    late = replace(quiet_plan().operations[0], at_us=12_000_000)
+    running = Running(quiet_plan(nodes=3, operations=(late,), liveness_us=16_000_000, core=(1, 2)))
+    world, altered = running.world, AlterKeyspace("default", {"r": 1, "w": w})
+    world.change(1, b"first", CreateKeyspace("carts", {}))
+    world.later(late.at_us + 1, lambda: world.change(1, b"second", altered))
+    monkeypatch.setattr(Front, "arrive", lambda self, session, data: None)
+    monkeypatch.setattr(Running, "_heal", lambda self: None)
+
+    with pytest.raises(Broken, match="liveness-core-serves") if w == 2 else nullcontext():
+        running.go()
+
+    assert world.topology.made[-1].id == b"second"
 
 
 def _core_with_one_owner(item: Operation) -> tuple[int, ...]:
