@@ -113,7 +113,6 @@ def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
         if key.startswith(PREFIX):
             number = int(key.removeprefix(PREFIX))
             told[number] = min(told[number] + 1, 2)
-    ratio = typical_p99(meanwhile) / typical_p99(usual)
     tell(
         what,
         keys=count,
@@ -130,7 +129,7 @@ def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
     assert told == bytes([1]) * count
     assert joined(usual + meanwhile).outcomes.keys() == {"ok"}, joined(meanwhile).outcomes
     if is_soak():
-        assert ratio <= 2
+        assert typical_p99(meanwhile) <= 2 * typical_p99(usual)
 
 
 def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[bytes]:

@@ -616,6 +616,32 @@ def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -
     assert not has_seen(node, NAME, ctx("b1"))
 
 
+def test_a_damaged_record_excuses_its_own_leaf_of_a_tree_and_no_other(seed: int) -> None:
+    world = World(seed)
+    assert Client(world.cluster, 1).put(b"k", b"v", w=3).outcome == OK
+    host = world.cluster.hosts[world.owners[0]]
+    host.disk.garble(Family.RECORDS, NAME)
+    host.check_trees()
+    trees, other = host.life.replica.trees, _neighbour(world.cluster)
+    assert trees.leaf_of(other) != trees.leaf_of(NAME)
+    trees.note(other, None, encode(other, record(version("a1", key=other))))
+    trees.census.change(-1)
+    with pytest.raises(AssertionError, match=f"node {host.number}: "):
+        host.check_trees()
+
+
+def test_what_was_reaped_counts_as_unknown_only_once_no_owner_has_its_floors(seed: int) -> None:
+    world = World(seed)
+    steps, partition = world.watch.steps, world.cluster.partition_of(NAME)
+    _raise_floors(world, "a1")
+    steps.reaped[NAME] = ctx("a1")
+    for node in world.owners:
+        assert NAME not in steps.unknown
+        world.cluster.hosts[node].life.replica.floors.drop(partition)
+        steps.on_begun(node)
+    assert steps.unknown == {NAME: ctx("a1")}
+
+
 def test_a_hint_may_go_once_any_flush_has_synced_what_w_owners_hold(seed: int) -> None:
     """Not only one that a turn asked for: where a topology is kept, all of the log is synced."""
     world = World(seed)

@@ -285,7 +285,7 @@ def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None
 
 def test_beyond_the_bytes_that_a_client_may_have_in_flight_it_is_refused_until_answered() -> None:
     async def test() -> None:
-        async with Site(ALONE, client_bytes=1 << 20) as site:
+        async with Site(ALONE, client_bytes=1 << 20, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
             large = bytes(600_000)
             await talk.say(frame(puts=1, value=large))
