@@ -129,6 +129,7 @@ class Watch:
 
     def on_gone(self, node: NodeNumber) -> None:
         """A machine is lost for good, with its disk: who takes its place has yet to hear of all."""
+        self.steps.on_gone(node)
         for key in self.stores.kept_by(node):
             self.of(key).losses_us.append(self._cluster.now_us)
 

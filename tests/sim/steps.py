@@ -106,6 +106,8 @@ class Steps:
         """What removed records had seen."""
         self.unknown: dict[StorageKey, Context] = {}
         """What was reaped, and then all owners dropped the floors that knew it."""
+        self._gone: set[NodeNumber] = set()
+        """Whose machines are lost."""
         self.issuers: dict[int, NodeNumber] = {}
         """Whose life each actor is."""
         self._dropped: dict[tuple[NodeNumber, int], dict[int, int]] = {}
@@ -227,6 +229,12 @@ class Steps:
 
     def on_begun(self, node: NodeNumber) -> None:
         """A life has begun. One that is in doubt has dropped its floors."""
+        self._gone.discard(node)
+        self._note_unknown(node)
+
+    def on_gone(self, node: NodeNumber) -> None:
+        """A machine is lost, with its floors."""
+        self._gone.add(node)
         self._note_unknown(node)
 
     def _note_unknown(self, node: NodeNumber) -> None:
@@ -241,7 +249,7 @@ class Steps:
         """Say whether a node's floors cover a context; of one that is dead that is not known."""
         life = self._cluster.hosts[node].life
         if life is None:
-            return True
+            return node not in self._gone
         partition = life.replica.trees.partition_of(key)
         return not life.replica.floors.lacks(partition, context)
 

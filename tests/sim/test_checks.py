@@ -635,10 +635,13 @@ def test_what_was_reaped_counts_as_unknown_only_once_no_owner_has_its_floors(see
     steps, partition = world.watch.steps, world.cluster.partition_of(NAME)
     _raise_floors(world, "a1")
     steps.reaped[NAME] = ctx("a1")
-    for node in world.owners:
-        assert NAME not in steps.unknown
+    *dropping, last = world.owners
+    world.cluster.hosts[last].kill()
+    for node in dropping:
         world.cluster.hosts[node].life.replica.floors.drop(partition)
         steps.on_begun(node)
+    assert steps.unknown == {}  # it may come back
+    world.watch.on_gone(last)
     assert steps.unknown == {NAME: ctx("a1")}
 
 
