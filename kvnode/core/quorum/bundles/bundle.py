@@ -4,7 +4,7 @@
         '--anything unusual--> is released: a write by itself (kvnode.core.quorum.write)
 
 Laws: a member is answered once, here or by itself; it is ok only where w owners have acknowledged
-it; a node acknowledges each member once. Cost: that of a few numbers, however many members.
+it, however often one of them has. Cost: that of a few numbers, however many members.
 Tests: tests/unit/core/quorum/bundles/test_bundle.py.
 Left out: what becomes of those that are released (kvnode.core.quorum.bundles.bundles).
 """
@@ -21,7 +21,7 @@ class WriteBundle:
     """Common writes in progress, with ids that follow each other."""
 
     __slots__ = (
-        "_acked", "_left", "epoch", "first", "holders", "origin", "puts", "records", "released",
+        "_acked", "_here", "epoch", "first", "holders", "origin", "puts", "records", "released",
         "started_us", "w",
     )  # fmt: skip
 
@@ -48,9 +48,10 @@ class WriteBundle:
         self.epoch = epoch
         self.released: dict[int, None] = {}
         """Ids of members that go on by themselves."""
-        self._acked: dict[NodeNumber, list[range]] = {}
-        self._left = dict.fromkeys(holders, len(puts))
-        """How many members each owner has not acknowledged, of those that are here."""
+        self._here = (1 << len(puts)) - 1
+        """The others, a bit each: the first id's is the lowest."""
+        self._acked: dict[NodeNumber, int] = {}
+        """What each owner has acknowledged, likewise."""
 
     @property
     def ids(self) -> range:
@@ -59,27 +60,26 @@ class WriteBundle:
 
     def on_acks(self, node: NodeNumber, ids: range) -> bool:
         """An owner holds these members durably; say whether w owners hold all that are here."""
-        if node not in self._left:
+        if node not in self.holders:
             return False
-        self._acked.setdefault(node, []).append(ids)
-        gone = sum(each in ids for each in self.released) if self.released else 0
-        self._left[node] -= len(ids) - gone
+        bits = (1 << len(ids)) - 1 << ids.start - self.first
+        self._acked[node] = self._acked.get(node, 0) | bits
         return self.is_held
 
     @property
     def is_held(self) -> bool:
         """Whether w owners hold all members that are here."""
-        return [*self._left.values()].count(0) >= self.w
+        return len(self.acked) >= self.w
 
     @property
     def acked(self) -> tuple[NodeNumber, ...]:
         """The owners that hold all of them."""
-        return tuple([node for node, left in self._left.items() if not left])
+        here, acked = self._here, self._acked
+        return tuple([node for node in self.holders if acked.get(node, 0) & here == here])
 
     def release(self, member: int) -> list[NodeNumber]:
         """Let a member go on by itself; return who has acknowledged it."""
         self.released[member] = None
-        acked = [node for node, runs in self._acked.items() if any(member in ids for ids in runs)]
-        for node in self._left:
-            self._left[node] -= node not in acked
-        return acked
+        bit = 1 << member - self.first
+        self._here &= ~bit
+        return [node for node, bits in self._acked.items() if bits & bit]

@@ -44,3 +44,11 @@ def test_an_answer_for_one_that_has_left_counts_for_the_others_alone() -> None:
     one.on_acks(1, range(10, 14))
     assert one.acked == (1,)
     assert one.on_acks(3, range(10, 14))
+
+
+def test_an_answer_that_comes_twice_stands_for_no_other_member() -> None:
+    one = bundle()
+    one.on_acks(1, one.ids)
+    for _ in range(2):
+        assert not one.on_acks(2, range(10, 12))
+    assert one.on_acks(2, range(11, 14))
