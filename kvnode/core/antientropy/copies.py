@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from kvnode.core.background_messages import TellKeys
 from kvnode.core.bounds import SERVED_US
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import Instant
+from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.versions.record import Encoded
 
 SLICE = 512
@@ -30,12 +30,26 @@ SOURCE_US = 5_000_000
 
 
 class Sources:
-    """Whom one node lets wait, in partitions that it fills, until its predecessor had its turn."""
+    """From whom one node copies: first from its predecessor, and from nobody twice in a row."""
 
-    __slots__ = ("_until",)
+    __slots__ = ("_drained", "_until")
 
     def __init__(self) -> None:
         self._until: dict[Partition, Instant] = {}
+        self._drained: dict[Partition, set[NodeNumber]] = {}
+        """Who sent all its records in the latest exchange with it."""
+
+    def may_copy(self, partition: Partition, peer: NodeNumber) -> bool:
+        """Say whether a peer's records may be worth having. Those that were just sent and are
+        missing still are superseded here: only a comparison tells the peer so."""
+        return peer not in self._drained.get(partition, ())
+
+    def on_end(self, partition: Partition, peer: NodeNumber, *, has_copied_all: bool) -> None:
+        """An exchange has ended."""
+        if has_copied_all:
+            self._drained.setdefault(partition, set()).add(peer)
+        elif partition in self._drained:
+            self._drained[partition].discard(peer)
 
     def waits(self, partition: Partition, now: Instant) -> bool:
         """Say whether it is still the predecessor's turn; it begins with the first question."""
@@ -49,6 +63,7 @@ class Sources:
         """These have other owners."""
         for partition in partitions:
             self._until.pop(partition, None)
+            self._drained.pop(partition, None)
 
 
 class Copies:

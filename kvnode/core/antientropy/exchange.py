@@ -160,6 +160,8 @@ class Tally:
     mended: int = 0
     copied: int = 0
     """Records that were sent whole."""
+    has_copied_all: bool = False
+    """They were all that the other had to send: what differs still, another copy would not mend."""
 
 
 def exchange(
@@ -185,6 +187,7 @@ def exchange(
     if is_empty or (is_in_doubt and ranges and (yield from _is_lacking(ranges))):
         yield from _copy(ranges)
         if tally.copied:
+            tally.has_copied_all = True
             return False
     way = Way(ranges)
     while way.next is not None:
@@ -241,8 +244,8 @@ def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
     keys are spread by their hash."""
     start, end = max(ranges, key=lambda each: _token(each[1]) - _token(each[0]))
     ours, theirs = yield Listing(start, end, PAGE)
-    missing = theirs.hashes.keys() - ours.hashes.keys()
-    return 2 * len(missing) > len(theirs.hashes)
+    listed = [key for key in theirs.hashes if ours.covered is None or key <= ours.covered]
+    return 2 * sum(key not in ours.hashes for key in listed) > len(listed)
 
 
 def _token(edge: bytes | None) -> int:

@@ -74,6 +74,8 @@ class Begun(NamedTuple):
     """A guest's: of all that it holds."""
     since: int = 0
     """The epoch in which it began, as `Comparisons` counts."""
+    may_copy: bool = False
+    """Whether whole records are asked for if this node lacks most."""
 
 
 @dataclass(slots=True)
@@ -270,12 +272,10 @@ class Exchanges:
         if not self.is_valid(begun):
             self._on_end(begun, Tally(), False, self._now, self._out)
             return
-        tally = Tally()
+        tally, trees = Tally(), self._holdings.trees
         # What a side in doubt lacks is lost, not under way; and a guest is written to no more.
         is_patient = not (begun.doubt or begun.view.guest) and begun.peer_floors.is_proven
-        may_lack_most = self._holdings.proving.may_lack_most(begun.view.partition)
-        trees, is_new = self._holdings.trees, may_lack_most and not begun.view.guest
-        talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=is_new)
+        talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy)
         run = _Run(begun, talk, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
         self._carry_out(run, next(talk))

@@ -303,12 +303,18 @@ class Schedule:
                 is_left_to_it = not answer.is_proven and not begun.doubt
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
-                self.progress.on_begin(begun.peer, answer.partition)
-                self.exchanges.add(begun)
+                self._exchange(begun)
             case Verdict.NOT_NOW:
                 self.progress.on_refused(begun.peer, answer.partition)
             case _:
                 assert_never(answer.verdict)
+
+    def _exchange(self, begun: Begun) -> None:
+        partition = begun.view.partition
+        is_new = self._holdings.proving.may_lack_most(partition)
+        may_copy = is_new and self._sources.may_copy(partition, begun.peer)
+        self.progress.on_begin(begun.peer, partition)
+        self.exchanges.add(begun._replace(may_copy=may_copy))
 
     def _is_under_way(self, peer: NodeNumber, partition: Partition) -> bool:
         """Say whether a partition is being exchanged with a peer, or will be. One in doubt is with
@@ -338,6 +344,7 @@ class Schedule:
         self._now, self._out = now, out
         partition = begun.view.partition
         self.progress.on_end(begun.peer, partition, tally, is_complete=is_complete)
+        self._sources.on_end(partition, begun.peer, has_copied_all=tally.has_copied_all)
         if begun.peer == self._predecessor(partition):
             self._sources.on_tried(partition)
         if is_complete:

@@ -94,7 +94,7 @@ def in_doubt() -> Ended:
     ended = Ended()
     ended.side.proving.doubt(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
-        ended.runs._queue[name] = begun._replace(doubt=1)
+        ended.runs._queue[name] = begun._replace(doubt=1, may_copy=True)
     ended.runs.copies.store = lambda *_: True
     return ended
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.antientropy.copies import SOURCE_US
+from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.schedule import SWEEP_ID, Schedule
 from kvnode.core.background_messages import AskKeys, AskRoots, RootAnswer, TellRoots, Verdict
 from kvnode.core.keys import Partition
@@ -363,3 +364,29 @@ def test_a_newcomer_waits_for_a_silent_predecessor_a_while_only() -> None:
     sides.run(2)
     assert sides[D].records == sides[A].records
     assert sides[D].proving.is_proven(P)
+
+
+# ---- copies that bring nothing ------------------------------------------------------------------
+
+
+def test_who_is_in_doubt_and_has_far_more_than_the_other_copies_nothing() -> None:
+    sides, keys = linked(2), keys_of(0, 4 * PAGE)
+    for at, key in enumerate(keys):
+        sides[1].hold(key, record(version(f"a{at + 1}", key=key)))
+        if at % 4 == 0:
+            sides[2].hold(key, record(version(f"b{at + 1}", key=key)))
+    sides[1].proving.doubt([P])
+    sides.run(10)
+    assert sides[1].proving.is_proven(P)
+    assert sides[1].schedule.exchanges.copies.records == 0
+
+
+def test_a_copy_of_what_is_superseded_here_is_followed_by_a_comparison() -> None:
+    sides = linked(2)
+    for at, key in enumerate(keys_of(0, 3)):
+        sides[2].hold(key, record(version(f"a{at + 1}", key=key)))
+        sides[1].floors.add(P, dot(f"a{at + 1}"))
+    sides[1].proving.doubt([P])
+    sides.run(10)
+    assert sides[1].proving.is_proven(P)
+    assert sides[1].records == sides[2].records == {}
