@@ -191,6 +191,8 @@ async def change(
             names = {node.files.id for node in comes}, {node.files.id for node in goes}
             while not await _is_agreed(client, words, *names):
                 await _pause(comes)
+            for node in comes:
+                node.standing = "inside"
             while not await _is_done(client, *names):
                 await _pause(comes)
             for node in goes:

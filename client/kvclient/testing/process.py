@@ -35,7 +35,7 @@ _LAST_WORDS = 2_000
 _REMOVED = "was removed"
 """What a node says that learns at its start that it has left."""
 
-Standing: TypeAlias = Literal["inside", "leaving", "outside"]
+Standing: TypeAlias = Literal["joining", "inside", "leaving", "outside"]
 """Of a node to its cluster, as far as we have asked for it."""
 
 
@@ -99,7 +99,7 @@ class NodeProcess:
         """Start it without any data, as one that is to join; return its pid."""
         with self._lock:
             self.files.wipe()
-            self.standing = "inside"
+            self.standing = "joining"
             return self.start()
 
     def see_off(self) -> None:
@@ -125,7 +125,8 @@ class NodeProcess:
         return self._child.pid
 
     def is_ready(self) -> bool:
-        """Tell whether it takes requests, or has left its cluster and need not.
+        """Tell whether it takes requests, or need not: it has left, or waits to be added, which may
+        have to wait for other changes.
 
         Raises: KitError, with its last words, if it has died.
         """
@@ -134,7 +135,7 @@ class NodeProcess:
         if self.pid is None:
             raise self._died()
         try:
-            return self._ask("/ready")[0] == http.client.OK
+            return self._ask("/ready")[0] == http.client.OK or self.standing == "joining"
         except (OSError, http.client.HTTPException):
             return False
 
@@ -204,7 +205,7 @@ class NodeProcess:
     @property
     def _has_left(self) -> bool:
         """Whether it has ended as one that is no member any more."""
-        if self.standing == "inside" or self.exit_status is None:
+        if self.standing in ("joining", "inside") or self.exit_status is None:
             return False
         return self.exit_status == 0 or _REMOVED in self.files.complaints.read_text("utf-8")
 

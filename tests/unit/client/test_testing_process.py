@@ -178,6 +178,17 @@ def test_who_leaves_ends_by_itself_and_stays_away_until_it_is_welcome(
     assert not data.exists()
 
 
+def test_who_waits_to_be_added_is_ready_once_it_answers_and_a_member_once_it_serves(
+    made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = node(made, tmp_path)
+    monkeypatch.setattr(one, "_ask", lambda path: (503, "n1 is no member"))
+    one.welcome()
+    assert one.is_ready()
+    one.standing = "inside"
+    assert not one.is_ready()
+
+
 def test_who_crashes_while_it_leaves_has_crashed(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path, "raise SystemExit('crashed: a bug')")
     one.standing = "leaving"
