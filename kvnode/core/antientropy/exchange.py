@@ -173,7 +173,8 @@ def exchange(
         trees: this side's; looked at whenever an answer comes.
         view: which records both sides own.
         tally: kept up to date.
-        is_patient: look twice before mending. An unproven side need not: what it lacks is lost.
+        is_patient: look twice before mending. An unproven side need not: what it lacks is lost; nor
+            a guest, which is written to no more; nor may a change wait until hot keys stand still.
         is_in_doubt: this side is unproven, and may lack most.
 
     Returns:

@@ -6,8 +6,8 @@
                                    pausing, up to 64 with those that run
 
 While clients are served one runs at a time, and rests after each stretch (kvnode.core.pacing). Of
-partitions in doubt that reads do not miss, as a newcomer's, more and more run together for as long
-as they are small: what each takes is the way there and back, and near-empty ones are to move soon.
+those that a change waits for, a newcomer's or an altered keyspace's, more and more run together as
+long as they are small: what each takes is the way there and back, and the change is to end soon.
 
 Laws: what one asks for at a time is bounded; an ask that is not answered breaks its exchange off,
 as do a peer that is lost, other owners, and a doubt that is newer than the exchange. Tests:
@@ -73,7 +73,7 @@ class Begun(NamedTuple):
     root: int = 0
     """A guest's: of all that it holds."""
     since: int = 0
-    """The epoch in which it began, as `Comparisons` counts."""
+    """The epoch in which it began, as `Comparisons` counts; 0: no keyspace waits for it."""
     may_copy: bool = False
     """Whether whole records are asked for if this node lacks most."""
 
@@ -252,7 +252,7 @@ class Exchanges:
 
     @property
     def _running_max(self) -> int:
-        if self._holdings.proving.is_whole:
+        if self._holdings.proving.is_whole and not any(r.begun.since for r in self._runs.values()):
             return 1 if self._is_busy else _RUNNING_MAX
         return self._together if self._is_busy else max(self._together, _RUNNING_MAX)
 
@@ -261,9 +261,9 @@ class Exchanges:
         return self._room_at == self._now
 
     def _rest(self, run: _Run) -> None:
-        """An exchange runs no more: it has ended, or pauses. One of a partition in doubt has been
+        """An exchange runs no more: it has ended, or pauses. One that a change waits for has been
         waiting most of the time, unless it had a whole slice of records."""
-        if not run.begun.doubt or run.answer is not None:
+        if not (run.begun.doubt or run.begun.since) or run.answer is not None:
             self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
 
     # ---- conversations -------------------------------------------------------------------
@@ -273,8 +273,8 @@ class Exchanges:
             self._on_end(begun, Tally(), False, self._now, self._out)
             return
         tally, trees = Tally(), self._holdings.trees
-        # What a side in doubt lacks is lost, not under way; and a guest is written to no more.
-        is_patient = not (begun.doubt or begun.view.guest) and begun.peer_floors.is_proven
+        is_urgent = begun.doubt or begun.since or begun.view.guest
+        is_patient = begun.peer_floors.is_proven and not is_urgent
         talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy)
         run = _Run(begun, talk, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
@@ -377,7 +377,7 @@ class Exchanges:
         if not run.is_pausing:
             self._rest(run)
         del self._runs[_name(run)]
-        if run.begun.doubt:
+        if run.begun.doubt or run.begun.since:
             self._together = min(self._together + 1, _OPEN_MAX)
         is_valid = is_complete and self.is_valid(run.begun)
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)

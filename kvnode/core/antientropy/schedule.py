@@ -263,7 +263,9 @@ class Schedule:
             nothing = PeerFloors(b"", is_proven=False)
             drops = holdings.floors.drops_of(partition)
             root = self.former.root(partition) if view.guest else 0
-            since = holdings.proving.comparisons.since
+            comparisons = holdings.proving.comparisons
+            is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
+            since = comparisons.since if is_awaited else 0
             begun = Begun(number, view, report, doubt, nothing, drops, root=root, since=since)
             peer.lines[partition] = begun
             lines.append(holdings.line(view))

@@ -118,6 +118,14 @@ def test_while_clients_are_served_a_newcomer_takes_more_and_more_small_partition
     assert len(ended.asked(100_000)) == 16  # without a rest: they took the way there and back
 
 
+def test_while_clients_are_served_what_an_altered_keyspace_waits_for_runs_together() -> None:
+    ended, out = Ended(), Outbox()
+    for name, begun in ended.runs._queue.items():
+        ended.runs._queue[name] = begun._replace(since=2)
+    ended.runs.on_time(Instant(0), out, is_busy=True)
+    assert len(out.peers[2]) == 8
+
+
 def test_while_clients_are_served_a_newcomer_takes_one_slice_of_a_large_one_and_rests() -> None:
     ended = in_doubt()
     for ask in ended.asked(0):

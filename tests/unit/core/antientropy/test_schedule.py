@@ -15,6 +15,7 @@ from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox
 from kvnode.core.replica.hash_trees import Trees
 from kvnode.core.request_ids import Questions
+from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.antientropy.test_former import FILLING, A, B, C, D, cluster
@@ -390,3 +391,13 @@ def test_a_copy_of_what_is_superseded_here_is_followed_by_a_comparison() -> None
     sides.run(10)
     assert sides[1].proving.is_proven(P)
     assert sides[1].records == sides[2].records == {}
+
+
+def test_an_altered_keyspace_waits_for_no_key_to_stand_still() -> None:
+    sides, key = linked(), keys_of(0, 1)[0]
+    sides.follow(changed(sides.topology, [AlterKeyspace("default", {"r": 1, "w": 3})], b""))
+    assert P in sides[1].proving.comparisons.left
+    sides[2].hold(key, record(version("b1", key=key)))
+    sides[1].schedule.kick(sides.now)
+    sides.run(sides.limits.exchange_grace_ms / 2_000)
+    assert P not in sides[1].proving.comparisons.left
