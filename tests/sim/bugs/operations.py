@@ -39,7 +39,7 @@ def _node_says_not_applied() -> Sequence[Place]:
     return [(WriteOp, "_uncertain", broken)]
 
 
-@mutant("a retry turns uncertain into not applied", breaks="6-not-applied-unseen", seed=6)
+@mutant("a retry turns uncertain into not applied", breaks="6-not-applied-unseen", seed=3)
 def _retry_forgets() -> Sequence[Place]:
     """The client believes its last attempt, and forgets what the ones before may have done."""
     note = client_attempts._note
