@@ -10,10 +10,11 @@ import pytest
 
 from kvnode.core.antientropy.former import Former
 from kvnode.core.antientropy.witnesses import Obstacle, Witnesses
+from kvnode.core.background_messages import TellKeys
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.limits import Limits
-from kvnode.core.messages import NodeNumber, ReplicaWrite, WriteKind
+from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.membership import SetNode, Steering, SteerTransfers
 from kvnode.core.ring.parts import NOBODY
@@ -38,6 +39,7 @@ S = 1_000_000
 KEY = b"k"
 NAME = encode_key("default", KEY)
 ONE = Keyspace(name="one", n=1, r=1, w=1, sloppy=False)
+BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, TellKeys)
 
 
 # ---- bugs ----------------------------------------------------------------------------------------
@@ -187,7 +189,7 @@ def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
     writer, others = Client(cluster, 1), [node for node in cluster.hosts if node != leaving]
     for node in others:
         writer.cut(node)
-        cluster.network.link(leaving, node).holds = lambda told: type(told) is ReplicaWrite
+        cluster.network.link(leaving, node).holds = lambda told: type(told) in BRING_RECORDS
     writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
     assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
     for node in others:
