@@ -292,7 +292,7 @@ class Steps:
             writes = {each: self._judge.writes_by_id.get(each.write_id) for each in old.versions}
             # What is under way is acknowledged once those have it who still own the key.
             done = [each for each, write in writes.items() if write and write.outcome == OK]
-            self.on_given_up(node, key, old._replace(versions=tuple(done)))
+            self.on_given_up(node, key, old._replace(versions=tuple(done)), counts_hints=True)
             return
         if not self.has_floor_seen(node, key, old.context):
             seen = brief_context(old.context)
@@ -309,15 +309,24 @@ class Steps:
             self._fates.note_gone(version.write_id, Fates.REAPED)
         self.reaped[key] = join(self.reaped.get(key, NOTHING_SEEN), old.context)
 
-    def on_given_up(self, node: NodeNumber, key: StorageKey, old: Record) -> None:
-        """A node removes all that it has of a key's partition."""
+    def on_given_up(
+        self, node: NodeNumber, key: StorageKey, old: Record, *, counts_hints: bool = False
+    ) -> None:
+        """A node removes all that it has of a key. `counts_hints`: a stand-in fills an owner's slot
+        in a sloppy keyspace, as it did when the write was acknowledged."""
+        counts_hints &= self._cluster.keyspace_of(key).sloppy
         if node in self._cluster.holders(key, node):
             self._fail("10-former-owners-keep", key, f"node {node} gives up what it owns")
         owners = self._cluster.rows(key, node)[0]
         w = min(self._cluster.keyspace_of(key).w, len(owners))
         for version in old.versions:
             attempts = [*self._fates.dots.get(version.write_id, (version.dot,))]
-            if sum(self._has_any(owner, key, version, attempts) for owner in owners) < w:
+            slots = sum(
+                self._has_any(owner, key, version, attempts)
+                or (counts_hints and self._stores.has_handed(owner, key, attempts))
+                for owner in owners
+            )
+            if slots < w:
                 told = f"node {node} gives up {brief_version(version)}"
                 self._fail(
                     "10-former-owners-keep", key, f"{told}, which fewer than {w} owners have"
