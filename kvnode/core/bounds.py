@@ -72,6 +72,9 @@ LOGGED_NAMES_MAX = 4_096
 LOGGED_MS_LEAST = 3_600_000
 """No entry of the conflict log goes sooner, however little room there is."""
 
+LOG_HANDOFF_ENTRIES = 128
+"""Entries of its conflict log that a leaving member reads, and sends, at a time."""
+
 CALLS_PENDING_MAX = 16_384
 """Unary calls that gRPC holds until the node takes them, 13 KB each; past it gRPC cancels them."""
 

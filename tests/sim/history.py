@@ -99,6 +99,8 @@ class Touch:
     """ABSENT: there was nothing to touch, when the last attempt looked."""
     ended_us: int | None = None
     attempts: int = 0
+    ended_ms: int = 0
+    """What the cluster's clock showed by then, at most."""
 
     @property
     def has_met_nothing(self) -> bool:
@@ -106,7 +108,7 @@ class Touch:
         return self.outcome == NOT_APPLIED or (self.outcome == ABSENT and self.attempts < 2)
 
     def is_surely_of(self, write: Write, before_us: int) -> bool:
-        """Say whether it must have met a write, and was over by then."""
+        """Say whether it must have met a write, if that lived, and was over by then."""
         is_over = self.outcome == write.outcome == OK and (self.ended_us or 0) < before_us
         return is_over and (write.ended_us or 0) < self.began_us
 
@@ -188,9 +190,25 @@ class KeyHistory:
             for touch in self.touches
             if not touch.has_met_nothing and touch.stamp > write.stamps[-1]
         ]
-        sure = [touch.stamp for touch in later if touch.is_surely_of(write, known_by_us)]
-        found = {touch.expires_ms for touch in later if touch.stamp >= max(sure, default=0)}
-        return found if sure else found | {own_ms}
+        found = [(write.stamps[-1], own_ms)]
+        for touch in sorted(later, key=lambda touch: touch.stamp):
+            may_be_over = any(0 < at_ms <= touch.ended_ms for _, at_ms in found)
+            may_have_missed = may_be_over and self._has_rival(write, touch)
+            if touch.is_surely_of(write, known_by_us) and not may_have_missed:
+                found = [each for each in found if each[0] == touch.stamp]
+            found.append((touch.stamp, touch.expires_ms))
+        return {at_ms for _, at_ms in found}
+
+    def _has_rival(self, write: Write, touch: Touch) -> bool:
+        """Say whether a touch may have found another value beside this write."""
+        is_plain = not (write.is_explicit or write.may_lose or self.losses_us)
+        return any(
+            not (is_plain and other.outcome == OK and (other.ended_us or 0) < write.began_us)
+            for other in self.writes
+            if other is not write
+            and other.value is not None
+            and other.began_us <= (touch.ended_us or 0)
+        )
 
     @property
     def acknowledged(self) -> list[Write]:

@@ -42,6 +42,19 @@ def test_a_touch_that_found_nothing_in_the_end_may_have_met_the_value_before(
     assert history.expiries(write, 0) == expiries
 
 
+@pytest.mark.parametrize(
+    ("own_ms", "is_explicit", "expiries"),
+    [(100, True, {100, 500}), (100, False, {500}), (300, True, {500})],
+)
+def test_a_touch_may_miss_only_what_had_expired_beside_a_rival(own_ms, is_explicit, expiries):
+    key, history = encode_key("default", b"k"), KeyHistory()
+    history.add(Write(key, b"rival", False, NOTHING_SEEN, 0, stamps=[1], ended_us=1, outcome=OK))
+    write = Write(key, b"v", is_explicit, NOTHING_SEEN, 2, stamps=[2], ended_us=3, outcome=OK)
+    history.add(write)
+    history.touches.append(Touch(4, 3, 500, OK, ended_us=5, attempts=1, ended_ms=200))
+    assert history.expiries(write, own_ms, known_by_us=6) == expiries
+
+
 def test_whoever_changes_what_was_touched_meanwhile_replaces_it() -> None:
     """Two requests of one session: one renews it, the other puts back what it had read."""
     world = Cluster(2, nodes=5)

@@ -39,6 +39,7 @@ class _Touching(Call):
         found = ABSENT if result.shown == b"0" else OK
         touch.outcome = found if error is None else error.outcome
         touch.ended_us = client.cluster.now_us
+        touch.ended_ms = client.cluster.wall_ms + client.cluster.watch.lead_ms
         client.cluster.tell("ended", client.number, touch.outcome, touch.expires_ms)
 
 

@@ -17,8 +17,8 @@ from collections.abc import Iterable
 
 from kvnode.core.background_messages import LogLosers, PeerAsks, PeerTells, TellKeys
 from kvnode.core.batch import Family
-from kvnode.core.bounds import OWN_WRITES_MAX, SETTLING_KEYS_MAX
-from kvnode.core.conflicts.log_handoff import SLICE, is_log_handoff
+from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
+from kvnode.core.conflicts.log_handoff import is_log_handoff
 from kvnode.core.keys import StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -64,7 +64,7 @@ def items_of(events: Iterable[Event]) -> int:
                 count += sum(len(tell.records) for tell in event.tells if type(tell) is TellKeys)
             case Scanned(number, pairs):
                 # What was looked for in the conflict log, and is not there, is written.
-                count += 1 + (SLICE if is_log_handoff(number) else len(pairs or ()))
+                count += 1 + (LOG_HANDOFF_ENTRIES if is_log_handoff(number) else len(pairs or ()))
             case ConflictsRestored():
                 count += 1 + len(event.entries)
             case _:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, NamedTuple, assert_never
+from typing import Any, assert_never
 
 from kvnode.core.antientropy.copies import Copies
 from kvnode.core.antientropy.exchange import (
@@ -31,13 +31,12 @@ from kvnode.core.antientropy.exchange import (
     Mend,
     Page,
     Pause,
-    Shared,
     Step,
     Tally,
     exchange,
 )
 from kvnode.core.antientropy.key_repair import Mender
-from kvnode.core.antientropy.responder import Holdings, PeerFloors, page_of
+from kvnode.core.antientropy.responder import Begun, Holdings, page_of
 from kvnode.core.background_messages import AskHashes, AskKeys, TellHashes, TellKeys
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey
@@ -54,28 +53,6 @@ ANSWER_US = 5_000_000
 _RUNNING_MAX = 8
 _OPEN_MAX = 64
 """With those that pause, which cost nothing meanwhile."""
-
-
-class Begun(NamedTuple):
-    """What must be remembered from before a partition was compared."""
-
-    peer: NodeNumber
-    view: Shared
-    report: bytes
-    """This node's floors."""
-    doubt: int
-    peer_floors: PeerFloors
-    """The peer's floors."""
-    drops: int = 0
-    """How often the partition's floors had been dropped here."""
-    question: int = 0
-    """The id of the question that compared it."""
-    root: int = 0
-    """A guest's: of all that it holds."""
-    since: int = 0
-    """The epoch in which it began, as `Comparisons` counts; 0: no keyspace waits for it."""
-    may_copy: bool = False
-    """Whether whole records are asked for if this node lacks most."""
 
 
 @dataclass(slots=True)
@@ -263,7 +240,7 @@ class Exchanges:
     def _rest(self, run: _Run) -> None:
         """An exchange runs no more: it has ended, or pauses. One that a change waits for has been
         waiting most of the time, unless it had a whole slice of records."""
-        if not (run.begun.doubt or run.begun.since) or run.answer is not None:
+        if not run.begun.is_awaited or run.answer is not None:
             self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
 
     # ---- conversations -------------------------------------------------------------------
@@ -273,8 +250,7 @@ class Exchanges:
             self._on_end(begun, Tally(), False, self._now, self._out)
             return
         tally, trees = Tally(), self._holdings.trees
-        is_urgent = begun.doubt or begun.since or begun.view.guest
-        is_patient = begun.peer_floors.is_proven and not is_urgent
+        is_patient = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy)
         run = _Run(begun, talk, tally, Instant(self._now + ANSWER_US), self._now)
         self._runs[begun.peer, begun.view.partition] = run
@@ -377,7 +353,7 @@ class Exchanges:
         if not run.is_pausing:
             self._rest(run)
         del self._runs[_name(run)]
-        if run.begun.doubt or run.begun.since:
+        if run.begun.is_awaited:
             self._together = min(self._together + 1, _OPEN_MAX)
         is_valid = is_complete and self.is_valid(run.begun)
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)

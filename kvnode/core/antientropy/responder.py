@@ -98,6 +98,33 @@ class PeerFloors(NamedTuple):
     is_proven: bool
 
 
+class Begun(NamedTuple):
+    """What must be remembered from before a partition was compared."""
+
+    peer: NodeNumber
+    view: Shared
+    report: bytes
+    """This node's floors."""
+    doubt: int
+    peer_floors: PeerFloors
+    """The peer's floors."""
+    drops: int = 0
+    """How often the partition's floors had been dropped here."""
+    question: int = 0
+    """The id of the question that compared it."""
+    root: int = 0
+    """A guest's: of all that it holds."""
+    since: int = 0
+    """The epoch in which it began, as `Comparisons` counts; 0: no keyspace waits for it."""
+    may_copy: bool = False
+    """Whether whole records are asked for if this node lacks most."""
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a change waits for it: a newcomer's, or an altered keyspace's."""
+        return bool(self.doubt or self.since)
+
+
 OnHeard = Callable[[NodeNumber, Shared, PeerFloors], None]
 
 

@@ -24,11 +24,11 @@ from typing import assert_never
 
 from kvnode.core.antientropy.copies import Sources
 from kvnode.core.antientropy.exchange import Tally
-from kvnode.core.antientropy.exchanges import ANSWER_US, EXCHANGE_ID, Begun, Exchanges
+from kvnode.core.antientropy.exchanges import ANSWER_US, EXCHANGE_ID, Exchanges
 from kvnode.core.antientropy.former import Former
 from kvnode.core.antientropy.key_repair import Mender
 from kvnode.core.antientropy.progress import Progress
-from kvnode.core.antientropy.responder import Holdings, OnHeard, PeerFloors
+from kvnode.core.antientropy.responder import Begun, Holdings, OnHeard, PeerFloors
 from kvnode.core.background_messages import (
     AskRoots,
     RootAnswer,

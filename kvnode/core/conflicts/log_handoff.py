@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 from kvnode.core.background_messages import KeepLosers, TellLogged
 from kvnode.core.batch import Family, is_end
+from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
 from kvnode.core.conflicts.settling import SETTLE_ID
 from kvnode.core.keys import keyspace_of, partition_of_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
@@ -29,8 +30,6 @@ from kvnode.core.replica.replica import Replica
 
 _ID = SETTLE_ID | 1 << 59
 """The top five bits of ids that belong here, of asks and of scans: a part of settling's."""
-SLICE = 128
-"""Entries that are read, and sent, at a time."""
 ANSWER_US = 2_000_000
 """How long owners are waited for, and until a slice that too few have taken is read again."""
 
@@ -99,7 +98,9 @@ class LogHandoff:
             return
         self._slice = _Slice(self._replica.questions.next(_ID), now)
         self._due_at = Instant(now + ANSWER_US)
-        out.scans.append(Scan(self._slice.id, Family.CONFLICT_LOG, self._at, None, SLICE))
+        out.scans.append(
+            Scan(self._slice.id, Family.CONFLICT_LOG, self._at, None, LOG_HANDOFF_ENTRIES)
+        )
 
     def next_wake(self) -> Instant | None:
         """Return when `on_time` has something to do."""
@@ -129,7 +130,7 @@ class LogHandoff:
 
     def _send(self, slice_: _Slice, pairs: Sequence[Pair], now: Instant, out: Outbox) -> None:
         topology = self._replica.topology
-        slice_.after = None if is_end(pairs, SLICE) else pairs[-1][0] + b"\x00"
+        slice_.after = None if is_end(pairs, LOG_HANDOFF_ENTRIES) else pairs[-1][0] + b"\x00"
         slice_.needs = {}
         boxes: dict[NodeNumber, list[Pair]] = {}
         for name, value in _sound(pairs):
@@ -168,7 +169,9 @@ class LogHandoff:
         scan_id = self._replica.questions.next(_ID)
         self._offered[sender] = scan_id, ask
         first, last = ask.entries[0][0], ask.entries[-1][0]
-        out.scans.append(Scan(scan_id, Family.CONFLICT_LOG, first, last + b"\x00", SLICE))
+        out.scans.append(
+            Scan(scan_id, Family.CONFLICT_LOG, first, last + b"\x00", LOG_HANDOFF_ENTRIES)
+        )
 
     def _take(
         self, sender: NodeNumber, ask: KeepLosers, held: Sequence[Pair] | None, out: Outbox
@@ -178,7 +181,7 @@ class LogHandoff:
         if held is None or self._is_leaving or replica.refuses is not None:
             out.send(sender, TellLogged(ask.id, is_done=False))
             return
-        known_to = ask.entries[-1][0] if is_end(held, SLICE) else held[-1][0]
+        known_to = ask.entries[-1][0] if is_end(held, LOG_HANDOFF_ENTRIES) else held[-1][0]
         names = {name for name, _ in held}
         new = [pair for pair in ask.entries if pair[0] <= known_to and pair[0] not in names]
         for pair in _sound(new):

@@ -22,8 +22,7 @@ from kvnode.core.background_messages import (
     TellPruned,
     TellState,
 )
-from kvnode.core.bounds import SIBLINGS_MAX
-from kvnode.core.conflicts.log_handoff import SLICE
+from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.versions.dvvset import Dot
 from kvproto import peer_pb2
@@ -142,7 +141,11 @@ def _decode_log(row: peer_pb2.LogLosers) -> LogLosers:
 
 def _decode_keep(row: peer_pb2.KeepLosers) -> KeepLosers:
     names = [*row.name]
-    if len(names) != len(row.value) or len(names) > SLICE or names != sorted({*names}):
+    if (
+        len(names) != len(row.value)
+        or len(names) > LOG_HANDOFF_ENTRIES
+        or names != sorted({*names})
+    ):
         raise BadSettling(f"{len(names)} names of {len(row.value)} entries, or out of order")
     return KeepLosers(row.id, tuple(zip(names, row.value, strict=True)))
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.exchanges import EXCHANGE_ID, Begun, Exchanges
-from kvnode.core.antientropy.responder import PeerFloors
+from kvnode.core.antientropy.exchanges import EXCHANGE_ID, Exchanges
+from kvnode.core.antientropy.responder import Begun, PeerFloors
 from kvnode.core.background_messages import AskHashes, AskKeys, TellHashes, TellKeys
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits

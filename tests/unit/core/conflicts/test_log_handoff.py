@@ -8,7 +8,8 @@ import pytest
 
 from kvnode.core.background_messages import KeepLosers, TellLogged
 from kvnode.core.batch import Family
-from kvnode.core.conflicts.log_handoff import ANSWER_US, SLICE, LogHandoff
+from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
+from kvnode.core.conflicts.log_handoff import ANSWER_US, LogHandoff
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Scanned, Status
@@ -28,7 +29,7 @@ LEAVING = replace(
 )
 KEY = encode_key("default", b"k")
 OWNERS = LEAVING.row(partition_of_key(KEY, LEAVING.partition_bits), 3)
-ENTRIES = [entry(KEY, ms) for ms in range(2 * SLICE + 10)]
+ENTRIES = [entry(KEY, ms) for ms in range(2 * LOG_HANDOFF_ENTRIES + 10)]
 
 
 class Members:
