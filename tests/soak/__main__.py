@@ -159,6 +159,8 @@ def main(words: Sequence[str] | None = None) -> int:
     if unknown := [name for name in chosen if name not in names]:
         parser.error(f"no job {unknown[0]!r}; there are {', '.join(names)}")
     os.environ[SHARE] = str(asked.share)
+    # Without bytecode each start of a node compiles it, for seconds, beside what is measured.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     rows = []
     for name in chosen:
         for number in range(asked.runs or names[name].runs):

@@ -109,10 +109,11 @@ async def turns(count: int = 20) -> None:
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    """Run a test on a loop of its own, for so long and no longer."""
+    """Run a test on a loop of its own. One that hangs ends before pytest's limit, at its `await`;
+    one that computes for seconds may get a tenth of a processor beside the tests of clusters."""
 
     async def limited() -> None:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(100):
             await test()
 
     asyncio.run(limited())

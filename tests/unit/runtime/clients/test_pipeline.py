@@ -49,7 +49,6 @@ def test_what_fits_neither_the_running_set_nor_the_queue_is_refused_at_once() ->
                 assert failure.retry_after_ms > 0
             assert answer.waiting == 1
             auto_sync(site)
-            site.sync()
             done: list[int] = []
             while len(done) < 3:
                 done += (await heard(talk)).puts.id

@@ -57,12 +57,17 @@ async def asked(talk: Talk, request: Any) -> kv_pb2.PipelineResponse:
 
 
 def auto_sync(site: Site) -> None:
-    """Make what is written durable as soon as somebody waits for it."""
+    """Make what is written durable as soon as somebody waits for it, or does so already.
+
+    A single `site.sync()` may come too soon: a large value is written only after a thread had it.
+    """
 
     def sync(_: Position) -> None:
         asyncio.get_running_loop().call_soon(site.sync)
 
     site.pump._request_sync = sync
+    if site.syncs:
+        site.sync()
 
 
 def stream_of(site: Site) -> ClientStream:
@@ -263,7 +268,7 @@ def test_who_has_said_all_still_gets_what_he_is_owed() -> None:
 
 def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None:
     async def test() -> None:
-        async with Site(ALONE, operations_per_client=4) as site:
+        async with Site(ALONE, operations_per_client=4, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
             await talk.say(frame(puts=4))
             answer = await asked(talk, frame(gets=2, puts=2))
@@ -275,9 +280,8 @@ def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None
             outcomes = {failure.id: failure.outcome for failure in answer.failures}
             assert outcomes[1] == kv_pb2.OUTCOME_NONE
             assert outcomes[101] == kv_pb2.NOT_APPLIED
-            site.sync()
-            assert sorted((await heard(talk)).puts.id) == [101, 102, 103, 104]
             auto_sync(site)
+            assert sorted((await heard(talk)).puts.id) == [101, 102, 103, 104]
             assert list((await asked(talk, frame(puts=1))).puts.id) == [101]
 
     run(test)
@@ -294,9 +298,8 @@ def test_beyond_the_bytes_that_a_client_may_have_in_flight_it_is_refused_until_a
             assert answer.failures[0].message == (
                 "more than 1,048,576 bytes of this client in flight"
             )
-            site.sync()
-            assert list((await heard(talk)).puts.id) == [101]
             auto_sync(site)
+            assert list((await heard(talk)).puts.id) == [101]
             assert list((await asked(talk, frame(puts=1, value=large))).puts.id) == [101]
 
     run(test)
@@ -317,9 +320,8 @@ def test_beyond_the_bytes_that_all_clients_may_have_in_flight_each_is_refused() 
             status, told = await Unary(site).refused("Put", request)
             assert status is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert (told.code, told.message) == (failure.code, failure.message)
-            site.sync()
-            assert list((await heard(first)).puts.id) == [101]
             auto_sync(site)
+            assert list((await heard(first)).puts.id) == [101]
             assert list((await asked(second, frame(puts=1, value=large))).puts.id) == [101]
             assert (await Unary(site).call("Put", request)).acked_by
             assert site.clients._asked.free == 1 << 20
