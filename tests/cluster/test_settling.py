@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import kvclient
+import kvclient.testing
 from tests.support.nodes import Nodes, until
 
 Cluster = Callable[..., Nodes]
@@ -80,3 +81,19 @@ def test_a_conflict_with_an_owner_away_waits_for_it(cluster: Cluster) -> None:
         nodes.start("n3")
         until(lambda: len(settled(db, "k")) == 1, within_s=_WITHIN_S)
         assert db.get("k") == b"right"
+
+
+def test_a_loser_is_told_of_after_the_node_that_logged_it_has_left() -> None:
+    single = "[keyspace.single]\nn = 1\nr = 1\nw = 1\n"
+    keys = [f"k{number}" for number in range(64)]
+    with kvclient.testing.Cluster(4, settings=single + _BRISK) as nodes, nodes.client() as db:
+        space = db.keyspace("single")
+        for key in keys:
+            tear(space, key)
+        until(lambda: settled(db, *keys), within_s=_WITHIN_S)
+        assert nodes.metric("n4", "conflict_log_entries") > 0
+        nodes.change("remove n4")
+        assert nodes.running == ("n1", "n2", "n3")
+        assert [[one.value for one in found.siblings] for found in settled(db, *keys)] == [
+            [b"left"]
+        ] * len(keys)

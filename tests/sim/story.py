@@ -4,7 +4,7 @@ What it decides: nothing. Events are kept as they came, and made into words only
 What happens to machines and links (kills, wipes, cuts, starts) is kept once, and told among the
 events of each key that those machines own or keep for others.
 Laws: of a key the newest `KEPT` events are kept, and how many went before is said; telling changes
-nothing. Its tests are tests/sim/test_checks.py.
+nothing. Its tests are tests/sim/test_story.py.
 """
 
 from __future__ import annotations

@@ -1,15 +1,13 @@
-"""Each invariant's check fires on a planted violation, by its own name, and tells the story.
+"""Each invariant's check fires on a planted violation, by its own name.
 
-What is planted is told to the watch of a cluster that is sound otherwise: a store that is about to
-hold something, a message, an answer, what a client heard. Nothing is patched in the store's code
-here; that is what mutants do (tests/sim/mutants.py).
+What is planted is told to the watch of a cluster that is sound otherwise (tests/sim/staged.py): a
+store that is about to hold something, a message, an answer, what a client heard.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -17,151 +15,27 @@ import pytest
 from kvnode.core.background_messages import Fence, Prune
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.conflicts.pruning import digest
-from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
-from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (
-    ClientGet,
-    ClientPut,
-    GetResult,
     Instant,
-    PutResult,
     ReplicaWrite,
     WriteKind,
 )
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
-from kvnode.core.replica.sibling_limit import CROWDED_OUT
-from kvnode.core.ring.topology import Keyspace, Resolve, Stage, Transfer
-from kvnode.core.versions.context import seal_context
-from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, Record, Vote
-from kvnode.core.versions.hlc import wall_ms
+from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, Vote
 from kvnode.core.versions.record import encode
-from tests.sim.checks import NOT_APPLIED, OK, Read, Write
+from tests.sim.checks import NOT_APPLIED
 from tests.sim.client import Client
-from tests.sim.cluster import CLUSTER_KEY, Cluster
 from tests.sim.invariants import check_bounds, check_core, check_full, check_kept, check_phase
-from tests.sim.story import KEPT, Broken
-from tests.unit.core.builders import record, stamp, tombstone, version, write_id
-
-STRICT = Keyspace(name="default", sloppy=False)
-SLOPPY = Keyspace(name="default")
-SIBLINGS = Keyspace(name="default", sloppy=False, resolve=Resolve.SIBLINGS)
-NAME = encode_key("default", b"k")
-
-
-class World:
-    """A sound cluster, and what is told of it to its watch."""
-
-    def __init__(self, seed: int, keyspace: Keyspace = STRICT) -> None:
-        self.cluster = Cluster(seed, keyspace=keyspace)
-        self.cluster.run(2_000_000)
-        self.watch = self.cluster.watch
-        self.owners = self.cluster.owners(NAME)
-        self._requests = 0
-
-    def stores(self, node: int, *changes: tuple[Family, bytes, bytes | None]) -> None:
-        """Have a node store something, durably."""
-        batch = WriteBatch()
-        for family, name, data in changes:
-            if data is None:
-                batch.delete(family, name)
-            else:
-                batch.put(family, name, data)
-        disk = self.cluster.hosts[node].disk
-        self.watch.on_write(node, disk, batch)
-        disk.write(batch)
-        disk.flush()
-
-    def holds(self, node: int, state: Record | None) -> None:
-        """Have an owner store this record; None: remove what it holds."""
-        data = None if state is None else encode(NAME, state)
-        self.stores(node, (Family.RECORDS, NAME, data))
-
-    def hints(self, node: int, owner: int, state: Record | None) -> None:
-        """Have a stand-in keep this for an owner; None: delete what it keeps."""
-        value = None if state is None else encode_hint(Hint(0, 2, encode(NAME, state)))
-        self.stores(node, (Family.HINTS, hint_key(owner, NAME), value))
-
-    def writes(
-        self,
-        name: str,
-        *,
-        deletes: bool = False,
-        seen: Context = NOTHING_SEEN,
-        is_explicit: bool = False,
-        ms: int = 0,
-        expires_ms: int = 0,
-        lasts_us: int = 1_000,
-        outcome: str = OK,
-        at: tuple[int, ...] | None = None,
-        client: int | None = None,
-    ) -> Write:
-        """Have a client write the version of that name (see `builders.version`), and some owners
-        (all) hold it; by default its caller hears `ok`."""
-        now_us = self.cluster.now_us
-        value = None if deletes else name.encode()
-        write = Write(NAME, value, is_explicit, seen, now_us, [write_id(name)], [stamp(ms)])
-        write.client = client
-        self.watch.began(write)
-        made = (tombstone if deletes else version)(
-            name, ms=ms, key=NAME, is_explicit=is_explicit, expires_ms=expires_ms
-        )
-        for node in self.owners if at is None else at:
-            self.holds(node, record(made, seen=_over(seen, made.dot)))
-        self.cluster.run(lasts_us)
-        write.outcome, write.ended_us = outcome, self.cluster.now_us
-        write.acked_dot = made.dot
-        self.watch.ended(write)
-        self.cluster.run(1_000)
-        return write
-
-    def reads(
-        self,
-        value: bytes | None,
-        *,
-        seen: Context,
-        told: tuple[bytes | None, ...] = (),
-        client: int | None = None,
-    ) -> None:
-        """Have a client read this."""
-        read = Read(NAME, self.cluster.now_us, OK, value, seen, frozenset((value, *told)))
-        read.client = client
-        self.watch.began(read)
-        self.cluster.run(1_000)
-        self.watch.ended(read)
-
-    def is_told_ok(self, name: str, seen: Context, *, by: tuple[int, ...] = ()) -> None:
-        """Have a node tell a client that its write of that name is ok, by whom (two owners)."""
-        self._requests += 1
-        put = ClientPut(
-            self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, False, False,
-            name.encode(), write_id(name), stamp(), 0,
-        )  # fmt: skip
-        sealed = seal_context(CLUSTER_KEY, NAME, seen)
-        self.watch.on_request(self.owners[0], 1, put)
-        acked = by or self.owners[:2]
-        self.watch.on_answer(self.owners[0], 1, PutResult(put.id, sealed, acked, 0))
-
-    def is_shown(self, value: bytes, seen: Context) -> None:
-        """Have a node show a value to a client."""
-        self._requests += 1
-        get = ClientGet(self._requests, NAME, STRICT, 2, Instant(1 << 60), NOTHING_SEEN, b"", False)
-        sealed = seal_context(CLUSTER_KEY, NAME, seen)
-        self.watch.on_request(self.owners[0], 1, get)
-        self.watch.on_answer(self.owners[0], 1, GetResult(get.id, value, sealed, 0, 0, None))
-
-
-def _over(seen: Context, dot: Dot) -> Context:
-    vector = dict(seen.vector)
-    vector[dot.actor] = max(dot.counter, vector.get(dot.actor, 0))
-    return Context(vector, seen.dots)
-
-
-def ctx(*dots: str) -> Context:
-    """Return the context up to these dots."""
-    return record(*(version(name, key=NAME) for name in dots)).context
-
-
-# ---- what is planted ---------------------------------------------------------------------------
+from tests.sim.staged import (
+    NAME,
+    World,
+    ctx,
+    holds_unseen,
+    neighbour,
+    raise_floors,
+)
+from tests.sim.story import Broken
+from tests.unit.core.builders import record, tombstone, version, write_id
 
 
 def a_dot_names_two_payloads(world: World) -> None:
@@ -172,7 +46,7 @@ def a_dot_names_two_payloads(world: World) -> None:
 
 def a_dot_names_writes_of_two_keys(world: World) -> None:
     world.holds(world.owners[0], record(version("a1", key=NAME)))
-    other = _neighbour(world.cluster)
+    other = neighbour(world.cluster)
     data = encode(other, record(version("a1", key=other)))
     world.stores(world.owners[0], (Family.RECORDS, other, data))
 
@@ -221,13 +95,13 @@ def a_record_is_pruned_that_was_not_told_of(world: World) -> None:
 
 def a_live_record_is_removed(world: World) -> None:
     world.holds(world.owners[0], record(version("a1", key=NAME)))
-    _raise_floors(world, "a1")
+    raise_floors(world, "a1")
     world.holds(world.owners[0], None)
 
 
 def a_tombstone_is_reaped_at_once(world: World) -> None:
     world.holds(world.owners[0], record(tombstone("a1", key=NAME)))
-    _raise_floors(world, "a1", at=world.owners[:1])
+    raise_floors(world, "a1", at=world.owners[:1])
     world.holds(world.owners[0], None)
 
 
@@ -410,7 +284,7 @@ def a_replaced_version_is_alive(world: World) -> None:
 
 def what_is_left_goes_by_the_order_of_repair(world: World) -> None:
     """Two owners hold other bytes under one dot: whichever came first stays."""
-    _holds_unseen(world, *(record(version("a1", value, key=NAME)) for value in (b"x", b"y")))
+    holds_unseen(world, *(record(version("a1", value, key=NAME)) for value in (b"x", b"y")))
     check_phase(world.cluster)
 
 
@@ -430,7 +304,7 @@ def an_operation_is_under_way(world: World) -> None:
 
 def a_floor_passes_what_lives(world: World) -> None:
     world.writes("a1", at=world.owners[:1])
-    _raise_floors(world, "a1", at=world.owners[1:])
+    raise_floors(world, "a1", at=world.owners[1:])
     check_phase(world.cluster)
 
 
@@ -547,37 +421,12 @@ PLANTED: tuple[tuple[Plant, str], ...] = (
 )
 
 
-def _raise_floors(world: World, name: str, *, at: tuple[int, ...] | None = None) -> None:
-    for node in world.owners if at is None else at:
-        life = world.cluster.hosts[node].life
-        assert life is not None
-        partition = life.replica.trees.partition_of(NAME)
-        life.replica.floors.add(partition, version(name, key=NAME).dot)
-
-
-def _holds_unseen(world: World, *states: Record) -> None:
-    """Have each owner's disk hold one of these, and the watch know of none."""
-    world.writes("a1", at=())
-    for node, state in zip(world.owners, states, strict=False):
-        batch = WriteBatch()
-        batch.put(Family.RECORDS, NAME, encode(NAME, state))
-        world.cluster.hosts[node].disk.write(batch)
-
-
 def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
     """Have the trees of these nodes show a record that no store has."""
     for node in nodes:
         life = world.cluster.hosts[node].life
         assert life is not None
         life.replica.trees.note(NAME, None, encode(NAME, record(version("a1", key=NAME))))
-
-
-def _neighbour(cluster: Cluster) -> StorageKey:
-    """Return another key of the same partition."""
-    bits = 64 - cluster.topology.partition_bits
-    names = (encode_key("default", b"%d" % number) for number in range(1_000))
-    place = int.from_bytes(NAME[:8], "big") >> bits
-    return next(name for name in names if int.from_bytes(name[:8], "big") >> bits == place)
 
 
 @pytest.mark.parametrize(("plant", "name"), PLANTED, ids=lambda each: getattr(each, "__name__", ""))
@@ -588,272 +437,6 @@ def test_what_is_planted_is_found_by_its_name(plant: Plant, name: str, seed: int
     assert str(seed) in str(found.value)
 
 
-def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: int) -> None:
-    """One owner saw a write superseded, of which two others hold an attempt each."""
-    world = World(seed)
-    heir, one, duplicate = (
-        version(name, key=NAME, is_explicit=True, write_id=write_id(write))
-        for name, write in (("c1", "c1"), ("a1", "a1"), ("b1", "a1"))
-    )
-    _holds_unseen(world, record(heir, seen=ctx("a1", "c1")), record(one), record(duplicate))
-    check_phase(world.cluster)
-
-
-def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -> None:
-    world = World(seed)
-    node, partition = world.owners[0], world.cluster.partition_of(NAME)
-    life = world.cluster.hosts[node].life
-    assert life is not None
-    name = struct.pack(">IQ", partition, 1)
-    world.stores(node, (Family.FLOORS, name, struct.pack("<BQ", 1, 2)))
-    life.replica.floors.drop(partition)
-    world.stores(node, (Family.FLOORS, name, None))
-    has_seen = world.watch.steps.has_floor_seen
-    assert has_seen(node, NAME, ctx("b1"))
-    for counter in (1, 2):
-        life.replica.floors.add(partition, Dot(1, counter))
-    assert has_seen(node, NAME, ctx("a2"))
-    assert not has_seen(node, NAME, ctx("b1"))
-
-
-def test_a_damaged_record_excuses_its_own_leaf_of_a_tree_and_no_other(seed: int) -> None:
-    world = World(seed)
-    assert Client(world.cluster, 1).put(b"k", b"v", w=3).outcome == OK
-    host = world.cluster.hosts[world.owners[0]]
-    host.disk.garble(Family.RECORDS, NAME)
-    host.check_trees()
-    trees, other = host.life.replica.trees, _neighbour(world.cluster)
-    assert trees.leaf_of(other) != trees.leaf_of(NAME)
-    trees.note(other, None, encode(other, record(version("a1", key=other))))
-    trees.census.change(-1)
-    with pytest.raises(AssertionError, match=f"node {host.number}: "):
-        host.check_trees()
-
-
-def test_what_was_reaped_counts_as_unknown_only_once_no_owner_has_its_floors(seed: int) -> None:
-    world = World(seed)
-    steps, partition = world.watch.steps, world.cluster.partition_of(NAME)
-    _raise_floors(world, "a1")
-    steps.reaped[NAME] = ctx("a1")
-    *dropping, last = world.owners
-    world.cluster.hosts[last].kill()
-    for node in dropping:
-        world.cluster.hosts[node].life.replica.floors.drop(partition)
-        steps.on_begun(node)
-    assert steps.unknown == {}  # it may come back
-    world.watch.on_gone(last)
-    assert steps.unknown == {NAME: ctx("a1")}
-
-
-def test_a_hint_may_go_once_any_flush_has_synced_what_w_owners_hold(seed: int) -> None:
-    """Not only one that a turn asked for: where a topology is kept, all of the log is synced."""
-    world = World(seed)
-    away, *others = world.owners
-    stand_in = next(node for node in world.cluster.hosts if node not in world.owners)
-    state = record(version("a1", key=NAME))
-    world.hints(stand_in, away, state)
-    for node in others:
-        world.holds(node, state)
-    world.hints(stand_in, away, None)
-
-
-def test_an_ok_is_judged_by_the_owners_that_its_coordinator_knew(seed: int) -> None:
-    """It is on its way to another node, whose client it is for, as that one hears of a new row."""
-    world = World(seed)
-    cluster, topology = world.cluster, world.cluster.topology
-    others = [node for node in cluster.hosts if node not in world.owners]
-    for owner in world.owners:
-        cluster.network.clog(owner, others[0], 50_000)
-    write = Client(cluster, 1).put(b"k", b"v", at=others[0], wait=False)
-    cluster.run(25_000)
-    held = world.watch.stores.held
-    assert all((owner, Family.RECORDS, NAME) in held for owner in world.owners)
-    assert write.outcome is None
-    row = (world.owners[0], *others)
-    moving = Transfer(cluster.partition_of(NAME), row, Stage.FILLING, topology.epoch + 1)
-    cluster.follow(others[0], replace(topology, epoch=topology.epoch + 1, transfers=(moving,)))
-    assert cluster.run(50_000, until=lambda: write.outcome == OK)
-
-
-def test_a_sound_history_breaks_nothing(seed: int) -> None:
-    world = World(seed)
-    world.writes("a1")
-    world.reads(b"a1", seen=ctx("a1"))
-    world.writes("a2", seen=ctx("a1"), ms=1)
-    world.is_told_ok("a2", ctx("a2"))
-    world.is_shown(b"a2", ctx("a2"))
-    world.writes("a3", deletes=True, seen=ctx("a2"), ms=2)
-    world.reads(None, seen=ctx("a3"))
-    check_kept(world.cluster, NAME)
-    check_phase(world.cluster)
-
-
-def test_a_loser_that_was_logged_may_give_way_to_a_write_of_the_same_millisecond(seed: int) -> None:
-    world = World(seed)
-    lost, won, new = (
-        version(name, ms=ms, key=NAME, is_explicit=True)
-        for name, ms in (("a1", 1), ("b1", 2), ("c1", 3))
-    )
-    both, node = record(lost, won), world.owners[0]
-    at_ms = wall_ms(new.timestamp)
-    entry = entry_of(both, NAME, time_ms=at_ms, winner=won.dot, loser=lost.dot, rule="a test")
-    world.holds(node, both)
-    world.stores(node, (Family.CONFLICT_LOG, *encode_entry(entry)))
-    world.holds(node, record(won, new, seen=ctx("a1", "b1", "c1")))
-
-
-@pytest.mark.parametrize(("plain_ms", "is_sound"), [(3, True), (1, False)])
-def test_a_put_that_is_crowded_out_in_its_own_turn_has_replaced_what_is_older(
-    seed: int, plain_ms: int, is_sound: bool
-) -> None:
-    world = World(seed)
-    node = world.owners[0]
-    plain, new = (
-        version("a2", ms=plain_ms, key=NAME),
-        version("a3", ms=4, key=NAME, is_explicit=True),
-    )
-    entry = entry_of(
-        record(plain, new), NAME, time_ms=4, winner=new.dot, loser=plain.dot, rule=CROWDED_OUT
-    )
-    world.holds(node, record(version("a1", ms=2, key=NAME, is_explicit=True)))
-    stored = (Family.RECORDS, NAME, encode(NAME, record(new)))
-    with nullcontext() if is_sound else pytest.raises(Broken, match="1-nothing-vanishes"):
-        world.stores(node, (Family.CONFLICT_LOG, *encode_entry(entry)), stored)
-
-
-def test_a_sloppy_keyspace_may_miss_what_stand_ins_hold_until_all_is_healed(seed: int) -> None:
-    world = World(seed, SLOPPY)
-    world.writes("a1")
-    world.writes("a2", ms=1)
-    world.reads(b"a1", seen=ctx("a1"))
-    world.watch.healed_us = world.cluster.now_us
-    with pytest.raises(Broken, match="5-read-is-current"):
-        world.reads(b"a1", seen=ctx("a1"))
-
-
-def test_a_put_that_was_replaced_at_stand_ins_binds_no_read(seed: int) -> None:
-    world = World(seed, SLOPPY)
-    world.writes("a1")
-    world.writes("a2", ms=1)
-    world.watch.healed_us = world.cluster.now_us
-    with pytest.raises(Broken, match="5-read-is-current"):
-        world.reads(b"a1", seen=ctx("a1"))
-    heir = Write(NAME, b"a3", True, ctx("a2"), world.cluster.now_us, [write_id("a3")], [1])
-    world.watch.began(heir)
-    world.reads(b"a1", seen=ctx("a1"))
-
-
-def test_siblings_are_all_told_of(seed: int) -> None:
-    world = World(seed, SIBLINGS)
-    world.writes("a1", is_explicit=True)
-    rival = version("b1", key=NAME, is_explicit=True)
-    both = record(version("a1", key=NAME, is_explicit=True), rival)
-    write = Write(NAME, b"b1", True, NOTHING_SEEN, world.cluster.now_us, [write_id("b1")], [1])
-    world.watch.began(write)
-    for node in world.owners:
-        world.holds(node, both)
-    world.cluster.run(1_000)
-    write.outcome, write.ended_us = OK, world.cluster.now_us
-    world.watch.ended(write)
-    world.cluster.run(1_000)
-    world.reads(b"b1", seen=both.context, told=(b"a1",))
-    with pytest.raises(Broken, match=r"5-read-is-current.*b'a1' was acknowledged"):
-        world.reads(b"b1", seen=both.context)
-
-
-def test_a_story_tells_every_event_in_order(seed: int) -> None:
-    world = World(seed)
-    world.writes("a1")
-    world.holds(world.owners[0], record(version("a2", ms=1, key=NAME)))
-    lines = world.cluster.stories.tell(NAME).splitlines()
-    assert [line.split()[2] for line in lines] == ["store", "store", "store", "end", "store"]
-    assert "0001:1=b'a1'" in lines[0] and "0001:2=b'a2'" in lines[-1]
-
-
-def test_a_story_tells_what_was_answered_and_by_whom(seed: int) -> None:
-    world = World(seed)
-    client = Client(world.cluster, 1)
-    client.put(b"k", b"v", at=world.owners[0])
-    client.get(b"k", at=world.owners[0], r=3)
-    lines = world.cluster.stories.tell(NAME).splitlines()
-    told = [line.split("s  ", 1)[1] for line in lines]
-    a, b, c = world.owners
-    for owner in (b, c):
-        assert any(line.startswith(f"reply {owner} {a} DONE") for line in told)
-    assert any(line.startswith(f"answer {a} ") and "ok, held by" in line for line in told)
-    assert any(line.startswith(f"answer {a} ") and "reads b'v'" in line for line in told)
-    assert told[-1] == "end of client 1: ok, b'v'"
-
-
-def test_a_story_tells_what_became_of_the_machines_that_it_concerns(seed: int) -> None:
-    world = World(seed)
-    cluster = world.cluster
-    other = next(node for node in cluster.hosts if node not in world.owners)
-    for node in (world.owners[1], other):
-        cluster.hosts[node].kill()
-        cluster.hosts[node].wipe()
-        cluster.hosts[node].start()
-    cluster.cut(world.owners[0], other)
-    world.writes("a1", at=world.owners[:1])
-    lines = cluster.stories.tell(NAME, world.owners).splitlines()
-    assert [line.split()[2] for line in lines] == ["kill", "wipe", "start", "cut", "store", "end"]
-
-
 def test_owners_that_differ_are_told_with_the_story_of_the_first_key_that_does(seed: int) -> None:
     with pytest.raises(Broken, match=r"8-core-is-equal: .*\nstory of b'k' of .*\n.* store "):
         the_core_differs(World(seed))
-
-
-def test_a_long_story_says_what_it_leaves_out(seed: int) -> None:
-    world = World(seed)
-    for _ in range(KEPT + 100):
-        world.cluster.stories.note(NAME, 1, "event", ("again",))
-    assert world.cluster.stories.tell(NAME).startswith("100 earlier events are left out\n")
-
-
-def test_what_went_with_its_whole_partition_has_not_vanished() -> None:
-    world = World(1)
-    world.writes("a1")
-    node = next(node for node in world.cluster.hosts if node not in world.owners)
-    world.holds(node, record(version("a1", key=NAME)))  # as a former owner does
-    batch = WriteBatch()
-    batch.delete_range(Family.RECORDS, b"", None)
-    state = record(version("b1", key=NAME))
-    batch.put(Family.RECORDS, NAME, encode(NAME, state))
-    world.watch.on_write(node, world.cluster.hosts[node].disk, batch)
-    assert world.watch.stores.held[node, Family.RECORDS, NAME].record == state
-
-
-def test_what_its_own_turn_replaced_is_as_durable_as_what_replaced_it(seed: int) -> None:
-    world = World(seed)
-    world.writes("a1", at=(), outcome="uncertain")
-    first, second, _ = world.owners
-    data = encode(NAME, record(version("a1", key=NAME)))
-    write = ReplicaWrite(7, NAME, data, Instant(1 << 60), WriteKind.WRITE, 0)
-    world.watch.on_sent(first, second, [write])
-    world.writes("b1", at=(first,), seen=ctx("a1"), outcome="uncertain")
-
-    world.is_shown(b"a1", ctx("a1"))
-
-
-def test_a_copy_may_go_whose_write_others_have_by_another_attempt(seed: int) -> None:
-    world = World(seed)
-    world.writes("a1")
-    retry = version("a1", key=NAME)._replace(dot=Dot(7, 1))
-    world.watch.fates.note_version(NAME, retry)
-    guest = next(node for node in world.cluster.hosts if node not in world.owners)
-
-    world.watch.steps.on_given_up(guest, NAME, record(retry))
-
-
-def test_what_was_replaced_by_a_write_that_was_replaced_before_they_met_has_not_vanished() -> None:
-    world = World(1)
-    a, *others = world.owners
-    world.writes("a1", is_explicit=True, at=(a,))
-    world.writes("b1", is_explicit=True, seen=ctx("a1"), at=(*others,))
-    heir = Write(NAME, b"b2", True, ctx("b1"), world.cluster.now_us, [write_id("b2")], [1])
-    world.watch.began(heir)
-    last = record(version("b2", key=NAME, is_explicit=True), seen=ctx("a1", "b2"))
-    for node in (*others, a):
-        world.holds(node, last)
-    assert world.watch.stores.held[a, Family.RECORDS, NAME].record == last
