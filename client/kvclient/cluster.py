@@ -318,7 +318,8 @@ class Cluster:
             said = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
             # Of another cluster's node that has taken a member's address they say nothing.
             own = [each for each in said.values() if each and each.cluster_id == self.cluster_id]
-            are_kept = len(own) < len(said) or any(each.pending_hints for each in own)
+            keeps = any(each.pending_hints or each.holds_unread for each in own)
+            are_kept = keeps or len(own) < len(said)
         finally:
             self.engine.on_hints(self._loop.time(), are_kept=are_kept)
 

@@ -4,10 +4,8 @@ Decides and never acts: it is told the time, is handed its randomness, fills the
 finishes operations. Laws: each operation is finished exactly once, by its deadline; all attempts of
 a put share one write id and one stamp, unless it is redone above a newer version; `pending` holds
 exactly the unfinished operations.
-Tests: tests/unit/client/test_engine.py.
-Source: docs/client.md.
-Left out: where attempts go (`attempts`), frames and sockets (`codec`, `stream`), discovery
-(`cluster`).
+Tests: tests/unit/client/test_engine.py. Source: docs/client.md. Left out: where attempts go
+(`attempts`), frames and sockets (`codec`, `stream`), discovery (`cluster`).
     submit --choose--> queued on a lane --frame--> unanswered --answer--> finished
               ^              |                        |  |
               |              |  lane broken or silent |  '--refused--> finished, or after a wait
@@ -85,7 +83,7 @@ class Engine:
         self._attempts = Attempts(
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
-        self._losses = Losses(ask_for_hints=ask_for_hints, on_loss=on_loss, bounds=bounds)
+        self._losses = Losses(self.router, bounds, ask_for_hints=ask_for_hints, on_loss=on_loss)
         self._counting = Counting(self, self.clock, random_bytes)
         self._next_id = 1
         self._alarm_at = math.inf

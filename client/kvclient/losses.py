@@ -11,10 +11,12 @@ answered and none has it:
 
 What is acknowledged is at an owner, or a hint on its way to one. So a read that all owners have
 answered, begun after no node had a hint left, has found all that there is, and the session takes
-that for what it has seen of the key.
+that for what it has seen of the key. Copies that move, or are a former owner's, count as hints do:
+reads do not ask for them.
 
-Laws: nothing is given up while any node is away, keeps a hint or is unproven; one question to the
-members is under way at a time; it begins after what it is about was refused.
+Laws: nothing is given up while any node is away, keeps a hint or is unproven, nor if the topology
+has changed since the members were asked; one question to them is under way at a time; it begins
+after what it is about was refused.
 Tests: tests/unit/client/test_losses.py, tests/sim/test_put_back.py.
 Left out: asking the members (`cluster`).
 """
@@ -22,10 +24,12 @@ Left out: asking the members (`cluster`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from kvclient.bounds import Bounds
 from kvclient.operation import GET_EXPLAIN, Operation
 from kvclient.retry import Refusal
+from kvclient.routing import Router
 from kvclient.session import Session
 from kvproto import kv_pb2 as pb
 
@@ -37,24 +41,29 @@ class Losses:
     """Reads that all owners of their key refuse for what their session has seen.
 
     Args:
+        router: knows the topology.
         ask_for_hints: has every member say whether it keeps any; `on_hints` hears of it.
         on_loss: told of each key whose session has seen more than there is.
     """
 
     def __init__(
         self,
+        router: Router,
+        bounds: Bounds,
         *,
         ask_for_hints: Callable[[], None],
         on_loss: Callable[[Operation], None],
-        bounds: Bounds,
     ) -> None:
         self._ask_for_hints = ask_for_hints
         self._on_loss = on_loss
+        self._router = router
         self._bounds = bounds
         self._refused: dict[int, Operation] = {}
         """Those that the next question will be about. Some may have ended meanwhile."""
         self._asked: dict[int, Operation] = {}
         """Those that the question under way is about."""
+        self._asked_in = 0
+        """The epoch in which it began."""
         self._found: list[Operation] = []
 
     def on_refusal(self, operation: Operation, refusal: Refusal, owners: Iterable[str]) -> None:
@@ -66,14 +75,13 @@ class Losses:
 
     def on_hints(self, *, are_kept: bool) -> list[Operation]:
         """The members have answered; `are_kept`: or one has not. Returns reads to begin."""
-        asked, self._asked = self._asked, {}
+        asked, self._asked, epoch = self._asked, {}, self._asked_in
         self._ask()
         if are_kept:
             return []
         # One that was begun anew meanwhile has another id, and asks for less.
-        return [
-            self._witness(op) for number, op in asked.items() if not op.is_done and op.id == number
-        ]
+        left = (op for number, op in asked.items() if not op.is_done and op.id == number)
+        return [self._witness(op, epoch) for op in left]
 
     def take_found(self) -> list[Operation]:
         """Return reads to begin anew: their session now asks for no more than there is."""
@@ -83,19 +91,20 @@ class Losses:
     def _ask(self) -> None:
         if self._refused and not self._asked:
             self._asked, self._refused = self._refused, {}
+            self._asked_in = self._router.epoch
             self._ask_for_hints()
 
-    def _witness(self, operation: Operation) -> Operation:
+    def _witness(self, operation: Operation, epoch: int) -> Operation:
         """Return a read of the same key, by somebody who has seen nothing."""
         witness = Operation(operation.keyspace, operation.key, is_put=False, flags=GET_EXPLAIN)
         witness.session = Session(bounds=self._bounds)
         witness.deadline = operation.deadline
-        witness.waiter = _Witnessed(operation, self._on_witness)
+        witness.waiter = _Witnessed(operation, partial(self._on_witness, epoch))
         return witness
 
-    def _on_witness(self, operation: Operation, witness: Operation) -> None:
+    def _on_witness(self, epoch: int, operation: Operation, witness: Operation) -> None:
         session = operation.session
-        if session is not None and _has_heard_all(witness):
+        if session is not None and epoch == self._router.epoch and _has_heard_all(witness):
             place = operation.keyspace, operation.key, operation.partition
             unmet = operation.context, operation.watermark
             if session.renounce(*place, unmet=unmet, found=witness.seen):

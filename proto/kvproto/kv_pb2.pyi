@@ -1858,6 +1858,7 @@ class Status(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     WHY_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
+    HOLDS_UNREAD_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -1887,6 +1888,8 @@ class Status(_message.Message):
     """it takes no requests now; empty: it does"""
     free_bytes: _builtins.int
     """of its disk"""
+    holds_unread: _builtins.bool
+    """copies move, or it has some of a former owner: reads may not ask for these"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
     def __init__(
@@ -1912,10 +1915,11 @@ class Status(_message.Message):
         cluster_id: _builtins.bytes = ...,
         why: _builtins.str = ...,
         free_bytes: _builtins.int = ...,
+        holds_unread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "epoch", b"epoch", "free_bytes", b"free_bytes", "hlc", b"hlc", "incarnation", b"incarnation", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "epoch", b"epoch", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

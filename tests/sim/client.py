@@ -293,7 +293,11 @@ class Client:
 
         def ask(host: Host) -> None:
             life, is_cut = host.life, host.number in self.cut_from
-            answers.append(life is None or host.is_paused or is_cut or life.hints.pending > 0)
+            if life is None or host.is_paused or is_cut:
+                answers.append(True)
+            else:
+                former = life.background.schedule.former
+                answers.append(life.hints.pending > 0 or former.holds_unread)
             if len(answers) == len(hosts):
                 self.engine.on_hints(self.now_s, are_kept=any(answers))
 

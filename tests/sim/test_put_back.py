@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 
 from kvclient.bounds import BOUNDS
+from kvnode.core.ring.changes import RemoveNode
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks import FAILED, OK
 from tests.sim.client import Client
@@ -130,3 +131,24 @@ def test_who_does_not_ask_for_hints_gives_up_what_they_hold(seed: int) -> None:
     client.engine.on_hints = lambda now, *, are_kept: told(now, are_kept=False)  # type: ignore[method-assign]
     with pytest.raises(Broken, match="gives up what node"):
         client.get(KEY)
+
+
+def test_what_only_an_owner_that_leaves_has_is_not_given_up(seed: int) -> None:
+    cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
+    client = Client(cluster, 0)
+    leaves, stays, _ = cluster.owners(NAME)
+    for other in {*cluster.hosts} - {leaves}:
+        cluster.cut(leaves, other)
+        cluster.cut(other, leaves)
+    cluster.run(5_000_000)
+    assert client.put(KEY, b"1", at=leaves, w=1).outcome == OK
+    cluster.change(stays, b"leave", RemoveNode(f"n{leaves}"))
+
+    def is_read_elsewhere() -> bool:
+        return leaves not in cluster.rows(NAME, stays)[0]
+
+    assert cluster.run(120_000_000, until=is_read_elsewhere)
+    assert client.get(KEY, at=stays).outcome == FAILED
+    assert not client.lost_us
+    cluster.heal()
+    assert client.get(KEY).value == b"1"

@@ -49,6 +49,13 @@ class Former:
         """Whether there may be something here that its owners lack."""
         return bool(self._copies) or self._topology is not self._holdings.topology()
 
+    @property
+    def holds_unread(self) -> bool:
+        """Whether there may be something here that reads do not ask for: also while copies move,
+        when they ask one of two rows."""
+        topology = self._holdings.topology()
+        return self.keeps_any or bool(topology.transfers or topology.altering)
+
     def keeps_for(self, owner: NodeNumber) -> bool:
         """Say whether there may be something here that this owner lacks, or knows as superseded: as
         in a copy that is in doubt."""

@@ -113,6 +113,7 @@ class ClusterService:
             address="" if member is None else member.address,
             wall_ms=wall_ms(),
             pending_hints=self._node.hints.pending,
+            holds_unread=self._node.background.schedule.former.holds_unread,
             unproven_partitions=len(self._node.background.holdings.proving.unproven),
         )
 

@@ -24,12 +24,13 @@ REFUSED = Refusal(
 
 
 class Inquiry:
-    """Losses, and what they have done for them."""
+    """Losses, what they have done for them, and the epoch that a router would know."""
 
     def __init__(self) -> None:
         self.questions = 0
         self.lost: list[Operation] = []
-        self.losses = Losses(ask_for_hints=self.ask, on_loss=self.lost.append, bounds=BOUNDS)
+        self.epoch = 1
+        self.losses = Losses(self, BOUNDS, ask_for_hints=self.ask, on_loss=self.lost.append)
         self.session = Session()
         self.session.remember("default", b"k", 0, context=SEEN, sent=b"")
 
@@ -96,6 +97,15 @@ def test_while_hints_are_kept_nothing_is_read_and_the_next_refusal_asks_again() 
     assert inquiry.questions == 1
     inquiry.refused("record", "record", "record")
     assert inquiry.questions == 2
+
+
+def test_what_members_said_of_an_earlier_topology_gives_up_nothing() -> None:
+    inquiry = Inquiry()
+    inquiry.refused("record", "record", "record")
+    inquiry.epoch += 1
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    answer(witness, {}, {}, {})
+    assert (inquiry.lost, inquiry.session.lost) == ([], 0)
 
 
 def test_a_question_is_about_what_was_refused_before_it_began() -> None:

@@ -70,6 +70,16 @@ def test_until_it_has_looked_it_may_keep_something() -> None:
     assert former.keeps_any
 
 
+def test_while_copies_move_reads_may_not_ask_for_what_a_node_holds() -> None:
+    sides = cluster()
+    former, told = Former(sides[A].holdings), []
+    for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
+        sides.follow(topology)
+        former.look(sides.now)
+        told.append(former.holds_unread)
+    assert told == [False, True, True, True]
+
+
 def test_nobody_brings_its_copy_to_who_owns_nothing() -> None:
     sides = cluster(A, B, C, D)
     sides.run(30)
