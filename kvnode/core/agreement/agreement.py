@@ -188,6 +188,8 @@ class Agreement:
             if ballot.recovers:
                 self._on_recovery(sender, ballot, batch, out)
             elif ballot.kind in _ASKED:
+                if self.voter.is_meeting and any(m.number not in self._able for m in self._voters):
+                    continue  # who proposes asks again
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
                 if answer is not None:
                     out.send(sender, answer, durable=True)
@@ -207,6 +209,7 @@ class Agreement:
     def on_time(self, now: Instant, out: Outbox) -> None:
         """Begin, ask again and give up what is due."""
         self._now = now
+        self.voter.on_time(now)
         self.recovery.on_time(now, self._topology, out)
         if self._naming_at is not None and now >= self._naming_at:
             self._name_voter()

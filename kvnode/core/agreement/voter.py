@@ -2,7 +2,8 @@
 
 An acceptor of Paxos, one decision for each epoch. Laws: what is promised or accepted is in the
 batch of the turn that says so, and is said only once that is durable; a store that may have
-forgotten a promise has no vote until an epoch names its new life.
+forgotten a promise has no vote until an epoch names its new life. That it is an
+older copy a store hears only from its peers, so a process first gives them time to say so.
 Tests: tests/unit/core/agreement/test_voter.py; as whole clusters: tests/sim/test_agreement.py.
 Source: Lamport, "Paxos Made Simple" (2001).
 """
@@ -21,12 +22,22 @@ VOTER = b"voter"
 """In Family.META: u64 life of the store, by which topologies name who votes; none: its first."""
 _HEAD = struct.Struct("<QQQQQ")
 _LIFE = struct.Struct("<Q")
+_MEETING_US = 2_000_000
+"""How long after its start a member waits to meet all others before it votes without that."""
 
 
 class Voter:
     """The vote of one member."""
 
-    __slots__ = ("_accepted", "_epoch", "_promised", "_topology", "life")
+    __slots__ = (
+        "_accepted",
+        "_epoch",
+        "_meets_until",
+        "_promised",
+        "_topology",
+        "is_meeting",
+        "life",
+    )
 
     def __init__(self) -> None:
         """Begin as a store that has never promised anything."""
@@ -35,6 +46,15 @@ class Voter:
         self._epoch = 0
         self._promised = self._accepted = NO_ROUND
         self._topology = b""
+        self.is_meeting = True
+        """Whether a peer that it has not met may be about to say that this store is an old one."""
+        self._meets_until: int | None = None
+
+    def on_time(self, now: int) -> None:
+        """Time has passed; the first call is the start of the process."""
+        if self._meets_until is None:
+            self._meets_until = now + _MEETING_US
+        self.is_meeting = now < self._meets_until
 
     def load(self, life: bytes | None, ballot: bytes | None) -> None:
         """Take what an earlier process kept."""

@@ -97,6 +97,21 @@ def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
     assert len(council.decided) == 1
 
 
+def test_who_has_just_started_gives_those_it_has_not_met_time_to_say_that_it_is_old() -> None:
+    council = Council(3)
+    council.wish(1, b"first", CARTS)
+    council.settle()
+    council.tell(1, 2)
+    council.stop(3)
+    council.stop(2)
+    council.start(2)
+    outcomes = council.wish(1, b"id", CreateKeyspace("visits", {}), s=10)
+    council.settle(1.9)
+    assert outcomes == []
+    council.settle(4)
+    assert [one.fate for one in outcomes] == [Fate.MADE]
+
+
 def test_whoever_was_asked_to_accept_may_yet_do_it() -> None:
     council = Council(3)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
