@@ -179,7 +179,7 @@ class Answers:
         if history.is_lossy or self._watch.is_unsafe:
             return
         heirs = [
-            next((each for each in history.writes if w.is_replaced_by(each, read.began_us)), None)
+            next((each for each in history.writes if self._replaced(each, w, read)), None)
             for w in candidates
             if w.client == read.client
         ]
@@ -187,6 +187,16 @@ class Answers:
             names = brief_values([each.value for each in heirs if each is not None])
             told = f"{brief_value(read.value)} is read by who had replaced it by {names}"
             self._watch.fail("5-session-reads-its-own", read.key, told)
+
+    def _replaced(self, later: Write, write: Write, read: Read) -> bool:
+        """Whether a session's plain put has replaced an earlier write of its own. An explicit one
+        that it did not name it has to meet, which it never does if superseded at its stand-ins."""
+        if not write.is_replaced_by(later, read.began_us):
+            return False
+        if not write.is_explicit or not self._cluster.keyspace_of(read.key).sloppy:
+            return True
+        is_named = any(covers(later.seen, dot) for dot in self._watch.dots_of(write))
+        return is_named or not self._watch.of(read.key).is_seen(self._watch.last_dots_of(later))
 
     def _is_strong(self, keyspace: Keyspace, history: KeyHistory, read: Read) -> bool:
         """Whether every acknowledged write must be known to this read."""

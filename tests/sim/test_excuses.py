@@ -193,6 +193,29 @@ def test_a_put_that_was_replaced_at_stand_ins_binds_no_read(seed: int) -> None:
     world.reads(b"a1", seen=ctx("a1"))
 
 
+@pytest.mark.parametrize(
+    ("keyspace", "is_explicit", "is_named", "is_excused"),
+    [
+        (SLOPPY, True, False, True),
+        (SLOPPY, True, True, False),
+        (SLOPPY, False, False, False),
+        (STRICT, True, False, False),
+    ],
+)
+def test_a_put_that_was_replaced_at_stand_ins_may_miss_an_explicit_one_of_its_session(
+    keyspace, is_explicit, is_named, is_excused
+):
+    world, found = World(1, keyspace), "5-session-reads-its-own"
+    world.writes("a1", is_explicit=is_explicit, client=1)
+    world.writes("b1", ms=1, seen=ctx("a1") if is_named else NOTHING_SEEN, at=(), client=1)
+    world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+    with pytest.raises(Broken, match=found):
+        world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
+    world.watch.began(Write(NAME, b"b2", True, ctx("b1"), 0, [write_id("b2")], [1]))
+    with nullcontext() if is_excused else pytest.raises(Broken, match=found):
+        world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
+
+
 def test_siblings_are_all_told_of(seed: int) -> None:
     world = World(seed, SIBLINGS)
     world.writes("a1", is_explicit=True)
