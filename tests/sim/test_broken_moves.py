@@ -192,6 +192,7 @@ def who_leaves_has_the_only_copy_of_a_write(cluster: Cluster) -> None:
         cluster.network.link(leaving, node).holds = lambda told: type(told) in BRING_RECORDS
     writer.put(KEY, b"new", at=leaving, timeout_us=S // 10, wait=False)
     assert cluster.run(30 * S, until=lambda: is_still(cluster.topology))
+    cluster.run(S // 10)  # all hear of it
     for node in others:
         cluster.network.release(leaving, node)  # too late to be taken
     end_well(cluster, [("default", KEY)])

@@ -101,6 +101,14 @@ class Driven:
         """Make everything durable, as the storage thread would."""
         self.pump.on_synced(self.engine.flush())
 
+    async def is_idle(self) -> bool:
+        """Say whether the pump comes to rest: at any one instant a timer may have begun a scan."""
+        for _ in range(200):
+            if self.pump.is_idle:
+                return True
+            await turns(1)
+        return False
+
 
 async def turns(count: int = 20) -> None:
     """Let everything run that is due without time passing."""

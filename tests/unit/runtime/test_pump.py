@@ -139,7 +139,7 @@ def test_a_turn_takes_no_more_than_its_bound_and_the_next_follows_at_once_in_ord
         assert TURN_OPERATIONS <= answered < TURN_OPERATIONS + 100
         await turns()
         assert [result.id for _, result in driven.post.to_clients] == [get.id for get in reads]
-        assert driven.pump.is_idle
+        assert await driven.is_idle()
 
     run(test)
 
@@ -205,8 +205,7 @@ def test_it_is_idle_when_nothing_waits_for_a_turn_or_the_log() -> None:
         await turns()
         seen.append(driven.pump.is_idle)
         driven.sync()
-        await turns()
-        seen.append(driven.pump.is_idle)
+        seen.append(await driven.is_idle())
         assert seen == [True, False, False, True]
 
     run(test)

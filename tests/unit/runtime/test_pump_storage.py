@@ -118,7 +118,7 @@ def test_without_a_reserve_deletes_are_refused_too_and_reads_are_answered() -> N
         assert refused.code is ErrorCode.STORAGE_FULL
         assert isinstance(found, GetResult)
         assert found.value == b"old"
-        assert driven.pump.is_idle
+        assert await driven.is_idle()
 
     run(test)
 
@@ -292,7 +292,7 @@ def test_large_records_are_read_a_few_a_turn(monkeypatch: pytest.MonkeyPatch) ->
         await turns()
         assert [result.id for _, result in driven.post.to_clients] == [*range(1, 19)]
         assert len(answers) == 3, answers  # one a turn
-        assert driven.pump.is_idle
+        assert await driven.is_idle()
         driven.pump.close()
 
     run(test)
