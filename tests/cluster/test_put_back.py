@@ -5,7 +5,10 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 
-from tests.support.nodes import Nodes
+import pytest
+
+import kvclient
+from tests.support.nodes import Nodes, until
 
 KEYS = [f"key{number}" for number in range(200)]
 
@@ -27,6 +30,13 @@ def test_a_running_program_reads_what_its_cluster_was_put_back_to(
             shutil.rmtree(nodes.node(node).folder)
             shutil.copytree(backup / node, nodes.node(node).folder)
         nodes.start()
+        db.change("transfers --pause")
+        db.change("keyspace alter default --n 2")
+        with pytest.raises(kvclient.Unavailable, match="this session has seen"):
+            db.get(KEYS[0], timeout=3)  # while copies move, reads do not ask for all of them
+        assert db.session.lost == 0
+        db.change("transfers --resume")
+        until(lambda: db.transfers().is_over, within_s=60)
         assert db.get_many(KEYS) == [b"old"] * 100 + [None] * 100
         assert db.session.lost == len(KEYS)
         db.put(KEYS[0], b"new")

@@ -254,8 +254,10 @@ def test_what_its_own_turn_replaced_is_as_durable_as_what_replaced_it(seed: int)
     data = encode(NAME, record(version("a1", key=NAME)))
     write = ReplicaWrite(7, NAME, data, Instant(1 << 60), WriteKind.WRITE, 0)
     world.watch.on_sent(first, second, [write])
-    world.writes("b1", at=(first,), seen=ctx("a1"), outcome="uncertain")
+    with pytest.raises(Broken, match="5-read-is-durable"):
+        world.is_shown(b"a1", ctx("a1"))
 
+    world.writes("b1", at=(first,), seen=ctx("a1"), outcome="uncertain")
     world.is_shown(b"a1", ctx("a1"))
 
 
@@ -267,6 +269,8 @@ def test_a_copy_may_go_whose_write_others_have_by_another_attempt(seed: int) -> 
     guest = next(node for node in world.cluster.hosts if node not in world.owners)
 
     world.watch.steps.on_given_up(guest, NAME, record(retry))
+    with pytest.raises(Broken, match="10-former-owners-keep"):
+        world.watch.steps.on_given_up(guest, NAME, record(version("b1", ms=1, key=NAME)))
 
 
 def test_what_was_replaced_by_a_write_that_was_replaced_before_they_met_has_not_vanished() -> None:
