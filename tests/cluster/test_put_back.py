@@ -32,7 +32,8 @@ def test_a_running_program_reads_what_its_cluster_was_put_back_to(
         nodes.start()
         db.change("transfers --pause")
         db.change("keyspace alter default --n 2")
-        with pytest.raises(kvclient.Unavailable, match="this session has seen"):
+        either = kvclient.Unavailable, kvclient.Timeout  # whether or not an attempt is under way
+        with pytest.raises(either, match="this session has seen"):
             db.get(KEYS[0], timeout=3)  # while copies move, reads do not ask for all of them
         assert db.session.lost == 0
         db.change("transfers --resume")
