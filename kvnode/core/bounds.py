@@ -94,6 +94,11 @@ TURN_OPERATIONS = 512
 """After so many a turn takes no further event: during a turn a node neither hears nor speaks, and
 one that is silent for 200 ms is given up. More would hardly be cheaper for each."""
 
+STARVED_SHARE = 0.4
+TURN_GAP_MS_MOST = 40.0
+"""A node that waits for a processor for more than this share of its time has its turns further
+apart, up to so far. With a lower share, a few callers who each wait for their answer get fewer."""
+
 SCAN_BYTES = 1 << 20
 """A scan of the store ends once its pairs hold so much: the event loop does nothing else meanwhile,
 and a thousand large values would take seconds, and as much memory."""

@@ -12,6 +12,7 @@ turns behind it, and after `failover_ms` nobody is left to wait with it; any oth
 stops the node, and so does a record whose block is bad: once, abstaining, its turn goes on
 (kvnode.runtime.lifecycle.serve has the store rebuilt).
 Tests: tests/unit/runtime/test_pump.py, test_pump_storage.py. Source: docs/architecture.md.
+Left out: when turns run (kvnode.runtime.turns).
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.events import as_events, for_a_turn
 from kvnode.runtime.tracing import Tracing
+from kvnode.runtime.turns.schedule import Schedule
 from kvnode.storage.port import (
     Engine,
     Position,
@@ -102,7 +104,8 @@ class Pump:
         self._inbox: list[Event] = []
         self._room = asyncio.Event()
         """Set by whatever turn leaves room in the inbox."""
-        self._is_scheduled = self._is_closed = False
+        self.schedule = Schedule(self._run, node.next_wake)
+        self._is_closed = False
         self._stalled: Turn | None = None
         self._stalled_at = Instant(0)
         """Since when no batch has found room; 0: they do."""
@@ -121,8 +124,6 @@ class Pump:
         self._unsynced: deque[tuple[Position, int]] = deque()
         self._waits_since = self._held_since = Instant(0)
         """When the first began to wait for a turn, and for the log; 0: nothing does."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = Instant(0)
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.tracing = Tracing(node.coordinator.asked_by)
         self._synced_turn = self.turns = self.events = 0
@@ -159,7 +160,7 @@ class Pump:
             self.wake()
 
     def _hear_at_once(self, event: PeerReplies) -> bool:
-        if self._inbox or self._is_scheduled or self._stalled is not None or self._is_over:
+        if self._inbox or self.schedule.is_scheduled or self._stalled is not None or self._is_over:
             return False
         try:
             if (out := self._node.hear(event, now_us(), wall_ms())) is None:
@@ -183,9 +184,7 @@ class Pump:
 
     def wake(self) -> None:
         """Have a turn run soon: an operator asked for what no event tells of."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._run)
+        self.schedule.wake()
 
     def fail(self, exc: BaseException) -> None:
         """Something that must not break has broken: end the node, loudly."""
@@ -196,8 +195,7 @@ class Pump:
         """Run no turn any more: the store is about to be closed."""
         self._is_closed = True
         self.cold_reads.readers.close()
-        if self._timer is not None:
-            self._timer.cancel()
+        self.schedule.disarm()
 
     def on_synced(self, position: Position) -> None:
         """The log is durable up to `position`: let go of what waited for it."""
@@ -213,7 +211,6 @@ class Pump:
 
     def _run(self) -> None:
         """Run one turn; a crash in it is a bug, and stops the node loudly."""
-        self._is_scheduled = False
         if self._stalled is not None or self._is_over:
             return
         try:
@@ -228,6 +225,7 @@ class Pump:
     def _turn(self) -> None:
         fresh, self._inbox = for_a_turn(self._inbox)
         self._room.set()
+        is_full = bool(self._inbox)
         if self._synced_turn:
             fresh.insert(0, SyncedUpTo(self._synced_turn))
             self._synced_turn = 0
@@ -254,8 +252,8 @@ class Pump:
         self.turns += 1
         self.events += len(portion.events)
         self._carry_out(turn)
-        if self._inbox or self._backlog:
-            self.wake()
+        if is_full or self._backlog:
+            self.schedule.hurry()
 
     def _hear_again(self, events: list[Event]) -> None:
         """What these need has come from the disk."""
@@ -293,7 +291,7 @@ class Pump:
             self.on_decided(decided)
         self._scans.extend(turn.out.scans)
         self._scan_on()
-        self._rearm()
+        self.schedule.rearm()
 
     def _scan_on(self) -> None:
         """Read slices for the next turn; after that one others, if these are long."""
@@ -375,25 +373,6 @@ class Pump:
     def _loop_back(self, messages: list[PeerMessage]) -> None:
         for event in as_events(self._node.number, messages):
             self.submit(event)
-
-    def _rearm(self) -> None:
-        """Keep one timer at the core's next instant."""
-        due = self._node.next_wake()
-        if due is None or (self._timer is not None and self._timer_at <= due):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = due
-        self._timer = self._loop.call_later(max(0, due - now_us()) / 1e6, self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        due = self._node.next_wake()
-        if due is None or due > now_us():
-            self._rearm()  # what it was set for is over: a turn would do nothing
-        elif not self._is_scheduled:
-            self._is_scheduled = True
-            self._run()
 
 
 def _ignore(*_: object) -> None:

@@ -15,9 +15,9 @@ from prometheus_client.registry import Collector
 
 from kvnode.core.node import Node
 from kvnode.runtime.admin.convergence import Figure
-from kvnode.runtime.admin.load import busy_seconds
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies
 from kvnode.runtime.clients.service import ClientService
+from kvnode.runtime.load import busy_seconds
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.pump import Pump
 from kvnode.storage.engine import RocksEngine

@@ -53,6 +53,7 @@ from kvnode.runtime.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.runtime.lifecycle.opening import OPENS, let_old_go, may_forget_old, open_node
 from kvnode.runtime.lifecycle.warm_start import WarmStart
 from kvnode.runtime.listener import Listener
+from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.peers.codec import PeerCodec
 from kvnode.runtime.peers.identity import Identity
 from kvnode.runtime.peers.links import Links
@@ -61,6 +62,7 @@ from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
+from kvnode.runtime.turns.coalescing import Coalescing
 from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
 from kvnode.storage.engine import RocksEngine
@@ -178,16 +180,6 @@ class Server:
     def _put_together(self, codec: PeerCodec) -> None:
         """Make what serves: the pump, the thread that syncs, and the services."""
         loop = asyncio.get_running_loop()
-        self._pump = Pump(
-            self.node,
-            self._engine,
-            self,
-            request_sync=self._sync_soon,
-            request_later=self._sync_later,
-            on_alarm=self._on_alarm,
-        )
-        pump = self._pump
-        pump.tracing.begin_span = spans_for(self.identity.id)
 
         def on_failure(exc: BaseException) -> None:
             loop.call_soon_threadsafe(pump.fail, exc)
@@ -198,6 +190,16 @@ class Server:
         self._committer = Committer(
             self.disk, notify, on_failure, periodic_s=self._limits.periodic_sync_ms / 1_000
         )
+        self._pump = pump = Pump(
+            self.node,
+            self._engine,
+            self,
+            request_sync=self._committer.request,
+            request_later=self._committer.request_later,
+            on_alarm=self._on_alarm,
+        )
+        pump.schedule.gap_s = Coalescing(waited_seconds, self._limits).gap_s
+        pump.tracing.begin_span = spans_for(self.identity.id)
         self._clients = ClientService(
             self.node,
             self._validator,
@@ -380,14 +382,6 @@ class Server:
         yield from self._cluster.figures()
         if self._gate is not None:
             yield from self._gate.figures()
-
-    # The committer needs the pump and the pump the committer: these two close the circle.
-
-    def _sync_soon(self, position: Position) -> None:
-        self._committer.request(position)
-
-    def _sync_later(self, position: Position) -> None:
-        self._committer.request_later(position)
 
     def _on_alarm(self, text: str) -> None:
         self._alarms += 1

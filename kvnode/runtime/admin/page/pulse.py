@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from kvnode.core.keys import decode_key, is_plain
 from kvnode.core.messages import Instant
-from kvnode.runtime.admin.load import busy_seconds, free_memory_bytes, memory_bytes
 from kvnode.runtime.clients.busy_keys import BusyKeys
 from kvnode.runtime.clients.latencies import Latencies
+from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes
 from kvproto import kv_pb2, page_pb2
 
 _BEAT_S = 1.0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import (
     AbstractAsyncContextManager,
@@ -21,6 +22,7 @@ from grpc_health.v1 import health_pb2
 
 from kvnode.core.antientropy.schedule import Schedule
 from kvnode.core.batch import Family
+from kvnode.core.bounds import TURN_GAP_MS_MOST
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.lifecycle.cluster_key import create
@@ -148,6 +150,21 @@ async def page(node: Node, path: str) -> str:
     text = (await reader.read()).decode()
     writer.close()
     return text
+
+
+def test_a_node_that_always_waits_for_a_processor_serves_with_its_turns_apart(
+    tmp_path, monkeypatch
+):
+    async def test():
+        async with Cluster(tmp_path, 1).node() as node:
+            gap_s, loop = node.server._pump.schedule.gap_s, asyncio.get_running_loop()
+            while gap_s(loop.time()) < TURN_GAP_MS_MOST / 1_000:
+                await put(node, b"k", b"old")
+            await put(node, b"k", b"new")
+            assert (await get(node, b"k")).value == b"new"
+
+    monkeypatch.setattr("kvnode.runtime.lifecycle.server.waited_seconds", time.monotonic)
+    run(test)
 
 
 def test_a_node_serves_and_a_clean_stop_leaves_everything_on_the_disk(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ Busy is the time in which the node's own thread had work, of the time that passe
 decides runs in that one thread, so it is what a node runs out of first. Its waiting for a
 processor counts as well: on a machine that has none to spare, nobody else will find one either.
 Law: a reading costs some microseconds, and never goes back. Tests:
-tests/unit/runtime/admin/test_load.py. Left out: disks, which show as latency.
+tests/unit/runtime/test_load.py. Left out: disks, which show as latency.
 """
 
 from __future__ import annotations
@@ -24,11 +24,20 @@ waiting for one."""
 def busy_seconds(scheduled: Path = _SCHEDULED) -> float:
     """Return for how long the node's thread has had work so far; where the system does not tell,
     how long all threads of the process have run."""
+    return sum(_ran_and_waited(scheduled))
+
+
+def waited_seconds(scheduled: Path = _SCHEDULED) -> float:
+    """Return for how much of that it has waited for a processor; 0: the system does not tell."""
+    return _ran_and_waited(scheduled)[1]
+
+
+def _ran_and_waited(scheduled: Path) -> tuple[float, float]:
     try:
-        ran, waited, _ = scheduled.read_text().split()
+        ran, waited, _ = scheduled.read_bytes().split()
     except (OSError, ValueError):
-        return time.process_time()
-    return (int(ran) + int(waited)) / 1e9
+        return time.process_time(), 0.0
+    return int(ran) / 1e9, int(waited) / 1e9
 
 
 def memory_bytes() -> int:

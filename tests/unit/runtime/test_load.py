@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.admin.load import busy_seconds, free_memory_bytes, memory_bytes
+from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes, waited_seconds
 
 
 def test_running_and_waiting_for_a_processor_count(tmp_path):
     told = tmp_path / "schedstat"
     told.write_text("1500000000 250000000 77\n")
     assert busy_seconds(told) == 1.75
+    assert waited_seconds(told) == 0.25
 
 
 @pytest.mark.parametrize("text", [None, "", "0 0"])
@@ -25,6 +26,7 @@ def test_where_the_system_does_not_tell_the_process_does(tmp_path, text):
         told.write_text(text)
     before = time.process_time()
     assert before <= busy_seconds(told) <= time.process_time()
+    assert waited_seconds(told) == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells of one thread")
