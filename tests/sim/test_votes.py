@@ -66,14 +66,14 @@ def test_of_votes_that_leave_at_once_the_later_round_tells_of_the_earlier() -> N
 def test_a_voter_that_lost_its_disk_is_found_if_it_votes_on(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Most cannot be reached, so nothing is decided, and one of the others loses its disk."""
+    """One that has promised a round which nobody else knows of loses its disk."""
     cluster = cluster_of(seed)
     cluster.change(1, b"zero", CreateKeyspace("first", {}))
     cluster.run(2 * S)
     monkeypatch.setattr(Voter, "begin_anew", lambda self, life, batch: None)
     for number in (3, 4, 5):
         cluster.hosts[number].kill()
-    cluster.change(1, b"one", CreateKeyspace("carts", {}))
+    cluster.inject(1, 2, Ballot(BallotKind.PREPARE, cluster.topology.epoch, Round(1_000, 1), 0))
     cluster.run(3 * S)
     cluster.hosts[2].kill()
     cluster.hosts[2].wipe()
