@@ -9,13 +9,14 @@ test_slow_nodes.py.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+
+import uvloop
 
 from kvclient.testing import Cluster
 from kvclient.testing.checks import Finding
@@ -110,7 +111,7 @@ def suffer(cluster: Cluster, load: Load, faults: Sequence[Fault]) -> Trial:
     """
     with (cluster.directory / HISTORY).open("w", encoding="utf-8") as lines:
         recorder = Recorder(lines)
-        outcome = asyncio.run(run(cluster, load, faults, recorder))
+        outcome = uvloop.run(run(cluster, load, faults, recorder))
     if not outcome.is_sound or outcome.verdict.failed:
         cluster.keep()
         print(f"history and logs are kept in {cluster.directory}")
