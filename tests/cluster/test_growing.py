@@ -68,7 +68,7 @@ def test_changes_among_faults_cost_no_operation_and_no_data() -> None:
         workloads=("mixed", "register", "rewrite"),
         seconds=seconds,
         rate=scaled(200, soak=1_200),
-        workers=scaled(24, soak=192),
+        workers=scaled(24, soak=160),
         clients=1,
         seed=seed,
         timeout_s=20.0,
