@@ -72,6 +72,16 @@ def _gone_at_hand_over() -> Sequence[Place]:
     return [(Former, "look", broken)]
 
 
+@mutant("a former owner keeps its copy", breaks="10-only-owners-hold", seed=2)
+def _kept_for_ever() -> Sequence[Place]:
+    """What was handed on, and compared, is no longer thought of, and stays where it was."""
+
+    def broken(self: Former, partition: Partition) -> None:
+        del self._copies[partition]
+
+    return [(Former, "_end", broken)]
+
+
 @mutant("present owners' votes alone", breaks="7-a-transfer-decides-nothing", seed=43)
 def _present_votes_alone() -> Sequence[Place]:
     """Who has handed its copy on has no vote any more."""

@@ -21,7 +21,7 @@ def _old_epoch() -> Sequence[Place]:
     return [(Identity, "is_older", lambda self, frame: False)]
 
 
-@mutant("a dropped keyspace's records under the new one", breaks="10-only-owners-hold", seed=72)
+@mutant("a dropped keyspace's records under the new one", breaks="8-owners-equal", seed=72)
 def _lives_alike() -> Sequence[Place]:
     """A keyspace that is made again under the name of one that was dropped finds what that held."""
     unmarked = everywhere(keys.stored_name, lambda keyspace, life: keyspace)
