@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Detector, PeerState
+from kvnode.core.liveness.detector import Detector
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant
 from tests.support.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled

@@ -22,7 +22,8 @@ from typing import Any, NoReturn
 from kvnode.core.agreement.wish import Outcome, Wish
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Change, PeerState
+from kvnode.core.liveness.detector import Change
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     Failure,
     Instant,

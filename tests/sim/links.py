@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode.core.background_messages import LogLosers, PeerAsks
 from kvnode.core.liveness.clock_skew import ClockNews
-from kvnode.core.liveness.detector import Change, Detector, PeerState
+from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerMessage, PeerReplies
 from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.standings import Standing

@@ -10,7 +10,7 @@ import random
 import pytest
 
 from kvnode.core.keys import encode_key
-from kvnode.core.liveness.detector import PeerState
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.checks import OK

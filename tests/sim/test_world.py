@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import PeerState
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs import MUTANTS

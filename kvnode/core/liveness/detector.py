@@ -13,6 +13,8 @@ mean and ten standard deviations. Settings bound it from both sides: a clean lin
 than twice the one and 1.75 times the other. Heartbeats come four or eight times as fast while an
 answer would decide something: who is accused has missed many. Echoes are owed like answers, once
 somebody waits. Time in which this node itself did not run counts for nobody (Lifeguard's lesson).
+Where several peers owe answers and none at all is heard for `failover_ms`, it is this node that is
+cut off, and no link that is late: what was learnt excuses nobody then.
 
 Accrual over links and not SWIM's gossip: every node talks to every other anyway, and what counts
 is whether *this* node gets answers from that one. A rumour cannot say that, and none is told on.
@@ -23,44 +25,31 @@ doubling up to 30 s, and each false alarm doubles `failover_ms`, until a quiet m
 a new life, or a new link after a longer time, is believed at once: that is no flapping; a peer
 that says that it is stopping is SILENT until it is linked anew. A return needs round trips, so a
 link that is cut one way stays down.
-Tests: tests/unit/core/liveness/test_detector.py, tests/property/test_liveness_laws.py.
+Tests: tests/unit/core/liveness/test_detector.py, test_cut_off.py;
+tests/property/test_liveness_laws.py.
 Source: Hayashibara et al., "The phi accrual failure detector" (2004); Dadgar et al., "Lifeguard"
 (2018). Left out: a link that is really lost and really back is reported each time.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from enum import Enum, auto
 from typing import NamedTuple
 
 from kvnode.core.limits import Limits
 from kvnode.core.liveness.accrual import WINDOW, Waits
+from kvnode.core.liveness.peer import UNASKED, UNHEARD, Peer, PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerHeard, PeerSilent, PeerUp
 
 _LONGEST = 1.75
 """Times `silence_ms` that any peer is given: silence is noticed within 2 s by default."""
 _REDIAL = 3
 """A link that is silent for so many times `silence_ms` is dialled anew."""
-_FIRST_HEARING_US = 250_000
-_LONGEST_HEARING_US = 30_000_000
 _RETURNS = 16
 """Counted up to here."""
 _QUIET_US = 60_000_000
 _BRIEF_US = 3_000_000
 _LATE_US = 50_000
 """A look that comes so much later than was asked for is a busy node's, and no absence."""
-_UNASKED = -1
-_UNHEARD = -1
-
-
-class PeerState(Enum):
-    """What a peer is good for."""
-
-    DOWN = auto()
-    SILENT = auto()
-    """Linked, but not to be waited for."""
-    UP = auto()
 
 
 _COUNTED = {PeerState.UP: WINDOW, PeerState.SILENT: 1, PeerState.DOWN: 0}
@@ -85,81 +74,6 @@ class Look(NamedTuple):
     """Peers whose link is to be given up and dialled anew."""
 
 
-class _Peer:
-    """What is known of one peer. Instants are attended time."""
-
-    __slots__ = (
-        "alarms",
-        "asked_at",
-        "beat_at",
-        "beats",
-        "changed_at",
-        "echoed",
-        "heard_at",
-        "hearing_since",
-        "is_fresh",
-        "is_leaving",
-        "is_open",
-        "is_spared",
-        "life",
-        "returns",
-        "said",
-        "standing",
-        "waits",
-        "was_brief",
-    )
-
-    def __init__(self, at: int) -> None:
-        self.standing = PeerState.DOWN
-        self.is_open = False
-        self.is_fresh = False
-        """Its link was opened since it was last up."""
-        self.is_leaving = False
-        self.is_spared = False
-        """Was given another chance since it was last heard, because we were away."""
-        self.life = 0
-        self.returns = -1
-        """Since the last quiet minute; the coming of a new life is none."""
-        self.alarms = 0
-        """False ones since the last quiet minute: it was silent, and back without going down."""
-        self.heard_at = at
-        self.hearing_since = _UNHEARD
-        self.changed_at = at
-        self.asked_at = _UNASKED
-        """Since when it has owed answers."""
-        self.beat_at = at
-        self.said = 0
-        self.echoed = 0
-        self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
-        """Number and instant of heartbeats that were not echoed yet."""
-        self.waits = Waits()
-        self.was_brief = False
-        """It was up for less than `_BRIEF_US` the last time."""
-
-    @property
-    def is_mended(self) -> bool:
-        """Whether what was wrong is over, by all signs: a new link, and no habit of losing it."""
-        return self.returns < 0 or (self.is_fresh and not self.was_brief)
-
-    def hearing_needed_us(self) -> int:
-        """Return how long it must be heard before it is believed to be back. A first false alarm is
-        taken back at once: where all are starved, all would else be gone around for long."""
-        if self.is_mended or (self.standing is PeerState.SILENT and not self.alarms):
-            return 0
-        return min(_FIRST_HEARING_US << self.returns, _LONGEST_HEARING_US)
-
-    def forget(self) -> None:
-        """A minute was quiet: bear no grudge."""
-        self.returns = min(self.returns, 0)
-        self.alarms = 0
-
-    def check(self) -> None:
-        """Assert what always holds."""
-        assert self.is_open or self.standing is PeerState.DOWN
-        assert self.echoed <= self.said
-        assert self.returns >= 0 or self.standing is not PeerState.UP
-
-
 class Detector:
     """Judges all peers of one node. Told what happens on links; asked at `next_look`.
 
@@ -177,7 +91,7 @@ class Detector:
         """Whoever is up, owes nothing and was heard since is left alone but for heartbeats."""
         self._idle_us = max(1_000, self._beat_us // 4)
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
-        self._peers: dict[NodeNumber, _Peer] = {}
+        self._peers: dict[NodeNumber, Peer] = {}
         self._due_us: int = now
         self._away_us = 0
         """How long this node was away in all."""
@@ -186,7 +100,7 @@ class Detector:
 
     def add(self, node: NodeNumber, now: Instant) -> None:
         """Begin to judge a peer; it is down."""
-        self._peers[node] = _Peer(self._attended(now))
+        self._peers[node] = Peer(self._attended(now))
 
     def drop(self, node: NodeNumber, why: str, now: Instant) -> list[Change]:
         """Judge a peer no more."""
@@ -205,8 +119,8 @@ class Detector:
         peer.is_open, peer.is_fresh, peer.is_leaving = True, True, False
         peer.beats.clear()
         peer.echoed = peer.said
-        peer.asked_at = _UNASKED
-        peer.hearing_since = _UNHEARD
+        peer.asked_at = UNASKED
+        peer.hearing_since = UNHEARD
         return changes + self._hear(node, peer, at)
 
     def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[Change]:
@@ -220,7 +134,7 @@ class Detector:
     def on_asked(self, node: NodeNumber, now: Instant) -> None:
         """Requests were sent to a peer."""
         peer = self._peers.get(node)
-        if peer is not None and peer.asked_at == _UNASKED:
+        if peer is not None and peer.asked_at == UNASKED:
             peer.asked_at = self._attended(now)
 
     def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[Change]:
@@ -228,7 +142,7 @@ class Detector:
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None:
             return []
-        peer.asked_at = at if owes else _UNASKED
+        peer.asked_at = at if owes else UNASKED
         return self._hear(node, peer, at)
 
     def begin_beat(self, node: NodeNumber, now: Instant) -> int:
@@ -278,19 +192,19 @@ class Detector:
         """Judge all peers. Costs a microsecond or two for each."""
         at, found = self._attended(now), Look([], [], [])
         up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us  # looked up once
-        is_busy = False
+        is_busy, is_cut_off = False, self._is_cut_off(at)
         for node, peer in self._peers.items():
             if not peer.is_open:
                 continue
             if (
-                at - peer.heard_at < calm_us and peer.asked_at == _UNASKED and peer.standing is up
+                at - peer.heard_at < calm_us and peer.asked_at == UNASKED and peer.standing is up
             ):  # nearly always
                 if at - peer.beat_at >= beat_us:
                     peer.beat_at = at
                     found.beats.append(node)
                 continue
             if at - peer.heard_at >= self._patience_us:
-                found.changes.extend(self._judge(node, peer, at))
+                found.changes.extend(self._judge(node, peer, at, is_cut_off=is_cut_off))
             pace_us = self._pace_us(peer, at)
             if at - peer.heard_at >= _REDIAL * self._silence_us:
                 peer.is_open = False
@@ -298,7 +212,7 @@ class Detector:
             elif at - peer.beat_at >= pace_us:
                 peer.beat_at = at
                 found.beats.append(node)
-            is_busy |= pace_us < beat_us or peer.asked_at != _UNASKED
+            is_busy |= pace_us < beat_us or peer.asked_at != UNASKED
         self._due_us = now + (self._busy_us if is_busy else self._idle_us)
         return found
 
@@ -327,46 +241,55 @@ class Detector:
                 peer.is_spared = True
                 peer.heard_at = at
 
-    def _judge(self, node: NodeNumber, peer: _Peer, at: int) -> list[Change]:
+    def _is_cut_off(self, at: int) -> bool:
+        """Say whether no peer was heard for `failover_ms`, though several were asked before."""
+        since, owing = at - self._failover_us, 0
+        for peer in self._peers.values():
+            if peer.heard_at > since:
+                return False  # nearly always
+            owing += peer.standing is not PeerState.DOWN and UNASKED < peer.asked_at <= since
+        return owing > 1
+
+    def _judge(self, node: NodeNumber, peer: Peer, at: int, *, is_cut_off: bool) -> list[Change]:
         if peer.standing is PeerState.DOWN:
             return []
         silent_us = at - peer.heard_at
         allowed_us = max(self._silence_us, 2 * self._beat_us + peer.waits.longest_us())
         if silent_us >= min(allowed_us, _LONGEST * self._silence_us):
             return self._set(node, peer, PeerState.DOWN, "silent", at)
-        if peer.standing is PeerState.UP and peer.asked_at != _UNASKED:
+        if peer.standing is PeerState.UP and peer.asked_at != UNASKED:
             owed_at = min(peer.asked_at, peer.beats[0][1] if peer.beats else at)
             owing_us = at - max(peer.heard_at, owed_at)
             doubled_us = min(self._failover_us << peer.alarms, self._silence_us)
-            usual_us = max(self._usual_us(peer), doubled_us)
+            usual_us = doubled_us if is_cut_off else max(self._usual_us(peer), doubled_us)
             if at - peer.asked_at >= self._probe_us and owing_us >= usual_us:
                 return self._set(node, peer, PeerState.SILENT, "owes answers", at)
         return []
 
-    def _usual_us(self, peer: _Peer) -> int:
+    def _usual_us(self, peer: Peer) -> int:
         """Return for how long a peer on this link may be silent though nothing is wrong."""
         learnt_us, least_us = 2 * self._probe_us + peer.waits.longest_us(), self._failover_us
         return max(least_us, min(learnt_us, 2 * least_us))
 
-    def _pace_us(self, peer: _Peer, at: int) -> int:
+    def _pace_us(self, peer: Peer, at: int) -> int:
         """Return the time between heartbeats: less while an answer would decide something."""
         silent_us = at - peer.heard_at
         if silent_us >= 2 * self._silence_us:
             return self._beat_us
-        calm_us = self._beat_us if peer.asked_at == _UNASKED else 0
+        calm_us = self._beat_us if peer.asked_at == UNASKED else 0
         if peer.standing is PeerState.UP and silent_us < calm_us + self._probe_us:
             return self._beat_us
         # Who was accused in vain may say so twice as often.
         return self._probe_us // 2 if peer.alarms else self._probe_us
 
-    def _hear(self, node: NodeNumber, peer: _Peer, at: int) -> list[Change]:
+    def _hear(self, node: NodeNumber, peer: Peer, at: int) -> list[Change]:
         silent_us, peer.heard_at = at - peer.heard_at, at
         peer.is_spared = False
         if peer.standing is PeerState.UP or not peer.is_open or peer.is_leaving:
             return []
         if silent_us >= _QUIET_US:
             peer.forget()
-        if peer.hearing_since == _UNHEARD or silent_us > self._usual_us(peer):
+        if peer.hearing_since == UNHEARD or silent_us > self._usual_us(peer):
             peer.hearing_since = at
         if at - peer.hearing_since < peer.hearing_needed_us():
             return []
@@ -376,7 +299,7 @@ class Detector:
         return self._set(node, peer, PeerState.UP, "heard", at)
 
     def _set(
-        self, node: NodeNumber, peer: _Peer, standing: PeerState, why: str, at: int
+        self, node: NodeNumber, peer: Peer, standing: PeerState, why: str, at: int
     ) -> list[Change]:
         was = peer.standing
         if was is standing:
@@ -386,7 +309,7 @@ class Detector:
             if at - peer.changed_at >= _QUIET_US:
                 peer.forget()
         peer.standing, peer.changed_at = standing, at
-        peer.hearing_since = _UNHEARD
+        peer.hearing_since = UNHEARD
         return [Change(_event(node, was, standing), why)]
 
 

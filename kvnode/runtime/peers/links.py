@@ -22,7 +22,8 @@ from typing import Any, NoReturn
 from kvnode.core.background_messages import PeerTells
 from kvnode.core.limits import Limits
 from kvnode.core.liveness.clock_skew import ClockNews
-from kvnode.core.liveness.detector import Change, Detector, PeerState
+from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     NodeNumber,
     PeerDown,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Change, Detector, PeerState
+from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, PeerDown, PeerSilent, PeerUp
 from tests.support.heartbeats import MINUTE_US, Pair
 
