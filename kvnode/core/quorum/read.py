@@ -368,6 +368,7 @@ class ReadOp(Asking):
 
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
         self.phase = Phase.DONE
-        text = f"{self.replies.believed} of {self.request.r} owners answered: {why}"
+        believed, r = self.replies.believed, self.request.r
+        text = why if believed >= r else f"{believed} of {r} owners answered: {why}"
         replies = self.replies.reports((*self.owners, *self.asked), now - self.started_us)
         fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))

@@ -821,8 +821,8 @@ def test_a_session_read_fails_when_no_owner_has_what_was_seen() -> None:
     for node in (1, 2, 3, 1, 2, 3):
         read.hear(node, OLD)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert "no owner that can be reached has all that this session has seen" in (
-        read.fx.failure.message
+    assert read.fx.failure.message == (
+        "no owner that can be reached has all that this session has seen"
     )
 
 
