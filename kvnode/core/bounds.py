@@ -98,6 +98,8 @@ STARVED_SHARE = 0.4
 TURN_GAP_MS_MOST = 40.0
 """A node that waits for a processor for more than this share of its time has its turns further
 apart, up to so far. With a lower share, a few callers who each wait for their answer get fewer."""
+TURN_GAP_SHARE = 0.2
+"""Of `failover_ms` that gap is at most: else peers would take the node for silent."""
 
 SCAN_BYTES = 1 << 20
 """A scan of the store ends once its pairs hold so much: the event loop does nothing else meanwhile,

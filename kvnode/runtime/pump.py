@@ -49,7 +49,7 @@ from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.events import as_events, for_a_turn
 from kvnode.runtime.tracing import Tracing
-from kvnode.runtime.turns.schedule import Schedule
+from kvnode.runtime.turns.scheduler import Scheduler
 from kvnode.storage.port import (
     Engine,
     Position,
@@ -104,7 +104,7 @@ class Pump:
         self._inbox: list[Event] = []
         self._room = asyncio.Event()
         """Set by whatever turn leaves room in the inbox."""
-        self.schedule = Schedule(self._run, node.next_wake)
+        self.scheduler = Scheduler(self._run, node.next_wake)
         self._is_closed = False
         self._stalled: Turn | None = None
         self._stalled_at = Instant(0)
@@ -160,7 +160,7 @@ class Pump:
             self.wake()
 
     def _hear_at_once(self, event: PeerReplies) -> bool:
-        if self._inbox or self.schedule.is_scheduled or self._stalled is not None or self._is_over:
+        if self._inbox or self.scheduler.is_scheduled or self._stalled is not None or self._is_over:
             return False
         try:
             if (out := self._node.hear(event, now_us(), wall_ms())) is None:
@@ -184,7 +184,7 @@ class Pump:
 
     def wake(self) -> None:
         """Have a turn run soon: an operator asked for what no event tells of."""
-        self.schedule.wake()
+        self.scheduler.wake()
 
     def fail(self, exc: BaseException) -> None:
         """Something that must not break has broken: end the node, loudly."""
@@ -195,7 +195,7 @@ class Pump:
         """Run no turn any more: the store is about to be closed."""
         self._is_closed = True
         self.cold_reads.readers.close()
-        self.schedule.disarm()
+        self.scheduler.disarm()
 
     def on_synced(self, position: Position) -> None:
         """The log is durable up to `position`: let go of what waited for it."""
@@ -253,7 +253,7 @@ class Pump:
         self.events += len(portion.events)
         self._carry_out(turn)
         if is_full or self._backlog:
-            self.schedule.hurry()
+            self.scheduler.hurry()
 
     def _hear_again(self, events: list[Event]) -> None:
         """What these need has come from the disk."""
@@ -291,7 +291,7 @@ class Pump:
             self.on_decided(decided)
         self._scans.extend(turn.out.scans)
         self._scan_on()
-        self.schedule.rearm()
+        self.scheduler.rearm()
 
     def _scan_on(self) -> None:
         """Read slices for the next turn; after that one others, if these are long."""

@@ -198,7 +198,7 @@ class Server:
             request_later=self._committer.request_later,
             on_alarm=self._on_alarm,
         )
-        pump.schedule.gap_s = Coalescing(waited_seconds, self._limits).gap_s
+        pump.scheduler.gap_s = Coalescing(waited_seconds, self._limits).gap_s
         pump.tracing.begin_span = spans_for(self.identity.id)
         self._clients = ClientService(
             self.node,

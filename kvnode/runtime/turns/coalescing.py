@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.bounds import STARVED_SHARE, TURN_GAP_MS_MOST
+from kvnode.core.bounds import STARVED_SHARE, TURN_GAP_MS_MOST, TURN_GAP_SHARE
 from kvnode.core.limits import Limits
 
 _LOOK_S = 0.1
@@ -34,7 +34,7 @@ class Coalescing:
 
     def __init__(self, waited_s: Callable[[], float], limits: Limits) -> None:
         self._waited_s = waited_s
-        self._most_s = min(TURN_GAP_MS_MOST, limits.failover_ms / 5) / 1_000
+        self._most_s = min(TURN_GAP_MS_MOST, TURN_GAP_SHARE * limits.failover_ms) / 1_000
         self._gap_s = 0.0
         self._looked_at = -_LOOK_S
         self._had_waited_s = waited_s()

@@ -134,7 +134,7 @@ def test_a_turn_takes_no_more_than_its_bound_and_the_next_follows_at_once_in_ord
         reads = [read(number).gets[0] for number in range(1, 5 * TURN_OPERATIONS // 2 + 1)]
         for first in range(0, len(reads), 100):
             driven.pump.submit(ClientOps(SESSION, reads[first : first + 100], ()))
-        driven.pump.schedule.gap_s = lambda _: 3_600.0
+        driven.pump.scheduler.gap_s = lambda _: 3_600.0
         while not driven.pump.turns:
             await turns(1)
         answered = len(driven.post.to_clients)

@@ -157,7 +157,7 @@ def test_a_node_that_always_waits_for_a_processor_serves_with_its_turns_apart(
 ):
     async def test():
         async with Cluster(tmp_path, 1).node() as node:
-            gap_s, loop = node.server._pump.schedule.gap_s, asyncio.get_running_loop()
+            gap_s, loop = node.server._pump.scheduler.gap_s, asyncio.get_running_loop()
             while gap_s(loop.time()) < TURN_GAP_MS_MOST / 1_000:
                 await put(node, b"k", b"old")
             await put(node, b"k", b"new")

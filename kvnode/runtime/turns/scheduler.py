@@ -3,7 +3,7 @@
 Laws: one turn is scheduled at a time, for all that comes until it runs; it runs on the loop's next
 pass, or when the gap since the last one is over (kvnode.runtime.turns.coalescing); what the last
 turn had no room for waits for no gap; one timer stands at the core's next instant.
-Tests: tests/unit/runtime/turns/test_schedule.py. Left out: what a turn does (kvnode.runtime.pump).
+Tests: tests/unit/runtime/turns/test_scheduler.py. Left out: what a turn does (kvnode.runtime.pump).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _TICK_S = 0.001
 """The loop's timers tell no shorter times apart."""
 
 
-class Schedule:
+class Scheduler:
     """Has turns run.
 
     Args:

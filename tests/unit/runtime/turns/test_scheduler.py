@@ -6,18 +6,18 @@ import asyncio
 
 from kvnode.core.messages import Instant
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.turns.schedule import Schedule
+from kvnode.runtime.turns.scheduler import Scheduler
 from tests.unit.runtime.builders import run, turns
 
 HOUR_S = 3_600
 
 
 class Turns:
-    """A schedule, and when its turns ran."""
+    """A scheduler, and when its turns ran."""
 
     def __init__(self):
         self.at, self.due, self.ran = [], None, asyncio.Event()
-        self.schedule = Schedule(self._turn, lambda: self.due)
+        self.scheduler = Scheduler(self._turn, lambda: self.due)
 
     def _turn(self):
         self.at.append(now_us())
@@ -31,9 +31,9 @@ class Turns:
 
 async def after_a_turn(gap_s):
     made = Turns()
-    made.schedule.wake()
+    made.scheduler.wake()
     await made.next()
-    made.schedule.gap_s = lambda _: gap_s
+    made.scheduler.gap_s = lambda _: gap_s
     return made
 
 
@@ -41,7 +41,7 @@ def test_all_that_comes_before_a_turn_shares_it():
     async def test():
         made = await after_a_turn(0.0)
         for _ in range(3):
-            made.schedule.wake()
+            made.scheduler.wake()
         assert len(made.at) == 1
         await turns()
         assert len(made.at) == 2
@@ -53,7 +53,7 @@ def test_a_turn_runs_when_the_gap_is_over():
     async def test():
         before = now_us()
         made = await after_a_turn(0.05)
-        made.schedule.wake()
+        made.scheduler.wake()
         await made.next()
         assert made.at[1] - before >= 48_000
 
@@ -63,13 +63,13 @@ def test_a_turn_runs_when_the_gap_is_over():
 def test_what_is_hurried_waits_for_no_gap_and_has_one_turn():
     async def test():
         made = await after_a_turn(HOUR_S)
-        made.schedule.wake()
+        made.scheduler.wake()
         await turns()
         assert len(made.at) == 1
-        made.schedule.hurry()
-        made.schedule.hurry()
+        made.scheduler.hurry()
+        made.scheduler.hurry()
         await turns()
-        assert (len(made.at), made.schedule.is_scheduled) == (2, False)
+        assert (len(made.at), made.scheduler.is_scheduled) == (2, False)
 
     run(test)
 
@@ -79,7 +79,7 @@ def test_the_timer_follows_the_core_to_a_sooner_instant():
         made = Turns()
         for after_us in (HOUR_S * 1_000_000, 2_000):
             made.due = due = Instant(now_us() + after_us)
-            made.schedule.rearm()
+            made.scheduler.rearm()
         await made.next()
         assert made.at[0] >= due
 
@@ -91,9 +91,9 @@ def test_no_turn_runs_for_an_instant_that_the_core_no_longer_wants_or_once_disar
         unwanted, disarmed = Turns(), Turns()
         for each in (unwanted, disarmed):
             each.due = now_us()
-            each.schedule.rearm()
+            each.scheduler.rearm()
         unwanted.due = None
-        disarmed.schedule.disarm()
+        disarmed.scheduler.disarm()
         await turns()
         assert unwanted.at == disarmed.at == []
 
