@@ -28,6 +28,9 @@ from tests.support.trials import suffer
 _WORST_MS = 1_000
 _LEAST_A_SECOND = 1_000
 """Both of a soak, on a machine that does nothing else."""
+_CALLERS = 108
+"""They take all that two processors give. More would mostly wait for one another: at a thousand
+operations a second, each caller adds a millisecond to the mean (Little's law)."""
 
 SHORT = (
     Fault(at_s=0.2, kind="replace", nodes=("n2", "n5"), for_s=1.0),
@@ -67,8 +70,8 @@ def test_changes_among_faults_cost_no_operation_and_no_data() -> None:
     load = Load(
         workloads=("mixed", "register", "rewrite"),
         seconds=seconds,
-        rate=scaled(200, soak=1_200),
-        workers=scaled(24, soak=160),
+        rate=scaled(200, soak=2_000),
+        workers=scaled(24, soak=_CALLERS),
         clients=1,
         seed=seed,
         timeout_s=20.0,
