@@ -12,7 +12,7 @@ from kvnode.core.agreement.wish import Fate
 from kvnode.core.batch import Family
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode
-from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
+from kvnode.core.ring.changes import AlterKeyspace, Change, CreateKeyspace, DropKeyspace
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
 from tests.sim.bugs import MUTANTS
@@ -34,7 +34,7 @@ def cluster_of(seed: int) -> Cluster:
     return cluster
 
 
-def change(cluster: Cluster, node: int, what: CreateKeyspace | DropKeyspace) -> None:
+def change(cluster: Cluster, node: int, what: Change) -> None:
     outcomes = cluster.change(node, b"%d" % cluster.now_us, what)
     assert cluster.run(5 * S, until=lambda: bool(outcomes))
     assert outcomes[0].fate is Fate.MADE
@@ -79,6 +79,19 @@ def test_nothing_of_one_life_is_read_or_left_in_the_next(seed: int) -> None:
         host.life is not None and host.life.background.cleanup.next_wake() is None
         for host in cluster.hosts.values()
     )
+
+
+def test_a_node_that_hears_of_another_n_only_with_the_drop_keeps_true_trees(seed: int) -> None:
+    cluster = cluster_of(seed)
+    change(cluster, 1, CreateKeyspace(EXTRA, {"n": 2}))
+    use(cluster)
+    cluster.isolate(5)
+    cluster.run(2 * S)
+    change(cluster, 1, AlterKeyspace(EXTRA, {"n": 3}))
+    change(cluster, 1, DROPPED)
+    cluster.heal()
+    end_well(cluster, [("default", b"k")])
+    assert remains(cluster) == ""
 
 
 def test_what_a_crash_interrupts_is_cleaned_by_the_next_life(seed: int) -> None:

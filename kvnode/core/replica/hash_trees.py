@@ -119,6 +119,8 @@ class Trees:
         in the trees for as long as the store holds them, and are compared with nobody's."""
         self._dropped = frozenset(each.stored for each in topology.dropped)
         sizes, since = sizes_of(topology), max(keyspace.since for keyspace in topology.keyspaces)
+        if topology.dropped:  # it may have had another n last than this node has heard of
+            since = max(since, topology.dropped[-1].epoch)
         for partition in self._misplaced(sizes, since):
             self.doubt(partition)
         if since > self._sorted_at:

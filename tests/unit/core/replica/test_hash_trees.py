@@ -19,6 +19,7 @@ from kvnode.core.replica.hash_trees import (
     fingerprint,
     trees_of,
 )
+from kvnode.core.ring.parts import Dropped
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import encode
@@ -411,3 +412,40 @@ def test_a_keyspace_with_another_n_has_its_trees_rebuilt_also_after_a_crash() ->
     known.load([(name, data) for name, data in sorted(disk.items()) if name[:1] != b"x"])
     known.follow(more)
     assert not known.is_incomplete
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_so_has_one_that_got_another_n_and_was_dropped_before_a_node_heard_of_either(
+    has_crashed: bool,
+) -> None:
+    topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
+    (default, one) = topology.keyspaces
+    later = replace(topology, keyspaces=(default,), dropped=(Dropped(one.stored, 3, 9),))
+    trees = trees_of(topology)
+    trees.follow(topology)
+    key = key_of("x", "one")
+    trees.note(key, None, state(key, "a1"))
+    disk: dict[bytes, bytes] = {}
+    keep(disk, saved(trees))
+    if has_crashed:  # once the topology was durable
+        trees = trees_of(later)
+        trees.load(sorted(disk.items()))
+    trees.follow(later)
+    assert trees.unknown == (trees.partition_of(key),)
+
+
+def test_a_drop_alone_has_no_tree_rebuilt_nor_has_the_next_start() -> None:
+    topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
+    (default, one) = topology.keyspaces
+    later = replace(topology, keyspaces=(default,), dropped=(Dropped(one.stored, 1, 9),))
+    trees = trees_of(topology)
+    trees.follow(topology)
+    key = key_of("x", "one")
+    trees.note(key, None, state(key, "a1"))
+    trees.follow(later)
+    disk: dict[bytes, bytes] = {}
+    keep(disk, saved(trees))
+    again = trees_of(later)
+    again.load(sorted(disk.items()))
+    again.follow(later)
+    assert trees.unknown == again.unknown == ()
