@@ -7,7 +7,8 @@ Instants are those of tests.unit.core.builders: offsets from NOW. What it leaves
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Self
 
 import grpc
@@ -100,6 +101,15 @@ class Driven:
     def sync(self) -> None:
         """Make everything durable, as the storage thread would."""
         self.pump.on_synced(self.engine.flush())
+
+    @contextmanager
+    def in_a_gap(self) -> Iterator[None]:
+        """Let no turn run meanwhile but those that are scheduled already, or hurried."""
+        scheduler = self.pump.scheduler
+        usual, scheduler.gap_s = scheduler.gap_s, lambda _: 3_600.0
+        yield
+        scheduler.gap_s = usual
+        scheduler.hurry()  # a timer may have begun a scan, which waits for the gap
 
     async def is_idle(self) -> bool:
         """Say whether the pump comes to rest: at any one instant a timer may have begun a scan."""

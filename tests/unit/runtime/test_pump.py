@@ -134,12 +134,12 @@ def test_a_turn_takes_no_more_than_its_bound_and_the_next_follows_at_once_in_ord
         reads = [read(number).gets[0] for number in range(1, 5 * TURN_OPERATIONS // 2 + 1)]
         for first in range(0, len(reads), 100):
             driven.pump.submit(ClientOps(SESSION, reads[first : first + 100], ()))
-        driven.pump.scheduler.gap_s = lambda _: 3_600.0
-        while not driven.pump.turns:
-            await turns(1)
-        answered = len(driven.post.to_clients)
-        assert TURN_OPERATIONS <= answered < TURN_OPERATIONS + 100
-        await turns()
+        with driven.in_a_gap():
+            while not driven.pump.turns:
+                await turns(1)
+            answered = len(driven.post.to_clients)
+            assert TURN_OPERATIONS <= answered < TURN_OPERATIONS + 100
+            await turns()
         assert [result.id for _, result in driven.post.to_clients] == [get.id for get in reads]
         assert await driven.is_idle()
 

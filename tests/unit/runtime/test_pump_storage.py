@@ -289,8 +289,8 @@ def test_large_records_are_read_a_few_a_turn(monkeypatch: pytest.MonkeyPatch) ->
         driven.post.to_client = to_client
         gets = [read(number + 10).gets[0]._replace(key=key) for number, key in enumerate(keys)]
         driven.pump.submit(ClientOps(SESSION, gets, ()))
-        driven.pump.scheduler.gap_s = lambda _: 3_600.0  # what is left over waits for no gap
-        await turns()
+        with driven.in_a_gap():  # what is left over does not wait for it
+            await turns()
         assert [result.id for _, result in driven.post.to_clients] == [*range(1, 19)]
         assert len(answers) == 3, answers  # one a turn
         assert await driven.is_idle()
