@@ -272,7 +272,8 @@ class Membership:
         }
         if "address" in told:
             self._take_address(told["address"])
-        self.is_dealt_anew |= not told.keys() <= {"address"}
+        # Also where they are as before: what was to move for them may have been cancelled.
+        self.is_dealt_anew |= change.rack is not None or change.weight is not None
         self._alter(known.number, **told)
 
     def _take_address(self, address: str) -> None:

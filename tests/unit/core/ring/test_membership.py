@@ -107,6 +107,19 @@ def test_a_newcomer_stays_where_cancelling_would_leave_too_few() -> None:
     assert states(after(drained, CANCEL))["n6"] == "joining"
 
 
+def test_a_drain_that_was_cancelled_is_begun_again_by_the_same_words() -> None:
+    drain = SetNode("n1", weight=0)
+    cancelled = settled(after(after(born(5), drain), CANCEL))
+    assert cancelled.partitions_of(1)
+    assert not settled(after(cancelled, drain)).partitions_of(1)
+
+
+def test_the_weight_that_a_node_has_moves_nothing_where_shares_are_met() -> None:
+    same = after(born(5), SetNode("n1", weight=1.0))
+    assert not same.goals
+    assert not same.transfers
+
+
 def test_an_address_changes_and_nothing_moves() -> None:
     moved = after(born(5), SetNode("n2", address="b:2"))
     member = moved.member("n2")
