@@ -38,7 +38,8 @@ def test_a_running_program_reads_what_its_cluster_was_put_back_to(
         assert db.session.lost == 0
         db.change("transfers --resume")
         until(lambda: db.transfers().is_over, within_s=60)
-        assert db.get_many(KEYS) == [b"old"] * 100 + [None] * 100
+        found = db.get_many(KEYS, timeout=60)  # each is refused first, and backs off
+        assert found == [b"old"] * 100 + [None] * 100
         assert db.session.lost == len(KEYS)
         db.put(KEYS[0], b"new")
         assert db.get_many(KEYS[:2]) == [b"new", b"old"]
