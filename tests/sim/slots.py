@@ -3,7 +3,8 @@
 What it decides: whether those whom an `ok` names fill as many slots as were asked for: an owner and
 all who stand in for it are one. An attempt is one operation of one coordinator; each has stand-ins
 of its own, and a retry elsewhere has others. While the key's owners change an operation goes on
-under another number, and keeps whom it has heard; it is known by the dot that it writes.
+under another number, and keeps whom it has heard; it is known by the dot that it writes. So is
+a retry at the same coordinator, which runs beside it.
 
     1-a-slot-counts-once    the nodes that an `ok` names fill w slots, whatever came of it on disks
 
@@ -14,9 +15,8 @@ Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
-from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut, NodeNumber, ReplicaWrite, WriteKind
@@ -25,15 +25,9 @@ from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 
 Attempt = tuple[NodeNumber, int | Dot]
 """The coordinator, and the dot that it writes; where none is told, its number for the operation."""
+Asked = dict[NodeNumber, NodeNumber]
+"""Whose slot each node was asked to fill."""
 _UNKNOWN = NodeNumber(0)
-
-
-class _Asked(NamedTuple):
-    """Whose slot a node was asked to fill last."""
-
-    id: int
-    """Of the operation, then."""
-    slot: NodeNumber
 
 
 class Slots:
@@ -42,8 +36,8 @@ class Slots:
     def __init__(self) -> None:
         self._took: dict[bytes, dict[NodeNumber, None]] = {}
         """By write id: those who were asked to coordinate."""
-        self._asked: dict[StorageKey, dict[Attempt, dict[NodeNumber, _Asked]]] = {}
-        """Of each attempt: those who were asked to hold it, and whose slot each fills."""
+        self._asked: dict[StorageKey, dict[Attempt, dict[int, Asked]]] = {}
+        """Of each attempt, by its numbers: those who were asked to hold it."""
 
     def on_put(self, node: NodeNumber, put: ClientPut) -> None:
         """A node is asked to coordinate a write, by a client or by another node."""
@@ -54,13 +48,10 @@ class Slots:
         if message.kind is WriteKind.HANDOFF:
             return
         attempts = self._asked.setdefault(message.key, {})
-        asked = attempts.setdefault((source, _written(message)), {})
+        asked = attempts.setdefault((source, _written(message)), {}).setdefault(message.id, {})
         slot = message.stand_in_for or target
-        latest = asked.get(target, _Asked(0, slot))
-        if latest.id == message.id and latest.slot != slot:
-            slot = _UNKNOWN  # numbers of operations begin anew with each life
-        if message.id >= latest.id:
-            asked[target] = _Asked(message.id, slot)
+        if asked.setdefault(target, slot) != slot:
+            asked[target] = _UNKNOWN  # numbers of operations begin anew with each life
 
     def filled(
         self,
@@ -78,11 +69,20 @@ class Slots:
         took = self._took.get(write_id, {})
         found = [
             _count(coordinator, row, holders, acked, asked)
-            for (coordinator, _), asked in self._asked.get(key, {}).items()
+            for (coordinator, _), numbers in self._asked.get(key, {}).items()
             if coordinator in took
-            and all(node in asked or node in holders or node == coordinator for node in acked)
+            for asked in _so_far(numbers)
+            if all(node in asked or node in holders or node == coordinator for node in acked)
         ]
         return max(found, default=len(acked))
+
+
+def _so_far(numbers: dict[int, Asked]) -> Iterator[Asked]:
+    """Yield what had been asked up to each number: an answer may be of any of them."""
+    asked: Asked = {}
+    for number in sorted(numbers):
+        asked = asked | numbers[number]
+        yield asked
 
 
 def _written(message: ReplicaWrite) -> int | Dot:
@@ -104,10 +104,10 @@ def _count(
     row: Sequence[NodeNumber],
     holders: frozenset[NodeNumber],
     acked: Collection[NodeNumber],
-    asked: dict[NodeNumber, _Asked],
+    asked: Asked,
 ) -> int:
     """Return how many slots they fill if this attempt is the one."""
-    known = {node: node for node in holders} | {node: it.slot for node, it in asked.items()}
+    known = {node: node for node in holders} | asked
     if coordinator not in holders:
         known[coordinator] = _UNKNOWN
     slots = [known[node] for node in acked]

@@ -90,7 +90,19 @@ def test_an_operation_goes_on_under_another_number_with_those_it_has_heard() -> 
         message = ReplicaWrite(number, NAME, written, Instant(1), WriteKind.WRITE, 0, owner)
         slots.on_message(1, stand_in, message)
     assert slots.filled(NAME, W1, (1, 2, 6), (4, 1, 5)) == 3
-    assert slots.filled(NAME, W1, (1, 2, 3), (4, 1, 5)) == 2
+    assert slots.filled(NAME, W1, (1, 3, 6), (4, 1, 5)) == 2
+
+
+def test_a_retry_at_the_same_coordinator_takes_no_slot_from_the_attempt_before() -> None:
+    slots = Slots()
+    slots.on_put(1, put())
+    written = encode(NAME, record(version("a1", key=NAME)))
+    for number, stand_in, owner in ((7, 4, 2), (7, 5, 3), (8, 4, 3)):
+        message = ReplicaWrite(number, NAME, written, Instant(1), WriteKind.WRITE, 0, owner)
+        slots.on_message(1, stand_in, message)
+    assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 3
+    assert slots.filled(NAME, W1, OWNERS, (4, 1, 2)) == 3
+    assert slots.filled(NAME, W1, OWNERS, (5, 1, 3)) == 2
 
 
 def test_whose_slot_is_not_known_counts() -> None:
