@@ -297,8 +297,12 @@ def check_kept(cluster: Cluster, key: StorageKey) -> None:
 
 def _check_known(cluster: Cluster, write: Write, joined: Record) -> None:
     """All owners have seen it: by the record's context, or by their floors, unless all had dropped
-    them after it was reaped."""
+    them after it was reaped. Who alone owns a keyspace with fewer copies takes no floors over from
+    the others, and so may lack some for good: docs/anti-entropy.md, "What stays"."""
     watch, key = cluster.watch, write.key
+    n = cluster.keyspace_of(key).n
+    fewer = max((each.n for each in cluster.topology.keyspaces if each.n < n), default=0)
+    takers = cluster.owners(key)[fewer:] or cluster.owners(key)
     dots = watch.dots_of(write)
     if not dots and watch.of(key).has_successor(write, dots):
         return  # another write of its turn superseded it before anybody saw it
@@ -307,7 +311,7 @@ def _check_known(cluster: Cluster, write: Write, joined: Record) -> None:
             return
         if covers(watch.steps.unknown.get(key, NOTHING_SEEN), dot):
             return
-        if all(watch.steps.has_floor_seen(node, key, one_dot(dot)) for node in cluster.owners(key)):
+        if all(watch.steps.has_floor_seen(node, key, one_dot(dot)) for node in takers):
             return
     told = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"
     watch.fail("1-acknowledged-kept", key, told)

@@ -16,6 +16,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
+from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.topology import Stage, Transfer
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot
 from kvnode.core.versions.hlc import wall_ms
@@ -34,6 +35,7 @@ from tests.sim.staged import (
     neighbour,
     raise_floors,
 )
+from tests.sim.stores import Fates
 from tests.sim.story import Broken
 from tests.unit.core.builders import record, version, write_id
 
@@ -47,6 +49,24 @@ def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: 
     )
     holds_unseen(world, record(heir, seen=ctx("a1", "c1")), record(one), record(duplicate))
     check_phase(world.cluster)
+
+
+@pytest.mark.parametrize(("n", "lacks"), [(1, 0), (1, 1), (2, 1), (2, 2), (3, 0)])
+def test_only_owners_of_a_keyspace_with_fewer_copies_may_lack_the_floor_of_a_reaped_delete(
+    seed: int, n: int, lacks: int
+) -> None:
+    world = World(seed)
+    world.cluster.change(1, b"other", CreateKeyspace("other", {"n": n}))
+    world.cluster.run(1_000_000)
+    world.writes("a1", deletes=True)
+    for node in world.owners:
+        batch = WriteBatch()
+        batch.delete(Family.RECORDS, NAME)
+        world.cluster.hosts[node].disk.write(batch)
+    world.watch.fates.note_gone(write_id("a1"), Fates.REAPED)
+    raise_floors(world, "a1", at=tuple(set(world.owners) - {world.owners[lacks]}))
+    with nullcontext() if lacks < n < 3 else pytest.raises(Broken, match="no owner knows"):
+        check_kept(world.cluster, NAME)
 
 
 def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -> None:
