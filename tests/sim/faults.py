@@ -23,7 +23,7 @@ from typing import Any
 
 from kvnode.core.batch import Family
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
+from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
 from tests.sim.atlas import Atlas
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -37,6 +37,7 @@ from tests.sim.story import Broken
 Pair = tuple[int, int]
 _TURNS, _TURN_US, _USES = 3, 2_000_000, 12
 """How often a keyspace comes or goes, how soon after the last time, and how often it is used."""
+_EXTRA_N_MAX = 4
 _HELD = "is held by a life"
 """What a node says that finds its name in use."""
 _OPERATOR_US = 2_000_000
@@ -469,10 +470,19 @@ class Faults:
                 raise Broken("one-cluster", text)
 
     def _epoch(self, fault: Fault, args: dict[str, Any], chance: random.Random) -> None:
-        """One node is asked to change the topology, a few times: a keyspace comes, or goes."""
+        """One node is asked to change the topology, a few times: a keyspace comes, or goes. Half
+        the time it is to get another n in between, which may be under way as it goes."""
+        node = args["node"]
         for at in range(_TURNS):
             change_id = b"%b %d" % (fault.id.encode(), at)
-            self._world.after(at * _TURN_US, self._turn_over, args["node"], change_id)
+            self._world.after(at * _TURN_US, self._turn_over, node, change_id)
+            if chance.random() < 0.5:
+                self._world.after(at * _TURN_US + chance.randrange(_TURN_US), self._alter, chance)
+
+    def _alter(self, chance: random.Random) -> None:
+        """Have the keyspace that comes and goes get another n, unless the cluster is to heal."""
+        if not self.operator.goes_on:
+            self.operator.ask(chance, AlterKeyspace(EXTRA, {"n": chance.randint(1, _EXTRA_N_MAX)}))
 
     def _turn_over(self, node: NodeNumber, change_id: bytes) -> None:
         """Have a keyspace come that is not there, else go; and have it used."""

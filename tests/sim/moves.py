@@ -71,7 +71,7 @@ class Operator:
             case "add":
                 return self._ask_to_join(lambda new: (_added(new, weight),), chance)
             case "remove":
-                self._ask(chance, RemoveNode(name))
+                self.ask(chance, RemoveNode(name))
             case "replace":
                 return self._ask_to_join(lambda new: (_replaced(name, new),), chance)
             case "swap":
@@ -80,12 +80,16 @@ class Operator:
             case "lose":
                 return self._lose(node, chance, is_replaced=args["is_replaced"])
             case "weigh":
-                self._ask(chance, SetNode(name, weight=weight))
+                self.ask(chance, SetNode(name, weight=weight))
             case "alter":
-                self._ask(chance, self._alteration(args))
+                self.ask(chance, self._alteration(args))
             case _:
-                self._ask(chance, SteerTransfers(Steering[what.upper()]))
+                self.ask(chance, SteerTransfers(Steering[what.upper()]))
         return True
+
+    def ask(self, chance: random.Random, *changes: Change) -> None:
+        """Ask for a change, a few times if nobody says what came of it."""
+        _Asked(self, self._next_id(), changes, chance, tries=_TRIES)
 
     def told_waiting(self) -> str:
         """Return which change is waited for; empty: none is."""
@@ -178,9 +182,6 @@ class Operator:
         new = world.strangers[min(world.strangers)]
         self._joining = _Asked(self, self._next_id(), changes(new), chance, tries=tries, **how)
         return True
-
-    def _ask(self, chance: random.Random, *changes: Change) -> None:
-        _Asked(self, self._next_id(), changes, chance, tries=_TRIES)
 
     def _next_id(self) -> bytes:
         self._asked += 1
