@@ -38,7 +38,8 @@ def test_a_running_program_reads_what_its_cluster_was_put_back_to(
         assert db.session.lost == 0
         db.change("transfers --resume")
         until(lambda: db.transfers().is_over, within_s=60)
-        found = db.get_many(KEYS, timeout=60)  # each is refused first, and backs off
+        # Nothing is given up before former owners have let their copies go, which takes seconds.
+        found = db.get_many(KEYS, timeout=60)
         assert found == [b"old"] * 100 + [None] * 100
         assert db.session.lost == len(KEYS)
         db.put(KEYS[0], b"new")
