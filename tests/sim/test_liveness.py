@@ -191,6 +191,21 @@ def test_what_a_silent_owner_owes_is_asked_of_others_after_failover_ms(seed: int
     assert cluster.now_us - begun <= 500 * MS
 
 
+def test_a_node_that_hears_nobody_gives_late_links_no_more_than_failover_ms(seed: int) -> None:
+    cluster = cluster_of(seed)
+    a, *others = cluster.owners(NAME)
+    usual = {pair: link.delay_us for pair, link in cluster.network.links.items()}
+    for delay_us in (None, (60 * MS, 70 * MS)) * 10:
+        for pair, link in cluster.network.links.items():
+            link.delay_us = delay_us or usual[pair]
+        cluster.run(S // 2)
+    cluster.isolate(a)
+    cut_us = cluster.now_us
+    Client(cluster, 1).put(KEY, b"v", at=a, wait=False)
+    cluster.run(320 * MS)  # with the patience that it has learnt: 400
+    assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSilent"]] * 2
+
+
 def test_with_the_same_seed_nodes_change_their_minds_alike(seed: int) -> None:
     def changes() -> list[tuple[int, NodeNumber, object]]:
         cluster = cluster_of(seed)
