@@ -43,7 +43,7 @@ for kind in ("tls", "plain"):
         to = grpc.secure_channel(place, shown) if kind == "tls" else grpc.insecure_channel(place)
         with to:
             try:
-                to.unary_unary(path)(b"", timeout=20)
+                next(to.unary_stream(path)(b"", timeout=20), None)  # a watch has no end
                 said[f"{kind} {path}"] = "OK"
             except grpc.RpcError as error:
                 said[f"{kind} {path}"] = error.code().name

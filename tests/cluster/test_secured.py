@@ -68,7 +68,8 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
     with channel:
         for path in METHODS:
             try:
-                channel.unary_unary(path)(b"", timeout=PATIENT_S)
+                # The first answer is enough: that of a watch has no end.
+                next(channel.unary_stream(path)(b"", timeout=PATIENT_S), None)
                 answers[path] = "OK"
             except grpc.RpcError as error:
                 answers[path] = error.code().name
