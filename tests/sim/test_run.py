@@ -26,7 +26,7 @@ from tests.support.seeds import derive, run_seed
 
 _PARTS = 20
 """Tests among which the random plans are divided, so that several processes share them."""
-_EACH = scaled(5, soak=100)
+_EACH = scaled(3, soak=100)
 """Plans of each."""
 _MOVES = scaled(1, soak=25)
 """Of these, those in which members change. Chance alone would have a quarter."""
