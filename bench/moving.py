@@ -51,8 +51,9 @@ class Move:
 
     plan: kvclient.Plan
     took_s: float = 0.0
+    waiting_mib: float = 0.0
+    """Of the newcomer, before it joins."""
     peak_mib: float = 0.0
-    """Of the newcomer."""
     cpu_s: float = 0.0
     stored: int = 0
     """Bytes on its disk at the end."""
@@ -119,6 +120,7 @@ def add(cluster: LocalCluster, new: Newcomers, node: NodeConfig) -> Move:
         plan = db.plan(f"add {node.id} {node.address}")
         move, pid = Move(plan), LocalCluster.open(cluster.directory).pids()[node.id]
         assert pid is not None
+        move.waiting_mib = usage.resident_mib(pid)
         used, began = usage.read({node.id: pid}), time.monotonic()
         new.are_wanted = True
         db.change(plan)
@@ -144,6 +146,8 @@ def figures(move: Move, before: Tally, during: Tally) -> dict[str, Any]:
         "planned_bytes": plan.bytes,
         "newcomer_cpu_s": round(move.cpu_s, 1),
         "newcomer_peak_mib": round(move.peak_mib),
+        "newcomer_more_mib": round(move.peak_mib - move.waiting_mib),
+        "planned_more_mib": plan.memory >> 20,
     }
     if before.operations and during.operations:
         p99 = [tally.all_latencies().quantile(0.99) / 1e6 for tally in (before, during)]

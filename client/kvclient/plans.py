@@ -57,6 +57,7 @@ class Plan:
         bytes: that move.
         seconds: that it takes while nobody asks anything.
         seconds_busy: while clients are served.
+        memory: bytes that a node which receives may take beside what it has; 0: not told.
         by_node: what each node gets and gives.
         warnings: what may fail meanwhile, and what it costs.
         changes: what is to be changed.
@@ -68,6 +69,7 @@ class Plan:
     bytes: int
     seconds: int
     seconds_busy: int
+    memory: int = 0
     by_node: Mapping[str, NodePlan]
     warnings: tuple[str, ...]
     changes: tuple[pb.Change, ...] = field(repr=False)
@@ -125,6 +127,7 @@ def _plan_of(told: pb.TopologyPlan, wanted: list[pb.Change]) -> Plan:
         bytes=told.bytes,
         seconds=told.seconds_idle,
         seconds_busy=told.seconds_busy,
+        memory=told.memory_bytes,
         by_node={
             each.node: NodePlan(
                 each.copies_before, each.copies_after, each.bytes_received, each.free_after

@@ -31,6 +31,11 @@ class Tuning:
     stop_at_files: int = 36
     """Unmerged files at which writes stall; low values are for tests of that."""
 
+    @property
+    def memory(self) -> int:
+        """What a store takes of memory once it is full, however much it holds."""
+        return self.write_buffers_total + self.block_cache
+
     def fit(self, disk_bytes: int) -> Tuning:
         """Return what a disk of this size has room for: from 2 GiB on, all that is said here."""
         share = min(1.0, write_buffer(disk_bytes) / self.write_buffer)

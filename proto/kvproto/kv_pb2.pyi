@@ -2939,6 +2939,7 @@ class TopologyPlan(_message.Message):
     SECONDS_BUSY_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """that it was made for"""
     copies: _builtins.int
@@ -2950,6 +2951,8 @@ class TopologyPlan(_message.Message):
     """estimated, while nobody asks anything"""
     seconds_busy: _builtins.int
     """while clients are served"""
+    memory_bytes: _builtins.int
+    """that a node which receives may take beside what it has"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodePlan]: ...
     @_builtins.property
@@ -2972,10 +2975,11 @@ class TopologyPlan(_message.Message):
         seconds_busy: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         waiting: _abc.Iterable[_builtins.str] | None = ...,
+        memory_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copies", b"copies", "copies_total", b"copies_total", "epoch", b"epoch", "nodes", b"nodes", "seconds_busy", b"seconds_busy", "seconds_idle", b"seconds_idle", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copies", b"copies", "copies_total", b"copies_total", "epoch", b"epoch", "memory_bytes", b"memory_bytes", "nodes", b"nodes", "seconds_busy", b"seconds_busy", "seconds_idle", b"seconds_idle", "waiting", b"waiting", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -153,6 +153,8 @@ def show(found: kvclient.Plan) -> None:
     if rows:
         terminal.table(_COLUMNS, rows, right="copies,receives,free after")
     print(_cost(found))
+    if found.memory:
+        print(f"A node that receives takes up to {terminal.size(found.memory)} more of memory")
     for warning in found.warnings:
         print(warning)
 

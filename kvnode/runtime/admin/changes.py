@@ -31,6 +31,7 @@ from kvnode.runtime.admin.users import UserCalls, require_right
 from kvnode.runtime.clients.validation import Refused
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
+from kvnode.storage.tuning import Tuning
 from kvproto import kv_pb2
 
 Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
@@ -131,6 +132,7 @@ class ChangeCalls:
         except Impossible as exc:
             await context.abort(_CODES[Fate.IMPOSSIBLE], str(exc))
             raise
+        store = Tuning(block_cache=self._node.limits.block_cache_bytes)
         answer = kv_pb2.TopologyPlan(
             epoch=planned.epoch,
             nodes=[kv_pb2.NodePlan(**dataclasses.asdict(each)) for each in planned.nodes],
@@ -139,6 +141,7 @@ class ChangeCalls:
             bytes=planned.bytes,
             seconds_idle=planned.seconds_idle,
             seconds_busy=planned.seconds_busy,
+            memory_bytes=store.memory if planned.copies else 0,
             warnings=planned.warnings,
             waiting=waiting(topology, view),
         )

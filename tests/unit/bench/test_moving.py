@@ -9,7 +9,7 @@ from kvnode.bench.workload import Kind
 
 PLAN = kvclient.Plan(
     epoch=1, copies=128, copies_total=768, bytes=30_000_000, seconds=2, seconds_busy=5,
-    by_node={}, warnings=(), changes=(),
+    memory=160 << 20, by_node={}, warnings=(), changes=(),
 )  # fmt: skip
 
 
@@ -23,11 +23,12 @@ def tally(*took_ms: int, fault: str | None = None) -> Tally:
 
 
 def test_latencies_are_told_as_a_ratio_of_the_same_run_and_failures_beside_them() -> None:
-    move = Move(PLAN, took_s=3.04, peak_mib=90.2, cpu_s=1.26, stored=31_000_000)
+    move = Move(PLAN, took_s=3.04, waiting_mib=60.0, peak_mib=90.2, cpu_s=1.26, stored=31_000_000)
     told = figures(move, tally(10, 20), tally(10, 30, fault="Unavailable"))
     assert (told["p99_ratio"], told["failed"]) == (1.5, 1)
     assert (told["took_s"], told["planned_s"]) == (3.0, [2, 5])
     assert (told["stored_bytes"], told["planned_bytes"]) == (31_000_000, 30_000_000)
+    assert (told["newcomer_more_mib"], told["planned_more_mib"]) == (30, 160)
 
 
 def test_an_idle_cluster_has_no_latencies() -> None:

@@ -20,10 +20,11 @@ def test_a_plan_says_what_moves_and_changes_nothing(
     cluster.plan = pb.TopologyPlan(
         copies_total=768, bytes=12, seconds_idle=8, seconds_busy=30, warnings=["one node may die"],
         nodes=[pb.NodePlan(node="n6", copies_after=153, bytes_received=12, free_after=66)],
+        memory_bytes=5,
     )  # fmt: skip
     plan = db.plan("remove n2", "add n6 10.0.0.6:7001")
     assert (plan.epoch, plan.copies, plan.copies_total) == (1, 2, 768)
-    assert (plan.bytes, plan.seconds, plan.seconds_busy) == (12, 8, 30)
+    assert (plan.bytes, plan.seconds, plan.seconds_busy, plan.memory) == (12, 8, 30, 5)
     assert plan.by_node == {"n6": kvclient.NodePlan(0, 153, 12, 66)}
     assert plan.warnings == ("one node may die",)
     assert cluster.made == {}

@@ -48,7 +48,7 @@ class Moving:
         return pb.TopologyPlan(
             epoch=self.node.topology.epoch, copies=153, copies_total=768, bytes=12_400_000_000,
             seconds_idle=480, seconds_busy=7_300, warnings=["one node may die meanwhile"],
-            waiting=["n6 has 1 partition to fill"],
+            waiting=["n6 has 1 partition to fill"], memory_bytes=160 << 20,
             nodes=[
                 pb.NodePlan(node="n1", copies_before=154, copies_after=154, free_after=81 * 10**9),
                 pb.NodePlan(node="n2", copies_before=153),

@@ -40,6 +40,7 @@ def test_a_plan_is_shown_and_nothing_changed(run: Run, far: Moving) -> None:
         ["n2", "153 -> 0", "-", "-"],
         ["n6", "0 -> 153", "12.4 GB", "66.0 GB"],
         ["153 of 768 copies move, 12.4 GB: about 8 min, 2 h while clients are served"],
+        ["A node that receives takes up to 167.8 MB more of memory"],
         ["one node may die meanwhile"],
     ]
     assert [each.WhichOneof("what") for each in far.planned[0].changes] == [

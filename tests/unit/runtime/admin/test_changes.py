@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from typing import Any
 
 import grpc
@@ -173,6 +174,12 @@ def test_a_plan_says_what_a_change_would_move_and_changes_nothing() -> None:
     gone = next(each for each in plan.nodes if each.node == "n2")
     assert (gone.copies_after, plan.copies) == (0, gone.copies_before)
     assert served.topology.epoch == plan.epoch == 1
+
+
+def test_a_plan_names_the_memory_of_write_buffers_and_of_the_cache_that_is_set() -> None:
+    served = node(topology(5))
+    served.limits = dataclasses.replace(served.limits, block_cache_bytes=1 << 30)
+    assert planned(served).memory_bytes == (96 + 1_024) << 20
 
 
 def test_a_plan_counts_with_what_records_take_to_store_however_small() -> None:
