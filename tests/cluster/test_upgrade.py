@@ -144,8 +144,8 @@ def test_nodes_are_upgraded_one_by_one_while_old_and_new_clients_work(
         db.put_many({key: key.encode() for key in KEYS})
         for key in DELETED:
             db.delete(key)
-        for tree in (released, TODAY):
-            stack.enter_context(at_work(nodes, tree, tree.name))
+        for tree, prefix in ((released, "old"), (TODAY, "new")):
+            stack.enter_context(at_work(nodes, tree, prefix))
         for name in nodes.ids:
             for change in (db.create_keyspace, partial(db.alter_keyspace, n=2)):
                 with pytest.raises(kvclient.Unavailable, match="its version"):

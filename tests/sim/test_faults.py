@@ -71,6 +71,16 @@ def test_a_fault_that_has_ended_has_left_nothing_behind(seed: int, kind: str) ->
     assert clients[1].get(KEY).value == b"v"
 
 
+def test_the_keyspace_that_comes_and_goes_may_get_another_n_in_between() -> None:
+    def is_altered(seed: int) -> bool:
+        cluster, _, faults = world_of(seed)
+        assert faults.begin(Fault(id="f0", at_us=0, kind="epoch", args={"node": 1}))
+        cluster.run(7_000_000)
+        return any(topology.altering for topology in cluster.epochs.values())
+
+    assert any(map(is_altered, range(10)))
+
+
 @pytest.mark.parametrize("end", ["all end", "a core is left"])
 def test_a_clog_ends_with_all_other_faults(seed: int, end: str) -> None:
     cluster, _, faults = world_of(seed)

@@ -81,25 +81,26 @@ def test_what_others_asked_for_another_write_does_not_count() -> None:
     assert slots.filled(NAME, W1, OWNERS, (2, 4)) == 1
 
 
-def test_an_operation_goes_on_under_another_number_with_those_it_has_heard() -> None:
-    """Node 4 stands in for 2, and 5 for 3, in whose place 6 comes."""
+def of_one_dot(*asked: tuple[int, int, int]) -> Slots:
+    """Have node 1 ask for one dot to be held: under which number, by whom, for which owner."""
     slots = Slots()
     slots.on_put(1, put())
     written = encode(NAME, record(version("a1", key=NAME)))
-    for number, stand_in, owner in ((7, 4, 2), (7, 5, 3), (8, 5, 6)):
+    for number, stand_in, owner in asked:
         message = ReplicaWrite(number, NAME, written, Instant(1), WriteKind.WRITE, 0, owner)
         slots.on_message(1, stand_in, message)
+    return slots
+
+
+def test_an_operation_goes_on_under_another_number_with_those_it_has_heard() -> None:
+    """Node 4 stands in for 2, and 5 for 3, in whose place 6 comes."""
+    slots = of_one_dot((7, 4, 2), (7, 5, 3), (8, 5, 6))
     assert slots.filled(NAME, W1, (1, 2, 6), (4, 1, 5)) == 3
     assert slots.filled(NAME, W1, (1, 3, 6), (4, 1, 5)) == 2
 
 
 def test_a_retry_at_the_same_coordinator_takes_no_slot_from_the_attempt_before() -> None:
-    slots = Slots()
-    slots.on_put(1, put())
-    written = encode(NAME, record(version("a1", key=NAME)))
-    for number, stand_in, owner in ((7, 4, 2), (7, 5, 3), (8, 4, 3)):
-        message = ReplicaWrite(number, NAME, written, Instant(1), WriteKind.WRITE, 0, owner)
-        slots.on_message(1, stand_in, message)
+    slots = of_one_dot((7, 4, 2), (7, 5, 3), (8, 4, 3))
     assert slots.filled(NAME, W1, OWNERS, (4, 1, 5)) == 3
     assert slots.filled(NAME, W1, OWNERS, (4, 1, 2)) == 3
     assert slots.filled(NAME, W1, OWNERS, (5, 1, 3)) == 2
