@@ -1,10 +1,7 @@
-"""What every test shares: where chance comes from, and what a machine may not lack.
+"""Configuration shared by all tests: the seed, and the skips that count as failures.
 
-What it decides: one seed a run, drawn from the content of the source tree. So a commit always tries
-the same cases, here and in CI, and the next commit tries others. Also which skips are failures
-(tests/support/needs.py).
-Laws: KVNODE_SEED overrides the seed; the header and every failure print it; no test draws chance
-from elsewhere. Its test file is tests/unit/test_seeds.py.
+Every random choice derives from one seed (tests/support/seeds.py), which the header and every
+failure print. tests/support/needs.py decides which skips are failures.
 """
 
 from __future__ import annotations

@@ -20,9 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tests.soak import branches
-from tests.support import figures
+from tests.support import figures, seeds
 from tests.support.scale import SHARE, VARIABLE
-from tests.support.seeds import tree_seed
 
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 3_600
@@ -161,10 +160,11 @@ def main(words: Sequence[str] | None = None) -> int:
     os.environ[SHARE] = str(asked.share)
     # Without bytecode each start of a node compiles it, for seconds, beside what is measured.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    first_seed = int(os.environ.get(seeds.VARIABLE, seeds.fresh()))
     rows = []
     for name in chosen:
         for number in range(asked.runs or names[name].runs):
-            seed = (tree_seed(ROOT) + number) % (1 << 32)
+            seed = (first_seed + number) % (1 << 32)
             result = run(names[name], seed)
             rows.append(_row(name, seed, result))
             print(*(f"    {line}" for line in result.told), rows[-1], sep="\n", flush=True)

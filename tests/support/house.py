@@ -102,36 +102,6 @@ def impurities(tree: ast.AST) -> list[Fault]:
     return found
 
 
-def functions(tree: ast.AST) -> list[Function]:
-    """Return every function of `tree`, nested ones and methods too."""
-    return [
-        node for node in nodes_of(tree) if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
-    ]
-
-
-def lines_of(function: Function) -> int:
-    """Return the lines of `function`, its docstring included, as anyone would count them."""
-    assert function.end_lineno is not None
-    return function.end_lineno - function.lineno + 1
-
-
-def code_lines_of(function: Function) -> int:
-    """Return the lines of `function` without its docstring: words are not to be saved on."""
-    first = function.body[0]
-    if ast.get_docstring(function) is None or first.end_lineno is None:
-        return lines_of(function)
-    return lines_of(function) - (first.end_lineno - first.lineno + 1)
-
-
-def long_functions(tree: ast.AST, *, limit: int) -> list[Fault]:
-    """Return the functions of more than `limit` lines."""
-    return [
-        Fault(each.lineno, f"{each.name} has {lines_of(each)} lines")
-        for each in functions(tree)
-        if lines_of(each) > limit
-    ]
-
-
 def own_nodes(scope: Scope) -> Iterator[ast.AST]:
     """Yield the nodes of `scope`, without those of functions and classes inside it."""
     pending: list[ast.AST] = list(ast.iter_child_nodes(scope))

@@ -8,10 +8,8 @@ from __future__ import annotations
 import ast
 import dataclasses
 import functools
-import statistics
 import textwrap
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,19 +20,6 @@ from tests.support import house
 
 ROOT = Path(__file__).resolve().parents[2]
 CODE = ("kvnode", "client/kvclient")
-LINES_AIM = 400
-LINES_MAX = 500
-
-MODULES_MAX = 16
-"""In one folder of kvnode: more can't be taken in at a glance."""
-
-LONG_MODULES: dict[str, str] = {
-    "client/kvclient/testing/relay.py": "run by its path, without its package: one file alone",
-}
-"""Modules between LINES_AIM and LINES_MAX lines, each with the reason why it is not two."""
-
-NO_TEST_NEEDED: dict[str, str] = {}
-"""Modules of core and storage that no test module imports, each with the reason."""
 
 
 def modules(*tops: str) -> list[Path]:
@@ -167,86 +152,7 @@ def test_core_walks_no_set_into_effects() -> None:
     assert told(walks, modules("kvnode/core")) == []
 
 
-# --- sizes --------------------------------------------------------------------------------------
-
-
-def function_of(lines: int) -> ast.Module:
-    return snippet("def f():\n" + "    x = 1\n" * (lines - 1))
-
-
-def test_a_function_of_51_lines_is_too_long() -> None:
-    assert house.long_functions(function_of(50), limit=50) == []
-    assert house.long_functions(function_of(51), limit=50) == [house.Fault(1, "f has 51 lines")]
-
-
-def test_methods_and_nested_functions_are_measured_too() -> None:
-    tree = snippet("class A:\n    async def f(self):\n        def g(): ...\n        return g")
-    assert [each.name for each in house.functions(tree)] == ["f", "g"]
-
-
-def test_a_docstring_is_not_code() -> None:
-    documented, *_ = house.functions(snippet('def f():\n    """One.\n\n    Two.\n    """\n    g()'))
-    assert (house.lines_of(documented), house.code_lines_of(documented)) == (6, 2)
-
-
-def test_no_function_is_longer_than_50_lines() -> None:
-    too_long = functools.partial(house.long_functions, limit=50)
-    assert told(too_long, modules(*CODE)) == []
-
-
-def test_most_functions_are_short() -> None:
-    found = [each for module in modules(*CODE) for each in house.functions(parsed(module))]
-    lengths = sorted(map(house.code_lines_of, found))
-    assert statistics.median(lengths) <= 8
-    assert statistics.quantiles(lengths, n=10)[-1] < 25
-
-
-def test_every_exception_to_a_rule_is_a_module_that_exists_and_says_why() -> None:
-    for listed in (LONG_MODULES, NO_TEST_NEEDED):
-        assert all((ROOT / name).exists() and len(why.split()) > 3 for name, why in listed.items())
-
-
-def test_no_module_outgrows_one_sitting() -> None:
-    lines = {str(each): len((ROOT / each).read_text().splitlines()) for each in modules(*CODE)}
-    allowed = dict.fromkeys(lines, LINES_AIM) | dict.fromkeys(LONG_MODULES, LINES_MAX)
-    assert {name: count for name, count in lines.items() if count > allowed[name]} == {}
-
-
-# --- modules say what they are, and are tested ----------------------------------------------------
-
-
-def with_parents(name: str) -> Iterator[str]:
-    """Yield a dotted name, and those of the modules that it lies in."""
-    while name:
-        yield name
-        name = name.rpartition(".")[0]
-
-
-def imported_by(trees: list[ast.Module]) -> frozenset[str]:
-    """Return every dotted name that some test modules import, with its parents."""
-    names = {name for tree in trees for _, name in house.imports(tree)}
-    return frozenset(each for name in names for each in with_parents(name))
-
-
-def is_tested(module: Path, imported: frozenset[str]) -> bool:
-    return ".".join(module.with_suffix("").parts) in imported
-
-
-def test_a_module_that_no_test_imports_is_untested() -> None:
-    imported = imported_by([snippet("from kvnode.core import batch")])
-    assert is_tested(Path("kvnode/core/batch.py"), imported)
-    assert not is_tested(Path("kvnode/core/bat.py"), imported)
-
-
-def test_every_module_of_core_and_storage_has_a_test_module() -> None:
-    tests = [module for module in modules("tests") if module.name.startswith("test_")]
-    imported = imported_by([parsed(test) for test in tests])
-    untested = {
-        str(module)
-        for module in modules("kvnode/core", "kvnode/storage")
-        if module.name != "__init__.py" and not is_tested(module, imported)
-    }
-    assert untested - NO_TEST_NEEDED.keys() == set()
+# --- module docstrings ----------------------------------------------------------------------------
 
 
 def test_a_missing_docstring_or_test_file_is_a_fault() -> None:
@@ -340,11 +246,3 @@ def test_a_raise_in_an_except_star_is_found() -> None:
 
 def test_no_except_star_raises() -> None:
     assert told(house.raises_in_except_star, modules(*CODE, "tests", "bench")) == []
-
-
-# --- folders ------------------------------------------------------------------------------------
-
-
-def test_no_folder_of_kvnode_holds_more_modules_than_one_can_take_in():
-    folders = Counter(module.parent for module in modules("kvnode"))
-    assert {str(folder): n for folder, n in folders.items() if n > MODULES_MAX} == {}

@@ -23,33 +23,14 @@ def test_fails(rng):
 """
 
 
-def tree(root: Path, *, content: str) -> Path:
-    (root / "kvnode").mkdir(parents=True)
-    (root / "kvnode" / "a.py").write_text(content)
-    return root
-
-
-def test_equal_trees_give_equal_seeds_wherever_they_stand(tmp_path: Path) -> None:
-    one = tree(tmp_path / "one", content="x = 1\n")
-    two = tree(tmp_path / "two", content="x = 1\n")
-    assert seeds.tree_seed(one) == seeds.tree_seed(two)
-
-
-def test_one_changed_byte_changes_the_seed(tmp_path: Path) -> None:
-    one = tree(tmp_path / "one", content="x = 1\n")
-    two = tree(tmp_path / "two", content="x = 2\n")
-    assert seeds.tree_seed(one) != seeds.tree_seed(two)
-
-
-def test_a_renamed_file_changes_the_seed(tmp_path: Path) -> None:
-    one = tree(tmp_path / "one", content="x = 1\n")
-    before = seeds.tree_seed(one)
-    (one / "kvnode" / "a.py").rename(one / "kvnode" / "b.py")
-    assert seeds.tree_seed(one) != before
-
-
-def test_this_tree_has_sources_to_draw_the_seed_from() -> None:
-    assert Path(__file__) in seeds.source_files(seeds.ROOT)
+def test_the_seed_is_fixed_unless_the_environment_gives_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    uncached = seeds.run_seed.__wrapped__
+    monkeypatch.delenv(seeds.VARIABLE, raising=False)
+    assert uncached() == seeds.DEFAULT
+    monkeypatch.setenv(seeds.VARIABLE, "77")
+    assert uncached() == 77
 
 
 def test_each_test_has_a_seed_of_its_own(seed: int, rng: random.Random) -> None:
