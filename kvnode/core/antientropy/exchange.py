@@ -110,14 +110,20 @@ class Hashes(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """Needs both sides' keys of a range. Sent: (ours, theirs), two Pages.
-
-    With a limit of 0: the other's sums of the collection that begins there, as AskKeys says.
-    """
+    """Needs both sides' keys of a range. Sent: (ours, theirs), two Pages."""
 
     start: bytes
     end: bytes | None
     limit: int
+
+
+class Digests(NamedTuple):
+    """Requests the peer's chunk digests of one collection. Receives them as a Page.
+
+    Each side keeps its own digests in memory, so this step reads nothing from the local store.
+    """
+
+    collection: StorageKey
 
 
 class Page(NamedTuple):
@@ -147,7 +153,7 @@ class Mend(NamedTuple):
     """(key, whether this side holds it)."""
 
 
-Step = Hashes | Listing | Copy | Pause | Mend
+Step = Hashes | Listing | Digests | Copy | Pause | Mend
 Conversation = Generator[Step, Any, bool]
 
 
@@ -217,7 +223,7 @@ def _narrow(
     """Leave out what is equal of a large collection. Returns whether all else is to be compared:
     where its sums are not known in time, whoever is patient has the next exchange do that."""
     for _ in range(_LOOKS):
-        theirs: Page = (yield Listing(room, None, 0))[1]
+        theirs: Page = yield Digests(room)
         ours = trees.sums.told(room)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
             return True  # a node of 0.1, which knows of no sums

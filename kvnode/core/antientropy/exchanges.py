@@ -26,6 +26,7 @@ from kvnode.core.antientropy.copies import Copies
 from kvnode.core.antientropy.exchange import (
     Conversation,
     Copy,
+    Digests,
     Hashes,
     Listing,
     Mend,
@@ -69,8 +70,8 @@ class _Run:
     is_pausing: bool = False
     answer: bytes | None = None
     """What it is handed after the pause."""
-    is_copying: bool = False
-    """The answer that is awaited brings records."""
+    step: Step | None = None
+    """The step that is being carried out, which determines what the next response means."""
     ours: Page | None = None
     theirs: Page | None = None
     limit: int = 0
@@ -170,11 +171,12 @@ class Exchanges:
                 self._resume(run, tell.hashes)
             else:
                 self._end(run, is_complete=False)
-        elif run.is_copying:
+        elif isinstance(run.step, Copy):
             self._take_copies(run, tell)
+        elif isinstance(run.step, Digests):
+            self._resume(run, _page_in(tell))
         else:
-            hashes = dict(zip(tell.keys, tell.hashes, strict=True))
-            run.theirs = Page(hashes, None if tell.is_last else tell.covered)
+            run.theirs = _page_in(tell)
             self._compare_if_both(run)
 
     def on_scanned(
@@ -272,15 +274,18 @@ class Exchanges:
 
     def _carry_out(self, run: _Run, step: Step) -> None:
         peer, partition = run.begun.peer, run.begun.view.partition
-        run.due_at = Instant(self._now + ANSWER_US)
+        run.step, run.due_at = step, Instant(self._now + ANSWER_US)
         match step:
             case Hashes(groups):
                 run.expected = len(groups) * GROUP_LEAVES or GROUPS
                 self._out.send(peer, AskHashes(self._id_for(run, peer), partition, groups))
             case Listing():
                 self._list(run, step)
+            case Digests(collection):
+                # On the wire, a request for digests is a request for keys with a limit of 0.
+                ask = AskKeys(self._id_for(run, peer), partition, collection, b"", 0)
+                self._out.send(peer, ask)
             case Copy(start, end):
-                run.is_copying = True
                 limit = self.copies.limit(is_busy=self._is_busy)
                 wanted = (partition, start, end or b"", limit)
                 ask = AskKeys(self._id_for(run, peer), *wanted, wants_records=True)
@@ -305,7 +310,6 @@ class Exchanges:
 
     def _take_copies(self, run: _Run, tell: TellKeys) -> None:
         """Store a slice of records. Before the next one others have their turn."""
-        run.is_copying = False
         run.tally.copied += len(tell.records)
         free_at = self.copies.take(tell, self._now)
         if free_at is None:
@@ -370,6 +374,11 @@ class Exchanges:
         number = self._questions.next(EXCHANGE_ID)
         self._by_id[number] = (_name(run), answerer)
         return number
+
+
+def _page_in(tell: TellKeys) -> Page:
+    hashes = dict(zip(tell.keys, tell.hashes, strict=True))
+    return Page(hashes, None if tell.is_last else tell.covered)
 
 
 def _name(run: _Run) -> tuple[NodeNumber, Partition]:
