@@ -73,6 +73,13 @@ groups:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           action: Run `kvnode certs` where the authority is, and copy the new files. No restart is needed.
 
+      - alert: KvnodeBackgroundJobFailed
+        expr: kvnode_background_job_failures > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "The background job {{ $labels.task }} on {{ $labels.instance }} has failed {{ $value }} times in a row"
+          action: The node keeps serving and retries the job. Report the traceback after `background_job_failed` in its log.
+
       - alert: KvnodeAlarm
         expr: increase(kvnode_alarms_total[15m]) > 0
         labels: {severity: ticket}

@@ -22,6 +22,7 @@ import os
 import shlex
 from collections.abc import Sequence
 
+from kvnode import __version__
 from kvnode.cli.arguments import COMMANDS, Command, parse
 from kvnode.cli.data_arguments import OTHER_NAMES
 from kvnode.cli.errors import FAILED, INTERRUPTED, WRONG_USAGE, UsageError, complain, nearest
@@ -60,7 +61,7 @@ def _run(words: list[str]) -> int:
     if name in {"-h", "--help"}:
         print(_help())
     elif name == "--version":
-        print(f"kvnode {_version()}")
+        print(f"kvnode {__version__}")
     else:
         return _run_command(name, rest)
     return 0
@@ -114,15 +115,6 @@ def _help(first: str = "") -> str:
     lines = [f"  {name:<{width}} {command.summary}" for name, command in shown.items()]
     usage = "usage: kvnode COMMAND [ARGUMENTS]     kvnode COMMAND --help     kvnode --version"
     return "\n".join([_ABOUT, "", usage, "", *lines])
-
-
-def _version() -> str:
-    from importlib.metadata import PackageNotFoundError, version  # noqa: PLC0415 (slow)
-
-    try:
-        return version("kvnode")
-    except PackageNotFoundError:
-        return "(a checkout, not installed)"
 
 
 def _open_streams() -> None:

@@ -15,9 +15,9 @@ Tests: tests/unit/core/test_node.py; as whole clusters: tests/sim/.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import assert_never
+from typing import TypeVar, assert_never
 
 from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.agreement.moving import Moving
@@ -26,11 +26,14 @@ from kvnode.core.background_messages import AnyAsk, AnyTell, PeerAsks, PeerTells
 from kvnode.core.batch import WriteBatch
 from kvnode.core.bounds import SERVED_US
 from kvnode.core.conflicts.restoring import restore
-from kvnode.core.handoff.delivery import Handoff, is_handoff
+from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.integrity.damaged import Integrity
-from kvnode.core.integrity.scrub import is_scrub
+from kvnode.core.jobs.catalog import all_jobs
+from kvnode.core.jobs.failures import JobFailures, JobName
+from kvnode.core.jobs.interface import Conditions, Tick
+from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.liveness.clock_skew import Skews
@@ -50,6 +53,10 @@ from kvnode.core.messages import (
     PeerSilent,
     PeerStanding,
     PeerUp,
+    ReplicaRead,
+    ReplicaReadReply,
+    ReplicaWrite,
+    ReplicaWriteReply,
     Scanned,
     Status,
     SyncedUpTo,
@@ -72,11 +79,14 @@ from kvnode.core.turns.needs import Needs, Planner
 from kvnode.core.turns.strays import without_strays
 from kvnode.core.turns.upkeep import Upkeep
 from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.record import Encoded
 
 _News = (
     PeerUp | PeerDown | PeerSilent | PeerHeard | PeerClock | PeerAsks | PeerTells | Scanned
     | PeerBallots | PeerStanding | TopologyChanged | ConflictsRestored
 )  # fmt: skip
+_Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
+_NOTHING = Encoded(b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +115,7 @@ class Node:
         proving: Proving | None = None,
         conflicts: ConflictLog | None = None,
         agreement: Agreement | None = None,
+        job_failures: JobFailures | None = None,
     ) -> None:
         self.limits = limits
         self.clock = Clock(max_skew_ms=limits.max_skew_ms)
@@ -131,11 +142,11 @@ class Node:
         self.moving = Moving(
             number, topology, self.agreement, is_proven=is_proven, keeps=self._keeps
         )
-        self._upkeep = Upkeep(
-            self.replica, self.integrity, self.moving, self.agreement, handoff, behind
-        )
+        jobs = all_jobs(self.replica, self.integrity, self.moving, handoff, behind)
+        self.jobs = Supervisor(self.replica, jobs, job_failures or {})
+        self._upkeep = Upkeep(self.replica, self.agreement, self.jobs)
         self._skews = Skews(max_skew_ms=limits.max_skew_ms)
-        self._planner = Planner(self.coordinator, self.stand_in, self.integrity, self.background)
+        self._planner = Planner(self.coordinator, self.stand_in, self.integrity, behind, self.jobs)
         self._now, self._served_at = Instant(0), Instant(-SERVED_US)
         """The latter: when a client last asked for something, here or through another node."""
 
@@ -147,7 +158,9 @@ class Node:
     def _keeps(self) -> bool:
         """Say whether anything is kept here that others may need, and that is not this node's."""
         former, log = self.background.schedule.former, self.background.log_handoff
-        return self.hints.pending > 0 or former.keeps_any or log.keeps_any
+        # While settling is paused, nothing checks whether the conflict log must be handed over.
+        keeps_log = log.keeps_any or self.jobs.is_paused(JobName.SETTLING)
+        return self.hints.pending > 0 or former.keeps_any or keeps_log
 
     def _keeps_for(self, node: NodeNumber) -> bool:
         """Say whether anything is kept here that a node may lack: hints for others, too, since they
@@ -213,6 +226,9 @@ class Node:
             unreadable: planned keys whose read failed: never taken for absent.
             now: monotonic microseconds.
             wall_ms: physical time, ms since 1970.
+
+        Raises:
+            JobFailed: A background job raised an exception. This node must not be used again.
         """
         out = Outbox()
         self._now = now
@@ -229,8 +245,8 @@ class Node:
         self.pages.end(is_busy=self.is_serving(now))
         if not events or self._upkeep.is_due(now):
             is_sure = self._skews.is_confirmed(len(self.topology.members))
-            is_busy = self.is_serving(now)
-            self._upkeep.on_time(now, wall_ms, out, is_busy=is_busy, is_time_sure=is_sure)
+            conditions = Conditions(is_busy=self.is_serving(now), is_time_sure=is_sure)
+            self._upkeep.on_time(Tick(now, wall_ms, out), conditions)
         return Turn(self.replica.turn, self.replica.end(), out)
 
     def _on_event(self, event: Event, out: Outbox, now: Instant, wall_ms: int) -> None:
@@ -240,7 +256,7 @@ class Node:
             case PeerRequests():
                 self._on_requests(event, out, now)
             case PeerReplies():
-                self._on_replies(event, out, now)
+                self._on_replies(event, out, now, wall_ms)
             case ClientLists():
                 self.pages.on_lists(event)
             case SyncedUpTo(turn):
@@ -248,66 +264,55 @@ class Node:
                 self.stand_in.on_synced(turn)
             case _:
                 self._upkeep.want()
-                self._on_news(event, out, now, wall_ms)
+                self._on_news(event, Tick(now, wall_ms, out))
 
-    def _on_news(self, event: _News, out: Outbox, now: Instant, wall_ms: int) -> None:
-        """Hear what is no operation of a client."""
+    def _on_news(self, event: _News, tick: Tick) -> None:
+        """Handle an event that is not part of a client's operation."""
+        out = tick.out
         match event:
             case PeerUp() | PeerDown() | PeerSilent() | PeerHeard():
-                self._on_peer(event, out, now)
+                self._on_peer(event, tick)
             case PeerClock():
                 self._skews.on_clock(event)
                 self.coordinator.clock_is_off = self._skews.is_off
             case PeerAsks(sender, asks):
-                self._on_asks(sender, asks, wall_ms, out)
+                self._on_asks(sender, asks, tick)
             case PeerTells(sender, tells):
-                self._on_tells(sender, tells, now, wall_ms, out)
+                self._on_tells(sender, tells, tick)
             case Scanned(number) if is_slice(number):
                 self.pages.slices.on_scanned(event, out)
-            case Scanned(number, pairs) if is_handoff(number):
-                self.handoff.on_scanned(number, pairs, now, wall_ms, out)
-            case Scanned(number, pairs) if is_scrub(number):
-                self.integrity.on_scanned(number, pairs)
             case Scanned():
-                self.background.on_scanned(event, now, out)
+                self.jobs.on_scanned(event, tick)
             case PeerBallots(sender, ballots):
                 self.agreement.on_ballots(sender, ballots, self.replica.batch, out)
             case PeerStanding(sender, standing):
-                self.moving.on_standing(sender, standing)
+                self.jobs.run(JobName.REBALANCING, self.moving.on_standing, sender, standing)
             case ConflictsRestored():
                 restore(self.replica, event, out)
             case TopologyChanged(topology) if topology.epoch < self.topology.epoch:
                 pass  # a newer one is in force since, and comes next
             case TopologyChanged(topology):
                 self.agreement.follow(topology)
-                self.moving.follow(topology)
                 self.replica.follow(topology)
                 self.coordinator.follow()
                 self.pages.follow()
-                self.handoff.on_topology()
-                self.background.follow(now)
+                self.jobs.on_topology(self.background.note_topology(), tick)
             case _:
                 assert_never(event)
 
-    def _on_peer(
-        self, event: PeerUp | PeerDown | PeerSilent | PeerHeard, out: Outbox, now: Instant
-    ) -> None:
+    def _on_peer(self, event: PeerUp | PeerDown | PeerSilent | PeerHeard, tick: Tick) -> None:
         match event:
             case PeerUp(node):
                 self._skews.on_up(node)
                 self.coordinator.on_peer_up(node)
-                self.handoff.on_up(node)
-                self.background.on_up(node, now)
+                self.jobs.on_up(node, tick)
                 self.agreement.on_up(node)
-                self.moving.on_up(node)
             case PeerDown(node):
                 self._skews.on_down(node)
                 self.coordinator.on_peer_down(node)
                 self.pages.on_silent()
-                self.handoff.on_down(node)
-                self.background.on_down(node, now, out)
+                self.jobs.on_down(node, tick)
                 self.agreement.on_down(node)
-                self.moving.on_down(node)
             case PeerSilent(node):
                 self.coordinator.on_peer_silent(node)
                 self.pages.on_silent()
@@ -317,29 +322,19 @@ class Node:
                 assert_never(event)
         self.coordinator.clock_is_off = self._skews.is_off
 
-    def _on_asks(
-        self, sender: NodeNumber, asks: Sequence[AnyAsk], wall_ms: int, out: Outbox
-    ) -> None:
-        others = []
+    def _on_asks(self, sender: NodeNumber, asks: Sequence[AnyAsk], tick: Tick) -> None:
         for ask in asks:
             if isinstance(ask, AskSlice):
-                self.pages.slices.on_ask(sender, ask, out)
+                self.pages.slices.on_ask(sender, ask, tick.out)
             else:
-                others.append(ask)
-        if others:
-            self.background.on_asks(sender, others, wall_ms, out)
+                self.jobs.on_request(sender, ask, tick)
 
-    def _on_tells(
-        self, sender: NodeNumber, tells: Sequence[AnyTell], now: Instant, wall_ms: int, out: Outbox
-    ) -> None:
-        others = []
+    def _on_tells(self, sender: NodeNumber, tells: Sequence[AnyTell], tick: Tick) -> None:
         for tell in tells:
             if is_list(tell.id) or isinstance(tell, TellSlice):
                 self.pages.on_tell(sender, tell)
             else:
-                others.append(tell)
-        if others:
-            self.background.on_tells(sender, others, now, wall_ms, out)
+                self.jobs.on_response(sender, tell, tick)
 
     def _on_client_ops(self, event: ClientOps) -> None:
         coordinator = self.coordinator
@@ -358,35 +353,65 @@ class Node:
             self._served_at = now
         event = without_strays(replica, event, out)
         for write in take_common(replica, event, now, out):
-            if write.stand_in_for:
-                reply = self.stand_in.on_write(write, now)
-                durable = reply.status is Status.DONE
-            else:
-                reply = replica.on_write(write, now)
-                durable = reply.status is Status.DONE and replica.is_dirty(write.key)
-            if write.id:
-                out.send(sender, reply, durable=durable)
+            if write.id <= OPERATION_ID_MAX:
+                self._serve_write(sender, write, out, now)
+            elif not self._serve_job(self._serve_write, sender, write, out, now):
+                out.send(sender, ReplicaWriteReply(write.id, Status.REFUSED_LOAD, _NOTHING))
         for read in event.reads:
-            if read.is_stand_in:
-                kept = self.stand_in.on_read(read, now)
-                out.send(sender, kept, durable=self.stand_in.is_dirty(read.key))
-            else:
-                out.send(sender, replica.on_read(read, now), durable=replica.is_dirty(read.key))
+            if read.id <= OPERATION_ID_MAX:
+                self._serve_read(sender, read, out, now)
+            elif not self._serve_job(self._serve_read, sender, read, out, now):
+                out.send(sender, ReplicaReadReply(read.id, Status.REFUSED_LOAD, _NOTHING, False))
         for put in event.forwards:
             self.coordinator.on_put(-sender, put)
 
-    def _on_replies(self, event: PeerReplies, out: Outbox, now: Instant) -> None:
+    def _serve_job(
+        self,
+        serve: Callable[[NodeNumber, _Request, Outbox, Instant], None],
+        sender: NodeNumber,
+        request: _Request,
+        out: Outbox,
+        now: Instant,
+    ) -> bool:
+        """Serve a request of a peer's background job as a step of the same job here.
+
+        A repair that raises an exception on the receiving replica would otherwise crash it every
+        time it is sent. Returns False, without serving the request, if the job is paused.
+        """
+        name = self.jobs.owner_of_request(request.id)
+        self.jobs.run(name, serve, sender, request, out, now)
+        return not self.jobs.is_paused(name)
+
+    def _serve_write(
+        self, sender: NodeNumber, write: ReplicaWrite, out: Outbox, now: Instant
+    ) -> None:
+        if write.stand_in_for:
+            reply = self.stand_in.on_write(write, now)
+            durable = reply.status is Status.DONE
+        else:
+            reply = self.replica.on_write(write, now)
+            durable = reply.status is Status.DONE and self.replica.is_dirty(write.key)
+        if write.id:
+            out.send(sender, reply, durable=durable)
+
+    def _serve_read(self, sender: NodeNumber, read: ReplicaRead, out: Outbox, now: Instant) -> None:
+        holder = self.stand_in if read.is_stand_in else self.replica
+        out.send(sender, holder.on_read(read, now), durable=holder.is_dirty(read.key))
+
+    def _on_replies(self, event: PeerReplies, out: Outbox, now: Instant, wall_ms: int) -> None:
         coordinator, sender = self.coordinator, event.sender
         for write in event.writes:
             if write.id <= OPERATION_ID_MAX:
                 coordinator.on_write_reply(sender, write)
             else:
-                self._upkeep.on_write_reply(sender, write, now, out)
+                self._upkeep.want()
+                self.jobs.on_write_reply(sender, write, Tick(now, wall_ms, out))
         for read in event.reads:
             if read.id <= OPERATION_ID_MAX:
                 coordinator.on_read_reply(sender, read)
             else:
-                self._upkeep.on_read_reply(sender, read, now, out)
+                self._upkeep.want()
+                self.jobs.on_read_reply(sender, read, Tick(now, wall_ms, out))
         for forward in event.forwards:
             coordinator.on_forward_reply(sender, forward)
 

@@ -11,6 +11,11 @@ tests/unit/core/test_request_ids.py. Left out: operations of clients
 from __future__ import annotations
 
 
+def prefix_of(request_id: int) -> int:
+    """Return an id with all but its top four bits cleared. Those bits name the id's owner."""
+    return request_id & 0b1111 << 60
+
+
 class Questions:
     """The numbers of one life."""
 

@@ -26,6 +26,7 @@ from typing import Protocol, TypeVar
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
 from kvnode.core.bounds import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
+from kvnode.core.jobs.failures import JobFailed
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Event,
@@ -55,6 +56,7 @@ from kvnode.storage.port import (
     Position,
     ReadFailure,
     StorageDamaged,
+    StorageError,
     StorageFull,
     StorageStalled,
 )
@@ -210,7 +212,7 @@ class Pump:
         self._held_since = self._held[0][1] if self._held else Instant(0)
 
     def _run(self) -> None:
-        """Run one turn; a crash in it is a bug, and stops the node loudly."""
+        """Run one turn; an exception in it is a bug, and ends or restarts the node."""
         if self._stalled is not None or self._is_over:
             return
         try:
@@ -306,6 +308,11 @@ class Pump:
                 self._on_alarm(f"a range cannot be read: {exc}")
                 self.fail(exc)
                 return
+            except Exception as exc:
+                job = self._node.jobs.owner_of_scan(scan.id)
+                if job is None or isinstance(exc, StorageError):
+                    raise
+                raise JobFailed(job) from exc  # The job asked for a scan that the store rejects.
             size += sum([len(value) for _, value in pairs])
             self.submit(Scanned(scan.id, pairs))
 

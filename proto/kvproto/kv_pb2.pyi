@@ -1859,6 +1859,7 @@ class Status(_message.Message):
     WHY_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     HOLDS_UNREAD_FIELD_NUMBER: _builtins.int
+    FAILED_JOBS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     cluster: _builtins.str
     epoch: _builtins.int
@@ -1892,6 +1893,10 @@ class Status(_message.Message):
     """copies move, or it has some of a former owner: reads may not ask for these"""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]: ...
+    @_builtins.property
+    def failed_jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedJob]:
+        """Background jobs that are paused, or resumed less than an hour ago."""
+
     def __init__(
         self,
         *,
@@ -1916,14 +1921,47 @@ class Status(_message.Message):
         why: _builtins.str = ...,
         free_bytes: _builtins.int = ...,
         holds_unread: _builtins.bool = ...,
+        failed_jobs: _abc.Iterable[Global___FailedJob] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "epoch", b"epoch", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "bytes", b"bytes", "cluster", b"cluster", "cluster_id", b"cluster_id", "epoch", b"epoch", "failed_jobs", b"failed_jobs", "free_bytes", b"free_bytes", "hlc", b"hlc", "holds_unread", b"holds_unread", "incarnation", b"incarnation", "node", b"node", "open_conflicts", b"open_conflicts", "peers", b"peers", "pending_hints", b"pending_hints", "pid", b"pid", "records", b"records", "settled_conflicts", b"settled_conflicts", "state", b"state", "unproven_partitions", b"unproven_partitions", "version", b"version", "wall_ms", b"wall_ms", "why", b"why"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Status: _TypeAlias = Status  # noqa: Y015
+
+@_typing.final
+class FailedJob(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    JOB_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    PAUSED_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    """For example anti-entropy, handoff or reaping."""
+    failures: _builtins.int
+    """How many times in a row the job has failed."""
+    paused_ms: _builtins.int
+    """The time until the job resumes; 0 if it is running again."""
+    error: _builtins.str
+    """The type and source location of the latest exception."""
+    def __init__(
+        self,
+        *,
+        job: _builtins.str = ...,
+        failures: _builtins.int = ...,
+        paused_ms: _builtins.int = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "failures", b"failures", "job", b"job", "paused_ms", b"paused_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailedJob: _TypeAlias = FailedJob  # noqa: Y015
 
 @_typing.final
 class PeerStatus(_message.Message):

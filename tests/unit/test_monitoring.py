@@ -85,6 +85,14 @@ PLAYS = {
         [series("kvnode_certificate_seconds_left", "864000-60x60", instance="n1")],
         {"KvnodeCertificateEnds"},
     ),
+    "a background job has failed": (
+        [series("kvnode_background_job_failures", "2+0x60", instance="n1", task="reaping")],
+        {"KvnodeBackgroundJobFailed"},
+    ),
+    "no background job has failed": (
+        [series("kvnode_background_job_failures", "0+0x60", instance="n1", task="reaping")],
+        set(),
+    ),
     "a disk is nearly full": (
         [
             series("kvnode_disk_free_bytes", "5+0x60", instance="n1"),

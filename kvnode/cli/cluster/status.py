@@ -9,6 +9,7 @@ kvnode/cli/cluster/ring_picture.py.
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -18,12 +19,13 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
-from kvproto import kv_pb2
+from kvproto import failed_jobs, kv_pb2
 
 STARTING_S = 10.0
 """A process this young that nobody answers for is starting; an older one is suspect."""
 _COLUMNS = (
     "node", "address", "pid", "state", "epoch", "records", "disk", "conflicts", "hints", "unproven",
+    "version",
 )  # fmt: skip
 """hints: kept there for other nodes. unproven: partitions of which its answers do not count."""
 _STATES = {
@@ -70,18 +72,28 @@ class Node:
             "incarnation": None if said is None else f"{said.incarnation:016x}",
             "version": None if said is None else said.version,
             "peers": None if said is None else {peer.node: peer.state for peer in said.peers},
+            "failed_jobs": None if said is None else [*map(_job_as_json, said.failed_jobs)],
         }
 
     def as_row(self) -> list[str]:
         """Return its row of the table."""
         said = self.status
-        known = ["-"] * 6
+        known = ["-"] * 7
         if said is not None:
             counts = (said.open_conflicts, said.pending_hints, said.unproven_partitions)
             records = terminal.count(said.records)
             known = [str(said.epoch), records, terminal.size(said.bytes)]
-            known += map(terminal.count, counts)
+            known += [*map(terminal.count, counts), said.version]
         return [self.id, self.address, str(self.pid or "-"), self.state, *known]
+
+
+def _job_as_json(failed: kv_pb2.FailedJob) -> dict[str, object]:
+    return {
+        "job": failed.job,
+        "failures": failed.failures,
+        "paused_ms": failed.paused_ms,
+        "error": failed.error,
+    }
 
 
 # ---- status ----------------------------------------------------------------------------------
@@ -99,7 +111,7 @@ def status(arguments: Arguments) -> int:
         print(json.dumps(told, indent=2))
         return 0
     rows = [node.as_row() for node in nodes]
-    terminal.table(_COLUMNS, rows, right=_RIGHT, spare="epoch,pid,unproven,hints")
+    terminal.table(_COLUMNS, rows, right=_RIGHT, spare="epoch,pid,unproven,hints,conflicts")
     if terminal.is_terminal():
         up = sum(node.state == "up" for node in nodes)
         print(f"\ncluster {name}: {up} of {terminal.count(len(nodes), 'node')} up")
@@ -107,7 +119,20 @@ def status(arguments: Arguments) -> int:
             print(note)
         if moving and not moving.is_over:
             print(f"copies on their way to other nodes: {moving}")
+    for warning in job_warnings(nodes):
+        print(warning, file=sys.stderr)  # Also shown when the table goes to a pipe.
     return 0
+
+
+def job_warnings(nodes: Sequence[Node]) -> list[str]:
+    """Return a line for each failed background job, followed by what to do."""
+    lines = [
+        failed_jobs.describe(node.id, failed)
+        for node in nodes
+        if node.status is not None
+        for failed in node.status.failed_jobs
+    ]
+    return [*lines, failed_jobs.ADVICE] if lines else []
 
 
 def _transfers(nodes: Sequence[Node]) -> Transfers | None:

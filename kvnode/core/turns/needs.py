@@ -15,6 +15,7 @@ from kvnode.core.handoff.delivery import is_handoff
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.integrity.damaged import Integrity
+from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientOps,
@@ -40,7 +41,7 @@ class Needs(NamedTuple):
 class Planner:
     """Says what the turns of one node must see."""
 
-    __slots__ = ("_background", "_coordinator", "_integrity", "_stand_in")
+    __slots__ = ("_background", "_coordinator", "_integrity", "_jobs", "_stand_in")
 
     def __init__(
         self,
@@ -48,11 +49,13 @@ class Planner:
         stand_in: StandIn,
         integrity: Integrity,
         background: Background,
+        jobs: Supervisor,
     ) -> None:
         self._coordinator = coordinator
         self._stand_in = stand_in
         self._integrity = integrity
         self._background = background
+        self._jobs = jobs
 
     def plan(self, events: Sequence[Event]) -> Needs:
         """Return the keys that a turn with these events must see."""
@@ -79,7 +82,7 @@ class Planner:
                 if is_handoff(event.id):
                     hints.update((name, None) for name, _ in event.pairs)
                 else:
-                    ripe = dict.fromkeys(self._background.wanted(event))
+                    ripe = dict.fromkeys(self._jobs.records_needed(event))
                     behind.update(ripe)
                     tombstones.update(ripe)
         if behind:

@@ -18,12 +18,13 @@ from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.changes import ChangeCalls
 from kvnode.runtime.admin.conflicts import Conflicts
 from kvnode.runtime.admin.convergence import ConvergenceCalls, Figure
+from kvnode.runtime.admin.failed_jobs import failed_jobs
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import handlers, parsed
 from kvnode.runtime.peers.identity import Identity
-from kvnode.runtime.pump import Pump, wall_ms
+from kvnode.runtime.pump import Pump, now_us, wall_ms
 from kvnode.runtime.topology_codec import encode_for_clients
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
@@ -115,6 +116,7 @@ class ClusterService:
             pending_hints=self._node.hints.pending,
             holds_unread=self._node.background.schedule.former.holds_unread,
             unproven_partitions=len(self._node.background.holdings.proving.unproven),
+            failed_jobs=failed_jobs(self._node.jobs.failures, now_us()),
         )
 
     def _state(self) -> str:

@@ -22,6 +22,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
+from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import (
     StorageKey,
     decode_key,
@@ -89,6 +90,7 @@ class Leftovers:
         owners: Callable[[str], int],
         is_mine: Callable[[StorageKey], bool],
         now_ms: Callable[[], int],
+        is_paused: Callable[[], bool],
     ) -> None:
         """Begin with nothing to do.
 
@@ -97,11 +99,13 @@ class Leftovers:
             owners: how many a key of a keyspace has.
             is_mine: whether this node acts for what is under a storage key.
             now_ms: the physical time.
+            is_paused: whether the cleanup job, of which this is a part, is paused.
         """
         self._store = store
         self._owners = owners
         self._is_mine = is_mine
         self._now_ms = now_ms
+        self._is_paused = is_paused
         self._waiting: asyncio.Queue[_Seen] = asyncio.Queue(_WAITING_MAX)
         self.removed = 0
         """Parts, in this life."""
@@ -109,10 +113,13 @@ class Leftovers:
     def note(self, name: StorageKey, record: bytes) -> None:
         """The scrub has read a sound record. Costs next to nothing for all but cards."""
         is_manifest = record.startswith(MANIFEST_MARK, -MANIFEST_BYTES)  # its value ends a record
-        if (is_manifest or name.endswith(_CARD_END)) and not self._waiting.full():
+        if (is_manifest or name.endswith(_CARD_END)) and self._accepts_work():
             keyspace, key, entry = decode_key(name)
             if not entry and (is_manifest or is_card_key(key)) and self._is_mine(name):
                 self._waiting.put_nowait(_Seen(keyspace, key))  # collections hold nothing in parts
+
+    def _accepts_work(self) -> bool:
+        return not (self._waiting.full() or self._is_paused())
 
     @classmethod
     def of(cls, node: Node, host: Host, validator: Validator) -> Leftovers:
@@ -122,12 +129,13 @@ class Leftovers:
             owners=lambda name: _copies(node, name),
             is_mine=lambda key: _acts_for(node, key),
             now_ms=wall_ms,
+            is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
         node.integrity.scrub.on_sound = made.note
         return made
 
     async def run(self) -> None:
-        """Look after what is noted, one after another."""
+        """Look after what is noted, one after another. Raises JobFailed if that fails."""
         while True:
             seen = await self._waiting.get()
             try:
@@ -137,6 +145,8 @@ class Leftovers:
                     await self._adopt(seen)
             except NotDone as exc:
                 log.debug("leftovers_wait why=%s", exc)  # for the next pass
+            except Exception as exc:
+                raise JobFailed(JobName.CLEANUP) from exc
             self._waiting.task_done()
             await asyncio.sleep(_REST_S)
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from kvnode.core.node import Node
 from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
+from kvnode.runtime.lifecycle.job_failures import inherited_failures
 from kvnode.runtime.lifecycle.signals import SIGNALS
 from kvnode.runtime.lifecycle.startup import Start, begin_life
 from kvnode.runtime.lifecycle.store_doubts import this_boot
@@ -171,6 +172,7 @@ def _begin_life(
         place=place_of(folder.path),
         is_restored=is_restored,
         meant=birth.nodes,
+        job_failures=inherited_failures(),
     )
     planned = replace(topology_at_birth(config, birth.cluster_id), epoch=PLANNED_EPOCH)
     begun = begin_life(engine, folder, start, born=planned)

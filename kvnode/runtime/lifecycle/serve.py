@@ -1,13 +1,14 @@
 """`kvnode serve`: be one node until told to stop.
 
     starting --store open, peers heard or waited for--> up --SIGTERM--> stopping --drained--> gone
-       ^------- a damaged store: begins anew, rebuilds --'
+       ^--- a damaged store, or a failed background job ---'
 
 Every refusal before the node serves is one line on stderr and exit status 1. A task that crashes, a
 storage thread that fails or a log that cannot be synced ends the process loudly: what it has
 acknowledged is durable, and its peers go on without it. A store that turns out to be damaged ends
 this life too, but not the process: it begins anew, as the same command under the same pid, rebuilds
 the store before it serves anything (kvnode.storage.rebuild), and does not count until proven.
+When a background job raises an exception, the process restarts in the same way and pauses the job.
 Tests: tests/unit/runtime/lifecycle/test_serve.py, tests/cluster/test_serve.py, test_damage.py
 there.
 """
@@ -163,6 +164,8 @@ def _open_more_files() -> None:
 
 
 async def _until_told(server: object, folder: DataFolder) -> int:
+    from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
+    from kvnode.runtime.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415
     from kvnode.runtime.lifecycle.store_doubts import note_failed_sync  # noqa: PLC0415
     from kvnode.runtime.peers.membership import BeginAnew  # noqa: PLC0415
@@ -184,6 +187,9 @@ async def _until_told(server: object, folder: DataFolder) -> int:
             _begin_anew(partial(folder.ask_rebuild, str(root)))  # which rebuilds the store
         elif isinstance(root, BeginAnew):
             log.info("begins_anew why=%s", root)
+            _begin_anew()
+        elif isinstance(root, JobFailed):
+            record_failure(server.node, root)
             _begin_anew()
         elif isinstance(root, StorageFenced):
             note_failed_sync(folder.store_path, server.node.topology, str(root))

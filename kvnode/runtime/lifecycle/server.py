@@ -35,6 +35,7 @@ from kvnode.core.ring.standings import Standing
 from kvnode.core.spans.messages import ListResult
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Figure
+from kvnode.runtime.admin.failed_jobs import JobMetrics
 from kvnode.runtime.admin.figures import Timings, figures_of
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
@@ -335,6 +336,7 @@ class Server:
         self.readiness.heed(lambda: self._pump.why_late)
         self._site.figures = self._figures
         self._site.registry.register(Timings(self._clients.latencies))
+        self._site.registry.register(JobMetrics(self.node.jobs.failures))
 
     async def _become_ready(self, stop: asyncio.Event) -> None:
         self.readiness.begin("it links with its peers")

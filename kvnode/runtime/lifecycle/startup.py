@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.agreement.recovery import RECOVERY
 from kvnode.core.agreement.voter import BALLOT, VOTER, Voter
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import Hints
+from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
@@ -65,6 +66,8 @@ class Start:
     """Its operator vouches that the life known at another place is over."""
     meant: tuple[str, ...] = ()
     """For whom the cluster's key was made, as kvnode.core.ring.founding says."""
+    job_failures: JobFailures = field(default_factory=dict)
+    """The background jobs that failed before this process restarted itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +145,7 @@ def _known_node(engine: Engine, topology: Topology, start: Start) -> tuple[Node,
         trees=trees,
         conflicts=_known_conflicts(engine, limits.conflict_log_bytes),
         agreement=_known_agreement(engine, topology, member.number, start.incarnation),
+        job_failures=start.job_failures,
     )
     return node, are_whole
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvnode import __version__
 from kvnode.cli import main as program
 from tests.unit.cli.conftest import Run
 
@@ -71,7 +72,7 @@ def test_help_and_version_are_no_failures(run: Run) -> None:
     assert run("get", "--help")[0] == 0
     status, out, _ = run("--version")
     assert status == 0
-    assert out.startswith("kvnode ")
+    assert out == f"kvnode {__version__}\n"
 
 
 def test_a_failure_without_a_name_is_one_line(

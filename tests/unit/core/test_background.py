@@ -1,24 +1,21 @@
-"""The roof over the background work: what comes to whom, and what a quiet turn costs."""
+"""The background components, driven through their supervisor."""
 
 from __future__ import annotations
 
 from kvnode.core.antientropy.tree_rebuild import REBUILD_ID
-from kvnode.core.background import Background
 from kvnode.core.background_messages import (
     AskKeys,
     AskRoots,
-    PeerAsks,
     RootLine,
     TakeOver,
     TellKeys,
 )
 from kvnode.core.batch import Family
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.replica.floors import Floors
-from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     KEY,
@@ -31,21 +28,39 @@ from tests.unit.core.builders import (
     topology,
     version,
 )
+from tests.unit.core.test_node import Life
 
 TOPOLOGY = topology()
 PEER = 2
 
 
-def upkeep() -> Background:
-    replica = Replica(1, 9, TOPOLOGY, Clock(max_skew_ms=60_000), Floors())
-    return Background(replica, Limits(), lambda node: True)
+class Jobs:
+    """The background jobs of a node that has no store."""
+
+    def __init__(self) -> None:
+        node = Life(actor=9).node
+        self.supervisor, self.replica, self.background = node.jobs, node.replica, node.background
+        self.trees = node.replica.trees
+
+    def scanned(self, scan_id, pairs) -> Outbox:
+        out = Outbox()
+        self.supervisor.on_scanned(Scanned(scan_id, pairs), Tick(NOW, WALL_MS, out))
+        return out
+
+    def requested(self, *requests) -> Outbox:
+        out = Outbox()
+        for request in requests:
+            self.supervisor.on_request(PEER, request, Tick(NOW, WALL_MS, out))
+        return out
 
 
-def due(each: Background, now: Instant = NOW) -> Outbox:
+def due(each: Jobs, now: Instant = NOW) -> Outbox:
     out = Outbox()
-    each._replica.begin({}, frozenset(), WALL_MS)
-    each.on_time(now, WALL_MS, out, is_busy=False)
-    each._replica.end()
+    each.replica.begin({}, frozenset(), WALL_MS)
+    names = [name for name in JobName if name not in (JobName.SCRUBBING, JobName.REBALANCING)]
+    conditions = Conditions(is_busy=False, is_time_sure=True)
+    each.supervisor.on_time(names, Tick(now, WALL_MS, out), conditions)
+    each.replica.end()
     return out
 
 
@@ -54,7 +69,7 @@ def scans_of(out: Outbox, kind: int) -> list[Scan]:
 
 
 def test_a_node_without_peers_only_looks_for_conflicts_and_graves() -> None:
-    each = upkeep()
+    each = Jobs()
     out = due(each)
     assert {scan.family for scan in out.scans} == {Family.CONFLICTS}
     asked = [message for sent in out.peers.values() for message in sent]
@@ -65,49 +80,47 @@ def test_a_node_without_peers_only_looks_for_conflicts_and_graves() -> None:
 
 
 def test_a_peer_that_comes_is_asked_after_a_while_and_one_that_goes_is_not() -> None:
-    each = upkeep()
-    each.on_up(PEER, NOW)
+    each = Jobs()
+    each.supervisor.on_up(PEER, Tick(NOW, WALL_MS, Outbox()))
     assert due(each).held_peers == {}
     later = at(2_000_000)
     (message,) = due(each, later).held_peers[PEER]
     assert isinstance(message, AskRoots)
-    each.on_down(PEER, later, Outbox())
+    each.supervisor.on_down(PEER, Tick(later, WALL_MS, Outbox()))
     assert due(each, at(60_000_000)).held_peers == {}
 
 
 def test_a_slice_comes_to_the_answer_that_asked_for_it() -> None:
-    each = upkeep()
-    partition = each.holdings.trees.partition_of(KEY)
-    out = Outbox()
-    each.on_asks(PEER, PeerAsks(PEER, [AskKeys(5, partition, b"", b"", 8)]).asks, WALL_MS, out)
+    each = Jobs()
+    partition = each.trees.partition_of(KEY)
+    out = each.requested(AskKeys(5, partition, b"", b"", 8))
     (scan,) = out.scans
     data = encode(KEY, record(version("a1")))
-    out = Outbox()
-    each.on_scanned(Scanned(scan.id, [(KEY, data)]), NOW, out)
+    out = each.scanned(scan.id, [(KEY, data)])
     (told,) = out.peers[PEER]
     assert isinstance(told, TellKeys)
     assert told.keys == (KEY,)
 
 
 def test_floors_are_taken_over_only_where_there_is_room_for_them() -> None:
-    each = upkeep()
-    partition = each.holdings.trees.partition_of(KEY)
+    each = Jobs()
+    partition = each.trees.partition_of(KEY)
     theirs = Floors()
     theirs.add(partition, dot("b1"))
     over = TakeOver(5, partition, theirs.report(partition), is_proven=True)
     line = RootLine(partition, 0, 1, is_proven=True)
     stored = []
-    for each._replica.has_reserve in (False, True):
-        each._replica.begin({}, frozenset(), WALL_MS)
-        each.on_asks(PEER, [AskRoots(5, (line,)), over], WALL_MS, Outbox())
-        stored.append([family for family, _, _ in each._replica.end().changes])
+    for each.replica.has_reserve in (False, True):
+        each.replica.begin({}, frozenset(), WALL_MS)
+        each.requested(AskRoots(5, (line,)), over)
+        stored.append([family for family, _, _ in each.replica.end().changes])
     assert Family.FLOORS not in stored[0]
     assert Family.FLOORS in stored[1]
 
 
 def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> None:
-    each = upkeep()
-    trees, place = each.holdings.trees, each.holdings.trees.partition_of(KEY)
+    each = Jobs()
+    trees, place = each.trees, each.trees.partition_of(KEY)
     other = Partition((place + 1) % TOPOLOGY.partitions)
     trees.doubt(place)
     trees.doubt(other)
@@ -117,9 +130,9 @@ def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> N
         (scan,) = scans_of(due(each, at(number * 10_000)), REBUILD_ID)
         assert scans_of(due(each, at(number * 10_000 + 9_000)), REBUILD_ID) == []  # awaited
         inside = scan.start <= KEY and (scan.end is None or scan.end > KEY)
-        each._replica.begin({}, frozenset(), WALL_MS)
-        each.on_scanned(Scanned(scan.id, [(KEY, dead)] if inside else []), NOW, Outbox())
-        put += [family for family, _, _ in each._replica.end().changes]
+        each.replica.begin({}, frozenset(), WALL_MS)
+        each.scanned(scan.id, [(KEY, dead)] if inside else [])
+        put += [family for family, _, _ in each.replica.end().changes]
     assert trees.unknown == ()
     assert trees.root(place, 1) != 0
     assert trees.root(other, 1) == 0
@@ -127,23 +140,23 @@ def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> N
 
 
 def test_a_range_that_cannot_be_read_is_tried_again_much_later() -> None:
-    each = upkeep()
-    place = each.holdings.trees.partition_of(KEY)
-    each.holdings.trees.doubt(place)
+    each = Jobs()
+    place = each.trees.partition_of(KEY)
+    each.trees.doubt(place)
     (scan,) = scans_of(due(each), REBUILD_ID)
-    each.on_scanned(Scanned(scan.id, None), NOW, Outbox())
-    assert not each.holdings.trees.is_known(place)
+    each.scanned(scan.id, None)
+    assert not each.trees.is_known(place)
     assert scans_of(due(each, at(30_000_000)), REBUILD_ID) == []
     assert len(scans_of(due(each, at(60_000_000)), REBUILD_ID)) == 1
 
 
 def test_it_tells_how_this_node_stands() -> None:
-    each = upkeep()
-    place = each.holdings.trees.partition_of(KEY)
-    each.holdings.trees.note(KEY, None, encode(KEY, record(version("a1"))))
-    standing = each.standing()
+    each = Jobs()
+    place = each.trees.partition_of(KEY)
+    each.trees.note(KEY, None, encode(KEY, record(version("a1"))))
+    standing = each.background.standing()
     assert standing.unproven == standing.unknown == ()
     assert standing.under_way == 0
     assert standing.roots[2, place] == standing.roots[3, place] != 0
-    each._replica.doubt([place])
-    assert each.standing().unproven == (place,)
+    each.replica.doubt([place])
+    assert each.background.standing().unproven == (place,)

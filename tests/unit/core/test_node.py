@@ -71,7 +71,7 @@ SESSION = SessionId(3)
 class Life:
     """One life of node 1 with a store under it; `turn` fetches, applies and stores."""
 
-    def __init__(self, members: int = 3, *, actor: int = 1) -> None:
+    def __init__(self, members: int = 3, *, actor: int = 1, job_failures=None) -> None:
         self.node = Node(
             number=ME,
             actor=actor,
@@ -80,6 +80,7 @@ class Life:
             cluster_key=CLUSTER_KEY,
             floors=Floors(),
             hints=Hints(bytes_max=1 << 20),
+            job_failures=job_failures,
         )
         self.store: dict[StorageKey, bytes] = {}
         self.unreadable: set[StorageKey] = set()

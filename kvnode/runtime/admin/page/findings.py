@@ -19,6 +19,7 @@ from kvnode.core.ring.topology import Member
 from kvnode.runtime.admin.page.headroom import FULL, Fall
 from kvnode.runtime.admin.page.seen import DOWN, SILENT, UNHEARD, Done, Seen
 from kvnode.runtime.settings.toml import is_loopback
+from kvproto import failed_jobs
 from kvproto.words import count, listed, size
 
 _FAILING = 0.01
@@ -46,7 +47,8 @@ class Finding(NamedTuple):
 
 def findings(seen: Seen) -> list[Finding]:
     """Return all that there is to know, most urgent first."""
-    found = [*_clients(seen), *_away(seen), *_refusing(seen), *_short(seen), *_by_itself(seen)]
+    checks = (_clients, _away, _refusing, _failed_jobs, _short, _by_itself)
+    found = [each for check in checks for each in check(seen)]
     return sorted(found, key=lambda each: [*Urgency].index(each.urgency))
 
 
@@ -134,6 +136,13 @@ def _refusing(seen: Seen) -> Iterator[Finding]:
         why = seen.living[member.number].status.why
         todo = "Once that is over it takes requests again by itself."
         yield Finding(Urgency.SOON, f"{member.id} takes no requests: {why}", todo)
+
+
+def _failed_jobs(seen: Seen) -> Iterator[Finding]:
+    for work in seen.living.values():
+        for failed in work.status.failed_jobs:
+            what = failed_jobs.describe(work.status.node, failed)
+            yield Finding(Urgency.SOON, what, failed_jobs.ADVICE)
 
 
 # ---- what runs out -------------------------------------------------------------------------------

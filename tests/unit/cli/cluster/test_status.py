@@ -60,10 +60,29 @@ def test_a_living_node_tells_of_itself(run: Run, cluster: LocalCluster) -> None:
         "epoch": 2, "records": 12_345, "bytes": 2_000_000, "open_conflicts": 0,
         "pending_hints": 1_200, "unproven_partitions": 7,
         "incarnation": "00000000000000ff", "version": "0.1", "peers": {"n9": "down"},
+        "failed_jobs": [],
     }  # fmt: skip
     assert table.splitlines()[2].split("\t") == [
         "n2", cluster.nodes["n2"].address, "4242", "up", "2", "12,345", "2.0 MB", "0", "1,200", "7",
+        "0.1",
     ]  # fmt: skip
+
+
+def test_failed_background_jobs_are_reported_on_standard_error(run, cluster):
+    status = status_of("n2")
+    status.cluster_id = load(cluster.directory).cluster_id
+    status.failed_jobs.add(job="handoff", failures=2, paused_ms=37_200, error="KeyError at a.py:7")
+    status.failed_jobs.add(job="reaping", failures=1, error="ValueError at b.py:9")
+    with FakeNode(status, port=cluster.nodes["n2"].port):
+        code, table, warnings = run("status", "--data", cluster.directory)
+    assert (code, len(table.splitlines())) == (0, 4)
+    assert warnings.splitlines()[:2] == [
+        (
+            "Background job handoff on n2 failed 2 times (KeyError at a.py:7) "
+            "and is paused for another 38 s"
+        ),
+        "Background job reaping on n2 failed 1 time (ValueError at b.py:9) and is running again",
+    ]
 
 
 def test_a_stranger_at_a_nodes_address_is_not_taken_for_it(run: Run, cluster: LocalCluster) -> None:

@@ -105,14 +105,14 @@ def test_pending_hints_doubts_and_rebuilding_are_told() -> None:
 
 def test_looking_starts_nothing_and_a_kick_does() -> None:
     desk = Desk()
-    upkeep = desk.node.background
-    upkeep.on_up(2, now_us())
+    schedule = desk.node.background.schedule
+    schedule.on_up(2, now_us())
     desk.convergence()
     assert desk.wakes == 0
     desk.convergence(kick=True)
     assert desk.wakes == 1
     out = Outbox()
-    upkeep.on_time(now_us(), wall_ms(), out)
+    schedule.on_time(now_us(), out)
     assert 2 in out.held_peers  # it compares now, not when its first sweep would be
 
 

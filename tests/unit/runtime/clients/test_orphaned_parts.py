@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.clients.insider import Insider, NotDone
@@ -31,11 +32,13 @@ class Memory:
         self.is_mine = True
         self.silent = False
         """One of the owners does not answer."""
+        self.is_paused = False
         self.leftovers = Leftovers(
             self,
             owners=lambda _: OWNERS,
             is_mine=lambda _: self.is_mine,
             now_ms=lambda: self.now_ms,
+            is_paused=lambda: self.is_paused,
         )
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
@@ -214,3 +217,22 @@ def test_a_keyspace_that_was_made_while_the_cluster_ran_has_owners_and_a_dropped
         leftovers = Leftovers.of(node(known), host, validator(known))
         assert leftovers._owners("carts") == count
         assert leftovers._is_mine(cart(made)) is bool(count)
+
+
+def test_no_part_is_removed_while_cleanup_is_paused(store):
+    store.load(b"k", b"0123456789")
+    deleted(store)
+    before = dict(store.values)
+    store.is_paused = True
+    store.scrub()
+    store.scrub(KEEP_MS)
+    assert store.values == before
+
+
+def test_an_exception_while_collecting_parts_is_a_failure_of_the_cleanup_job(store):
+    manifest = store.load(b"k", b"0123456789")
+    store.leftovers.note(encode_key("default", manifest.card(b"k")), b"head")
+    store.values = None
+    with pytest.raises(JobFailed) as failed:
+        store._run(store.leftovers.run())
+    assert failed.value.job is JobName.CLEANUP

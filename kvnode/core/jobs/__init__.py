@@ -1,0 +1,1 @@
+"""Background jobs: their common interface, and how a node contains a bug in one of them."""

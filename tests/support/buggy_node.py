@@ -1,0 +1,102 @@
+"""A node with bugs planted in its background jobs, for testing that it survives them.
+
+    python -m tests.support.buggy_node --node ... (the arguments of `kvnode serve`)
+
+A bug is active while a file with its name exists in the directory that `bugs_of` returns. All nodes
+of a cluster share that directory, so a bug strikes all of them at once.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from kvnode.cli.main import main
+from kvnode.core.agreement.moving import Moving
+from kvnode.core.antientropy.cleanup import Cleanup
+from kvnode.core.antientropy.exchanges import Exchanges
+from kvnode.core.antientropy.key_repair import MEND_ID
+from kvnode.core.antientropy.reaping import Reaping
+from kvnode.core.antientropy.schedule import Schedule
+from kvnode.core.antientropy.tree_rebuild import Rebuilding
+from kvnode.core.conflicts.settling import Settling
+from kvnode.core.handoff.delivery import Handoff
+from kvnode.core.integrity.scrub import Scrub
+from kvnode.core.jobs.failures import JobName
+from kvnode.core.node import Node
+from kvnode.core.replica.replica import Replica
+from kvnode.core.request_ids import prefix_of
+
+PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
+
+COMPONENTS = {
+    JobName.SCRUBBING: Scrub,
+    JobName.REBALANCING: Moving,
+    JobName.HANDOFF: Handoff,
+    JobName.ANTI_ENTROPY: Schedule,
+    JobName.REAPING: Reaping,
+    JobName.SETTLING: Settling,
+    JobName.CLEANUP: Cleanup,
+    JobName.TREE_REBUILD: Rebuilding,
+}
+"""The bug that is named after a job deletes all of the node's data, and then raises an exception.
+If the node used anything from that turn, the data would be gone."""
+INVALID_SCAN = "invalid-scan"
+"""Anti-entropy requests a scan that the storage engine rejects."""
+BAD_REPAIR = "bad-repair"
+"""A replica raises an exception after it has applied a repair that anti-entropy sent."""
+
+
+class PlantedBug(Exception):
+    """The exception that a planted bug raises."""
+
+
+def bugs_of(cluster_directory: Path) -> Path:
+    """Return the directory whose files name the active bugs of a cluster."""
+    return cluster_directory / "bugs"
+
+
+def _plant_in_timers(bugs: Path) -> None:
+    nodes, create = [], Node.__init__
+
+    def remember(self, **arguments):
+        nodes.append(self)
+        create(self, **arguments)
+
+    def with_bug(name, on_time):
+        def buggy(self, *args, **kwargs):
+            if (bugs / name).exists():
+                replica = nodes[-1].replica
+                for partition in range(replica.topology.partitions):
+                    replica.clear(partition)
+                raise PlantedBug(name)
+            return on_time(self, *args, **kwargs)
+
+        return buggy
+
+    Node.__init__ = remember
+    for name, component in COMPONENTS.items():
+        component.on_time = with_bug(name, component.on_time)
+
+
+def _plant_in_anti_entropy(bugs: Path) -> None:
+    list_keys, on_write = Exchanges._list, Replica.on_write
+
+    def buggy_list(self, run, step):
+        list_keys(self, run, step._replace(limit=0) if (bugs / INVALID_SCAN).exists() else step)
+
+    def buggy_write(self, write, now):
+        reply = on_write(self, write, now)
+        if prefix_of(write.id) == MEND_ID and (bugs / BAD_REPAIR).exists():
+            raise PlantedBug(BAD_REPAIR)
+        return reply
+
+    Exchanges._list, Replica.on_write = buggy_list, buggy_write
+
+
+if __name__ == "__main__":
+    arguments = sys.argv[1:]
+    directory = bugs_of(Path(arguments[arguments.index("--config") + 1]).parent)
+    _plant_in_timers(directory)
+    _plant_in_anti_entropy(directory)
+    sys.exit(main(["serve", *arguments]))

@@ -1,0 +1,135 @@
+"""A node attributes exceptions to the right background job, and a paused job does nothing."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.agreement.moving import Moving
+from kvnode.core.antientropy.key_repair import MEND_ID
+from kvnode.core.antientropy.reaping import REAP_ID, Reaping
+from kvnode.core.antientropy.responder import Answers
+from kvnode.core.antientropy.schedule import Schedule
+from kvnode.core.background_messages import AskRoots, AskState, PeerAsks, TellRoots, TellState
+from kvnode.core.conflicts.pruning import Pruner
+from kvnode.core.conflicts.settling import Settling
+from kvnode.core.handoff.delivery import HANDOFF_ID, Handoff
+from kvnode.core.integrity.recovery import RECOVERY_ID
+from kvnode.core.jobs.failures import JobFailed, JobFailure, JobName
+from kvnode.core.messages import (
+    PeerDown,
+    PeerReplies,
+    PeerRequests,
+    PeerUp,
+    ReplicaRead,
+    ReplicaWriteReply,
+    Scanned,
+    Status,
+    TopologyChanged,
+)
+from kvnode.core.replica.replica import Replica
+from kvnode.core.ring.standings import Standing
+from tests.support.buggy_node import COMPONENTS, PlantedBug
+from tests.unit.core.builders import KEY, SECOND_US, at, record, replica_write, topology, version
+from tests.unit.core.test_node import Life
+
+PEER = 2
+RESUMES_AT = at(10 * SECOND_US)
+NEXT_TOPOLOGY = replace(topology(3), epoch=topology(3).epoch + 1)
+REPAIR = replica_write(record(version("a1")), id=MEND_ID | 1)
+HINT = REPAIR._replace(id=HANDOFF_ID | 1)
+RECOVERY_READ = ReplicaRead(RECOVERY_ID | 1, KEY, at(SECOND_US), b"")
+HINT_STORED = ReplicaWriteReply(HINT.id, Status.DONE, b"")
+
+# The job, a method in which it has a bug, and an event that calls this method.
+BUGS = [
+    *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
+    (JobName.ANTI_ENTROPY, Schedule, "on_up", PeerUp(PEER)),
+    (JobName.SETTLING, Settling, "on_down", PeerDown(PEER)),
+    (JobName.REBALANCING, Moving, "follow", TopologyChanged(NEXT_TOPOLOGY)),
+    (JobName.REAPING, Reaping, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
+    (JobName.REAPING, Reaping, "on_scanned", Scanned(REAP_ID | 1, [])),
+    (JobName.ANTI_ENTROPY, Answers, "on_ask", PeerAsks(PEER, [AskRoots(1, ())])),
+    (JobName.SETTLING, Pruner, "on_ask", PeerAsks(PEER, [AskState(1, KEY, 1, b"")])),
+    (JobName.ANTI_ENTROPY, Replica, "on_write", PeerRequests(PEER, [REPAIR], (), ())),
+    (JobName.HANDOFF, Replica, "on_write", PeerRequests(PEER, [HINT], (), ())),
+    (JobName.SCRUBBING, Replica, "on_read", PeerRequests(PEER, (), [RECOVERY_READ], ())),
+    (JobName.HANDOFF, Handoff, "on_write_reply", PeerReplies(PEER, [HINT_STORED], (), ())),
+]
+each_bug = pytest.mark.parametrize(
+    ("job", "owner", "method", "event"),
+    BUGS,
+    ids=[f"{job}-{owner.__name__}.{method}" for job, owner, method, _ in BUGS],
+)
+
+
+def raise_bug(*_, **__):
+    raise PlantedBug
+
+
+def with_paused(job):
+    return Life(job_failures={job: JobFailure(1, RESUMES_AT, "PlantedBug")})
+
+
+def sent(turn, peer=PEER):
+    return [*turn.out.peers.get(peer, ()), *turn.out.held_peers.get(peer, ())]
+
+
+@each_bug
+def test_an_exception_is_attributed_to_its_job(monkeypatch, job, owner, method, event):
+    monkeypatch.setattr(owner, method, raise_bug)
+    with pytest.raises(JobFailed) as failed:
+        Life().turn(event)
+    assert failed.value.job is job
+    assert isinstance(failed.value.__cause__, PlantedBug)
+
+
+@each_bug
+def test_a_paused_job_is_not_called_until_it_resumes(monkeypatch, job, owner, method, event):
+    monkeypatch.setattr(owner, method, raise_bug)
+    life = with_paused(job)
+    life.turn(event)
+    assert life.node.next_wake() <= RESUMES_AT
+    with pytest.raises(JobFailed):
+        life.turn(now=RESUMES_AT)
+        life.turn(event, now=RESUMES_AT)
+
+
+def test_an_exception_in_a_clients_write_is_not_blamed_on_a_job(monkeypatch):
+    monkeypatch.setattr(Replica, "on_write", raise_bug)
+    with pytest.raises(PlantedBug):
+        Life().turn(PeerRequests(PEER, [REPAIR._replace(id=3)], (), ()))
+
+
+def test_requests_for_a_paused_job_are_refused_while_other_jobs_are_served():
+    life = with_paused(JobName.ANTI_ENTROPY)
+    asks = PeerAsks(PEER, [AskRoots(1, ()), AskState(2, KEY, topology(3).epoch, b"")])
+    replies = sent(life.turn(asks, PeerRequests(PEER, [REPAIR], (), ())))
+    assert TellRoots(1, ()) in replies
+    assert ReplicaWriteReply(REPAIR.id, Status.REFUSED_LOAD, b"") in replies
+    assert [reply.is_known for reply in replies if isinstance(reply, TellState)] == [True]
+    assert KEY not in life.store
+    life.turn(PeerRequests(PEER, [HINT], (), ()))
+    assert KEY in life.store
+
+
+def test_a_resumed_job_learns_of_the_peers_and_the_topology_that_it_missed():
+    life = with_paused(JobName.REBALANCING)
+    life.turn(PeerUp(2), PeerUp(3), TopologyChanged(NEXT_TOPOLOGY), PeerDown(3))
+    turn = life.turn(now=RESUMES_AT)
+    epochs = {
+        peer: [each.epoch for each in sent(turn, peer) if isinstance(each, Standing)]
+        for peer in (2, 3)
+    }
+    assert epochs == {2: [NEXT_TOPOLOGY.epoch], 3: []}
+
+
+def test_a_member_cannot_finish_leaving_while_settling_is_paused():
+    def claims_to_keep_data(life):
+        turn = life.turn(TopologyChanged(NEXT_TOPOLOGY), PeerUp(PEER))
+        (status,) = [each for each in sent(turn) if isinstance(each, Standing)]
+        return status.keeps
+
+    assert claims_to_keep_data(with_paused(JobName.SETTLING))
+    assert not claims_to_keep_data(Life())
