@@ -164,6 +164,8 @@ class Tally:
     differing: int = 0
     """Keys that were found to differ and were not merely under way."""
     mended: int = 0
+    narrowed: int = 0
+    """Large collections that were compared by their chunk digests."""
     copied: int = 0
     """Records that were sent whole."""
     has_copied_all: bool = False
@@ -211,30 +213,35 @@ def exchange(
             is_complete &= yield from _look_again(spots, tally)
             spots = []
         if room := way.long_one():
-            is_complete &= yield from _narrow(trees, way, room, is_patient=is_patient)
+            yield from _narrow(trees, way, room, tally, is_patient=is_patient)
     if spots:
         is_complete &= yield from _look_again(spots, tally)
     return is_complete
 
 
 def _narrow(
-    trees: Trees, way: Way, room: StorageKey, *, is_patient: bool
-) -> Generator[Step, Any, bool]:
-    """Leave out what is equal of a large collection. Returns whether all else is to be compared:
-    where its sums are not known in time, whoever is patient has the next exchange do that."""
-    for _ in range(_LOOKS):
+    trees: Trees, way: Way, room: StorageKey, tally: Tally, *, is_patient: bool
+) -> Generator[Step, Any, None]:
+    """Skip the chunks of a large collection whose digests are equal on both sides.
+
+    The first request makes each side compute its digests in the background, and a patient exchange
+    waits for that once. If they are still missing, the exchange lists some more pages and requests
+    them again. It never leaves the collection to a later exchange: a node keeps the digests of only
+    a few collections, so they could be evicted before every later exchange, too.
+    """
+    for may_wait in (is_patient, False):
         theirs: Page = yield Digests(room)
         ours = trees.sums.told(room)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
-            return True  # a node of 0.1, which knows of no sums
+            way.keep_to(room, [(room, end_of(room))])  # a node of 0.1 has no digests
+            return
         if ours is not None and theirs.covered is None:
             way.keep_to(room, differing_runs(ours, theirs.hashes, end_of(room)))
-            return True
-        if not is_patient:
-            return True
+            tally.narrowed += 1
+            return
+        if not may_wait:
+            return
         yield Pause()
-    way.keep_to(room, ())
-    return False
 
 
 def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:

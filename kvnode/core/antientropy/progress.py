@@ -33,7 +33,7 @@ class Line:
 class Progress:
     """All lines of one node, and their sums."""
 
-    __slots__ = ("_lines", "differing", "exchanges", "mended")
+    __slots__ = ("_lines", "differing", "exchanges", "mended", "narrowed")
 
     def __init__(self) -> None:
         self._lines: dict[tuple[NodeNumber, Partition], Line] = {}
@@ -41,6 +41,8 @@ class Progress:
         """Exchanges that were begun since roots differed."""
         self.differing = 0
         self.mended = 0
+        self.narrowed = 0
+        """Large collections that were compared by their chunk digests."""
 
     def line(self, peer: NodeNumber, partition: Partition) -> Line:
         """Return the line of a partition with a peer."""
@@ -71,6 +73,7 @@ class Progress:
         line.mended += tally.mended
         self.differing += tally.differing
         self.mended += tally.mended
+        self.narrowed += tally.narrowed
 
     def on_complete(self, peer: NodeNumber, partition: Partition, now: Instant) -> None:
         """A partition was equal at both, or was made so."""

@@ -28,7 +28,7 @@ FEW = 16
 class Way:
     """The ranges that are still to be compared."""
 
-    __slots__ = ("_asked", "_left", "_pages", "_room")
+    __slots__ = ("_left", "_narrowed", "_pages", "_room")
 
     def __init__(self, ranges: Sequence[Range]) -> None:
         self._left = [*reversed(ranges)]
@@ -36,7 +36,7 @@ class Way:
         """The collection of the last key that was looked at."""
         self._pages = 0
         """Of it, one after another."""
-        self._asked: dict[StorageKey, None] = {}
+        self._narrowed: dict[StorageKey, None] = {}
 
     @property
     def next(self) -> Range | None:
@@ -57,14 +57,15 @@ class Way:
         return after
 
     def long_one(self) -> StorageKey | None:
-        """Return the collection that goes on and on; each is told once."""
-        if self._room is None or self._pages < FEW or self._room in self._asked:
+        """Return the current collection after each `FEW` pages of it, until it is narrowed."""
+        if self._room is None or self._pages < FEW or self._room in self._narrowed:
             return None
-        self._asked[self._room] = None
+        self._pages = 0
         return self._room
 
     def keep_to(self, room: StorageKey, ranges: Sequence[tuple[bytes, bytes]]) -> None:
         """What is left of a collection is equal but for these ranges."""
+        self._narrowed[room] = None
         at, end = self._left.pop()
         behind = end_of(room)
         if end is None or behind < end:

@@ -201,6 +201,8 @@ class RepairCalls:
         yield "counter", "exchanges", "Begun, since roots differed.", float(progress.exchanges)
         yield "counter", "exchange_keys_differing", "Found by them.", float(progress.differing)
         yield "counter", "exchange_keys_mended", "Made equal by them.", float(progress.mended)
+        narrowed = float(progress.narrowed)
+        yield "counter", "exchange_digest_comparisons", "Large collections compared.", narrowed
         unproven = float(len(proving.unproven))
         yield "gauge", "partitions_unproven", "Owned; reads of them do not count.", unproven
         tombstones = float(upkeep.reaping.tombstones)

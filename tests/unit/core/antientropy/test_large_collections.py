@@ -51,6 +51,7 @@ def test_one_difference_among_thousands_of_entries_has_few_of_them_listed() -> N
     sides.run(SWEEP_S)
     assert_equal(one, two)
     assert len(told) < 1_500
+    assert one.schedule.progress.narrowed == 1
     # From now on sums are known, and follow what changes.
     told.clear()
     two.hold(ENTRIES[4_321], of(ENTRIES[4_321], "b2"))
@@ -84,7 +85,7 @@ def test_a_peer_that_knows_of_no_sums_has_all_listed(monkeypatch: pytest.MonkeyP
     assert_equal(one, two)
 
 
-def test_while_sums_are_not_known_the_rest_of_the_partition_is_mended(
+def test_a_collection_is_repaired_even_if_its_digests_never_become_available(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sides, one, two = pair()
@@ -94,9 +95,6 @@ def test_while_sums_are_not_known_the_rest_of_the_partition_is_mended(
         monkeypatch.setattr(type(side), "sum_up", lambda _: None)
     for key in (ENTRIES[4_321], *behind):
         two.hold(key, of(key, "b1"))
-    sides.run(2 * SWEEP_S)
-    assert all(one.state(key) == two.state(key) for key in behind)
-    assert one.state(ENTRIES[4_321]) != two.state(ENTRIES[4_321])
-    monkeypatch.undo()
-    sides.run(2 * SWEEP_S)
+    sides.run(4 * SWEEP_S)
     assert_equal(one, two)
+    assert one.schedule.progress.narrowed == 0

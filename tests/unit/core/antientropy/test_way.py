@@ -24,14 +24,17 @@ def test_it_goes_through_each_range_to_its_end() -> None:
     assert way.next is None
 
 
-def test_a_collection_that_goes_on_is_told_once() -> None:
+def test_a_long_collection_is_returned_every_few_pages_until_it_is_narrowed() -> None:
     way = Way([(ROOM[:8], None)])
-    for page in range(FEW):
-        assert way.long_one() is None
+    for first in (0, FEW):
+        for page in range(first, first + FEW):
+            assert way.long_one() is None
+            way.go_on(entry(page))
+        assert way.long_one() == ROOM
+    way.keep_to(ROOM, [(ROOM, end_of(ROOM))])
+    for page in range(2 * FEW, 4 * FEW):
         way.go_on(entry(page))
-    assert way.long_one() == ROOM
-    way.go_on(entry(FEW))
-    assert way.long_one() is None
+        assert way.long_one() is None
 
 
 def test_pages_of_many_keys_are_of_no_collection() -> None:

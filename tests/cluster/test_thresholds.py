@@ -1,0 +1,45 @@
+"""A collection that is large enough to be compared by chunk digests survives the loss of a node.
+
+docs/thresholds.md lists all size thresholds, and the test that crosses each one.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from kvnode.core.antientropy.exchange import PAGE
+from kvnode.core.antientropy.way import FEW
+from tests.support import figures
+from tests.support.outages import Recovery, rig_for
+from tests.support.scale import scaled
+
+ENTRIES = scaled(5_000, soak=200_000)
+MISSED = 50
+
+
+def entries(numbers: range) -> dict[bytes, bytes]:
+    return {b"%08d" % number: b"value %d" % number for number in numbers}
+
+
+@pytest.mark.timeout(scaled(240, soak=3_600))
+@pytest.mark.parametrize(
+    "recovery", [Recovery.ANTI_ENTROPY, Recovery.WIPE], ids=["killed", "wiped"]
+)
+def test_a_restarted_node_catches_up_on_a_large_collection(
+    tmp_path: Path, recovery: Recovery
+) -> None:
+    assert ENTRIES > FEW * PAGE
+    with rig_for(tmp_path, recovery, limits={}) as rig:
+        rig.put(entries(range(ENTRIES)), collection=b"room")
+        with rig.outage():
+            rig.put(entries(range(ENTRIES, ENTRIES + MISSED)), collection=b"room")
+        figures.tell(
+            f"{ENTRIES:,} entries, {recovery.value}",
+            converged_after=f"{rig.converged_after_s:.1f} s",
+        )
+        rig.check_recovered_by_its_mechanism(MISSED)
+        if recovery is Recovery.ANTI_ENTROPY:
+            rig.wait_total("exchange_digest_comparisons", 1)
+        rig.stop_and_check_replicas()

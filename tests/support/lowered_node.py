@@ -1,0 +1,32 @@
+"""The `kvnode` command with some constants replaced, for thresholds that are too costly to reach.
+
+`KVNODE_TEST_CONSTANTS` holds a JSON object such as `{"kvnode.core.bounds.RUNS_MAX": 2}`. Other
+modules copy the constants of kvnode.core.bounds when they are imported, so those are set first.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import sys
+
+VARIABLE = "KVNODE_TEST_CONSTANTS"
+BOUNDS = "kvnode.core.bounds"
+
+
+def main() -> int:
+    """Replace the constants, then run the command."""
+    constants = json.loads(os.environ[VARIABLE])
+    for path in sorted(constants, key=lambda path: not path.startswith(BOUNDS)):
+        module_name, _, name = path.rpartition(".")
+        module = importlib.import_module(module_name)
+        if not hasattr(module, name):
+            raise SystemExit(f"there is no constant {path}")
+        setattr(module, name, constants[path])
+    status: int = importlib.import_module("kvnode.cli.main").main(sys.argv[1:])
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
