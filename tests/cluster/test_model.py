@@ -1,0 +1,65 @@
+"""The model-based test with fixed seeds. docs/model-test.md describes it."""
+
+from __future__ import annotations
+
+import itertools
+import time
+
+import pytest
+
+from tests.model.replay import parse_steps
+from tests.model.runner import Runner
+from tests.model.steps.keys import Put
+from tests.support.scale import is_soak, lasting
+
+# The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
+pytestmark = pytest.mark.timeout(3_600)
+
+QUICK_SEED = 2
+SLOW_SEEDS = (1, 3)
+
+
+def check(runner, steps, folder, name):
+    result = runner.run(steps, folder)
+    if result.failure is not None:
+        pytest.fail(f"{name}: {runner.report(result, folder)}", pytrace=False)
+
+
+def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
+    runner = Runner(shrink_s=60)
+    check(runner, runner.steps_of(QUICK_SEED, collection_max=3_000), tmp_path, f"seed {QUICK_SEED}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fixed", SLOW_SEEDS)
+def test_further_fixed_seeds_agree_with_the_model(tmp_path, fixed):
+    runner = Runner()
+    check(runner, runner.steps_of(fixed), tmp_path, f"seed {fixed}")
+
+
+@pytest.mark.slow
+def test_consecutive_seeds_agree_with_the_model_for_as_long_as_the_soak_lasts(tmp_path, seed):
+    runner, deadline = Runner(shrink_s=600), time.monotonic() + lasting(0, soak_s=1_800)
+    for number in itertools.count(seed):
+        steps = runner.steps_of(number, rounds=2 if is_soak() else 1)
+        check(runner, steps, tmp_path, f"seed {number}")
+        if time.monotonic() >= deadline:
+            break
+
+
+@pytest.mark.slow
+def test_a_lost_write_is_found_and_shrunk_to_a_file_that_repeats_it(tmp_path, monkeypatch):
+    def lose_k1(self, world):
+        real_run(self, world)
+        if self.key == "k1":
+            world.admin.delete("k1")
+
+    real_run, runner = Put.run, Runner(shrink_s=3_600)
+    monkeypatch.setattr(Put, "run", lose_k1)
+    steps = parse_steps("Put(key='k0')\nPut(key='k1')\nGet(key='k0')\nGet(key='k1')\nPut(key='k2')")
+    report = runner.report(runner.run(steps, tmp_path), tmp_path)
+    assert report.startswith("Step 4 failed with wrong value: key b'k1'")
+    short = parse_steps((tmp_path / "short.steps").read_text())
+    assert short[0] == Put(key="k1")
+    assert len(short) <= 2
+    assert runner.run(short, tmp_path / "again").failure.kind == "wrong value"

@@ -1,0 +1,41 @@
+"""Reads the files of `kvnode export` as the manual describes them, without the product's code."""
+
+from __future__ import annotations
+
+import base64
+import csv
+import json
+from collections import defaultdict
+from datetime import datetime
+from pathlib import Path
+
+from tests.model.reference.copies import Contents
+from tests.model.reference.versions import Observation, expiry_at
+
+_CELL_MAX = 1 << 30
+
+
+def read_export(path: Path) -> Contents:
+    """Return the rows of a JSON Lines or CSV file, by collection."""
+    csv.field_size_limit(_CELL_MAX)
+    with path.open(encoding="utf-8-sig", newline="\n") as file:
+        if path.suffix == ".csv":
+            # No key or value of the steps begins with an apostrophe that needs no guard.
+            lines = [
+                {name: cell.removeprefix("'") for name, cell in line.items()}
+                for line in csv.DictReader(file)
+            ]
+        else:
+            lines = [json.loads(line) for line in file]
+    contents = defaultdict(list)
+    for line in lines:
+        expires = line.get("expires")
+        expires_ms = round(datetime.fromisoformat(expires).timestamp() * 1000) if expires else 0
+        row = Observation.of(_field(line, "value"), expiry_at(expires_ms))
+        contents[_field(line, "collection")].append((_field(line, "key"), row))
+    return dict(contents)
+
+
+def _field(line: dict[str, str], name: str) -> bytes:
+    encoded = line.get(f"{name}_base64")
+    return base64.b64decode(encoded) if encoded else line.get(name, "").encode()

@@ -1,0 +1,44 @@
+"""Generates a sequence of steps from a seed.
+
+A sequence consists of rounds. Each round draws every registered step and scenario a fixed number of
+times in random order, so even one round covers every feature. The same seed always gives the same
+sequence, because the generator never looks at the cluster.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+
+from tests.model.reference.layout import Layout
+from tests.model.steps.base import DRAWS, Draw, Step
+
+_TRIES = 12
+"""A draw that is impossible is tried this often in its round, each time a few steps later."""
+
+
+def generate(seed: int, layout: Layout, rounds: int = 1) -> list[Step]:
+    """Return the steps for a seed. `layout` is the initial layout, and is modified."""
+    rng = random.Random(seed)
+    steps: list[Step] = []
+    for _ in range(rounds):
+        draws = [draw for draw, count in DRAWS for _ in range(count)]
+        rng.shuffle(draws)
+        waiting = deque((draw, _TRIES) for draw in draws)
+        while waiting:
+            draw, tries = waiting.popleft()
+            drawn = _possible_steps(draw, rng, layout)
+            steps += drawn
+            if not drawn and tries > 1:
+                waiting.insert(rng.randrange(5, 40), (draw, tries - 1))
+    return steps
+
+
+def _possible_steps(draw: Draw, rng: random.Random, layout: Layout) -> list[Step]:
+    drawn = draw(rng, layout) or []
+    possible = []
+    for step in [drawn] if isinstance(drawn, Step) else drawn:
+        if step.is_possible(layout):
+            step.update_layout(layout)
+            possible.append(step)
+    return possible

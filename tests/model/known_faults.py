@@ -1,0 +1,21 @@
+"""Faults of the product that are known and not fixed yet.
+
+The steps avoid each fault for as long as it is listed here; they ask with `Layout.avoids(name)`.
+Delete an entry when its fault is fixed, and the test checks the correct behaviour from then on.
+`python -m tests.model --include NAME` does the same for one run.
+"""
+
+from __future__ import annotations
+
+KNOWN_FAULTS = {
+    "restore-applies-default-ttl": "A restore gives the keyspace's TTL to values that had none.",
+    "restore-cannot-resume": "An interrupted restore cannot be run again: the keyspace is in use.",
+    "backup-fails-on-drop": "A backup of all keyspaces fails if one is dropped meanwhile.",
+    "parts-expire-early": "The parts of a large value can expire before their manifest does.",
+    "counter-survives-drop": "A client adds its old total to a counter in a recreated keyspace.",
+    "empty-end-is-unbounded": "A range that ends at the empty key matches every key.",
+    "counter-keeps-no-ttl": "An increment with a TTL does not give one to a counter without one.",
+    "import-shifts-expiry": "An import moves each expiry by the time that the write takes.",
+    "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
+    "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
+}

@@ -1,0 +1,89 @@
+"""The rules for copies of a keyspace: exports, imports, backups and restores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from tests.model.reference.listings import Rows, Selection, check_rows
+from tests.model.reference.model import Attempt, Model, Place
+from tests.model.reference.versions import (
+    ABSENT,
+    CLOCK_LAG_S,
+    NEVER,
+    Interval,
+    KeyState,
+    Observation,
+    Version,
+    distinct,
+)
+
+Contents = Mapping[bytes, Rows]
+"""The rows of each collection. The keyspace's own keys are under the empty name."""
+Snapshot = dict[bytes, dict[bytes, KeyState]]
+
+
+def check_contents(
+    model: Model, keyspace: str, prefix: bytes, contents: Contents, attempt: Attempt
+) -> None:
+    """Check a copy of the keys and collections of a keyspace whose names have a prefix."""
+    names = {place.collection for place in model.places_of(keyspace)} | {b"", *contents}
+    for name in sorted(names):
+        selection = Selection(prefix)
+        if name:
+            selection = Selection() if name.startswith(prefix) else Selection(end=b"")
+        check_rows(model, Place(keyspace, name), selection, contents.get(name, ()), attempt)
+
+
+def import_contents(model: Model, keyspace: str, contents: Contents, attempt: Attempt) -> None:
+    """Apply an import. A row that has expired leaves its key unchanged."""
+    for name, rows in contents.items():
+        place = Place(keyspace, name)
+        for key, row in rows:
+            versions = tuple(_imported(model, place, key, row, attempt))
+            model.store(place, key, versions, attempt)
+
+
+def _imported(
+    model: Model, place: Place, key: bytes, row: Observation, attempt: Attempt
+) -> Iterable[Version]:
+    if row.expiry in (None, NEVER):
+        yield from model.versions_of(place.keyspace, row.value, None, attempt)
+        return
+    expiry, during = row.expiry, attempt.during
+    if expiry.start <= during.end:
+        yield from model.state(place, key).current
+    if expiry.end >= during.start:
+        if model.layout.avoids("import-shifts-expiry"):
+            expiry = Interval(expiry.start - CLOCK_LAG_S, expiry.end + during.end - during.start)
+        yield Version(row.value, expiry, was_retried=attempt.was_retried)
+
+
+def snapshot(model: Model, keyspace: str, attempt: Attempt) -> Snapshot:
+    """Return the states that a backup may hold. A restore decides conflicts again."""
+    saved: Snapshot = {}
+    for place in model.places_of(keyspace):
+        saved[place.collection] = {
+            key: KeyState(
+                distinct((*model.readable(place, key, attempt), *_contenders(state))),
+                rivals=distinct((*state.rivals, *state.pending)),
+                is_counter=state.is_counter,
+            )
+            for key, state in model.places[place].items()
+        }
+    return saved
+
+
+def _contenders(state: KeyState) -> tuple[Version, ...]:
+    """Return the rivals that can win when a conflict is decided without its votes.
+
+    The newest version wins then. That is a rival only if the order of the writes is unknown.
+    """
+    return () if state.is_certain else state.rivals
+
+
+def restore(model: Model, keyspace: str, saved: Snapshot, attempt: Attempt) -> None:
+    """Fill a new keyspace from a backup. A stale read may still find a key absent."""
+    past = ((ABSENT, attempt.during.end),)
+    for name, states in saved.items():
+        restored = {key: state._replace(past=past) for key, state in states.items()}
+        model.places[Place(keyspace, name)] = restored

@@ -1,0 +1,25 @@
+"""The steps. Importing a module registers its steps and scenarios, so each is listed here."""
+
+from tests.model.steps import (
+    backups,
+    collections,
+    counters,
+    files,
+    jobs,
+    keys,
+    keyspaces,
+    listings,
+    nodes,
+)
+
+__all__ = [
+    "backups",
+    "collections",
+    "counters",
+    "files",
+    "jobs",
+    "keys",
+    "keyspaces",
+    "listings",
+    "nodes",
+]

@@ -1,0 +1,146 @@
+"""Steps that run `kvnode backup` and `restore`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import kvclient
+from tests.model import clients, values
+from tests.model.audit import compare_keyspace
+from tests.model.reference import copies
+from tests.model.reference.failure import Failure
+from tests.model.reference.layout import Claim
+from tests.model.steps.base import draw_keyspace, scenario, step
+from tests.model.steps.jobs import CommandStep, FinishCommand, draw_ending
+from tests.model.steps.keys import Put
+from tests.model.steps.keyspaces import (
+    NAMES,
+    AlterKeyspace,
+    CreateKeyspace,
+    DropKeyspace,
+    can_create,
+    change_topology,
+    wait_until_known,
+)
+
+_FOLDER = "backups"
+
+
+@step()
+class Backup(CommandStep):
+    """Backs up one keyspace, or all. Every backup goes into the same folder."""
+
+    must_complete = True
+    keyspace: str | None = None
+    keep: int | None = None
+
+    def claim(self, layout):
+        if self.keyspace:
+            return Claim((self.keyspace,))
+        return Claim(tuple(layout.keyspaces), covers_all=True)
+
+    def is_possible(self, layout):
+        # While quorums change, a backup may record either the old or the new ones.
+        return super().is_possible(layout) and not layout.is_changing_quorums
+
+    def prepare(self, world):
+        only = ["--keyspace", self.keyspace] if self.keyspace else []
+        return ["backup", _FOLDER, *only, *(["--keep", self.keep] if self.keep else [])]
+
+    def check(self, world, attempt):
+        if attempt.is_acknowledged:
+            saved = world.layout.backup
+            world.backup = {name: copies.snapshot(world.model, name, attempt) for name in saved}
+        if world.backup:
+            ended = world.start_command(["backup", _FOLDER, "--verify"]).wait(world.health.check)
+            if ended.status:
+                raise Failure("damaged backup", ended.output)
+
+    def update_layout(self, layout):
+        super().update_layout(layout)
+        layout.backup = {name: layout.keyspaces[name] for name in layout.claim.keyspaces}
+
+
+@step()
+class Restore(CommandStep):
+    """Restores a keyspace of the latest backup under a name that is not in use."""
+
+    must_complete = True
+    keyspace: str
+    into: str
+
+    def claim(self, layout):
+        return Claim((), written=self.into, created=layout.backup[self.keyspace])
+
+    def is_possible(self, layout):
+        saved = layout.backup.get(self.keyspace)
+        if saved is None or (saved.ttl and layout.avoids("restore-applies-default-ttl")):
+            return False
+        is_free = layout.claim is None and self.into not in layout.keyspaces
+        return is_free and can_create(layout, saved)
+
+    def prepare(self, world):
+        return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into]
+
+    def check(self, world, attempt):
+        if attempt.is_acknowledged:
+            world.layout.keyspaces[self.into] = world.layout.backup[self.keyspace]
+            copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
+            world.look_for_hints()
+            compare_keyspace(world, self.into)
+        elif world.layout.avoids("restore-cannot-resume"):
+            change_topology(world, clients.NEW, self._drop_remains)
+            wait_until_known(world)
+
+    def _drop_remains(self, db):
+        # Creating it first orders the drop after a creation that the killed command left in flight.
+        with suppress(kvclient.InvalidRequest):
+            db.create_keyspace(self.into)
+        db.drop_keyspace(self.into)
+
+
+def _draw_backup(rng, layout):
+    keyspace = rng.choice((None, draw_keyspace(rng, layout)))
+    return Backup(keyspace=keyspace, keep=rng.choice((None, 1, 2)))
+
+
+@scenario()
+def backup_while_steps_run(rng, layout):
+    return _draw_backup(rng, layout)
+
+
+@scenario(per_round=2)
+def restore(rng, layout):
+    """Restores the latest backup, or a new one, into a keyspace that is dropped first."""
+    if layout.claim or not layout.can_agree:
+        return None
+    steps, saved = [], sorted(layout.backup)
+    if not saved or rng.random() < 0.3:
+        backup = _draw_backup(rng, layout)
+        if not backup.is_possible(layout):
+            return None
+        steps, saved = (
+            [backup, *draw_ending(rng, may_continue=False)],
+            backup.claim(layout).keyspaces,
+        )
+    keyspace = rng.choice(saved)
+    into = keyspace if keyspace in NAMES and rng.random() < 0.5 else rng.choice(NAMES)
+    drop = DropKeyspace(keyspace=into)
+    return [*steps, drop, Restore(keyspace=keyspace, into=into), *draw_ending(rng)]
+
+
+@scenario()
+def restore_after_a_ttl_was_set(rng, layout):
+    """A value that is older than its keyspace's TTL has no expiry, also after a restore."""
+    if layout.avoids("restore-applies-default-ttl") or layout.claim or not layout.can_agree:
+        return None
+    keyspace = rng.choice(NAMES)
+    return [
+        CreateKeyspace(keyspace=keyspace),
+        Put(keyspace=keyspace, key="k0", tag=values.draw_tag(rng)),
+        AlterKeyspace(keyspace=keyspace, settings={"ttl": 3_600}),
+        Backup(keyspace=keyspace),
+        FinishCommand(),
+        DropKeyspace(keyspace=keyspace),
+        Restore(keyspace=keyspace, into=keyspace),
+    ]

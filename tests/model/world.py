@@ -1,0 +1,125 @@
+"""Everything that a step works with: the real cluster, its clients, and the model."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import kvclient
+from kvclient.testing import Cluster
+from kvclient.testing.process import command_found
+from tests.model.calls import Caller, is_transient
+from tests.model.clients import NEW, Clients, EventLoop
+from tests.model.commands import CommandProcess
+from tests.model.health import Health
+from tests.model.reference.copies import Contents, Snapshot
+from tests.model.reference.failure import Failure
+from tests.model.reference.layout import FOUNDERS, NODES, Layout
+from tests.model.reference.model import Model
+from tests.model.values import VALUE_BYTES_MAX
+
+WAIT_S = 300.0
+"""The time that the cluster gets to converge or to move its replicas."""
+_SETTINGS = f"[limits]\nvalue_bytes = {VALUE_BYTES_MAX}\n"
+
+
+class World:
+    """A running cluster and its model. Everything that it starts is registered with `stack`.
+
+    Args:
+        stack: ends all processes and threads when it is closed.
+        folder: an empty folder for the nodes' data and the commands' files.
+        layout: the initial layout.
+        kvnode: the path of another version's `kvnode` command, for nodes and commands.
+
+    Attributes:
+        notes: how often each tolerated event occurred.
+        job: the command that runs in the background (tests/model/steps/jobs.py).
+        change: the membership change that runs in the background.
+        exports: the checked contents of each export file.
+        backup: the expected contents of the latest backup.
+    """
+
+    def __init__(self, stack: ExitStack, folder: Path, layout: Layout, kvnode: str | None) -> None:
+        self._stack = stack
+        self._command = (kvnode,) if kvnode else command_found()
+        # The kit puts this checkout on the nodes' path, which would hide the other version.
+        self._environment = {"PYTHONPATH": ""} if kvnode else {}
+        self.layout = layout
+        self.model = Model(layout)
+        self.files = folder / "files"
+        self.files.mkdir(parents=True)
+        self.cluster = stack.enter_context(
+            Cluster(
+                len(FOUNDERS),
+                newcomers=len(NODES) - len(FOUNDERS),
+                directory=folder / "cluster",
+                settings=_SETTINGS,
+                links=False,
+                command=self._command,
+                environment=self._environment,
+            )
+        )
+        self.loop = EventLoop()
+        stack.callback(self.loop.close)
+        self.clients = Clients(self.seeds, self.loop)
+        stack.callback(self.clients.close)
+        self.health = Health(self.cluster, NODES)
+        stack.callback(self.health.close)
+        self.notes: Counter[str] = Counter()
+        self.caller = Caller(self.clients, self.model, self.health.check, self.notes)
+        self.job: Any = None
+        self.change: Future | None = None
+        self.exports: dict[str, Contents] = {}
+        self.backup: dict[str, Snapshot] = {}
+
+    def seeds(self) -> list[str]:
+        return [self.cluster.node(node).address for node in self.layout.members]
+
+    @property
+    def admin(self) -> kvclient.Client:
+        """A client for the test's own questions, which no step uses for data."""
+        return self.clients.get("admin")
+
+    def start_command(self, words: Sequence[object]) -> CommandProcess:
+        """Start `kvnode` with these arguments in the folder of files."""
+        words = [*self._command, *map(str, words), "--seeds", ",".join(self.seeds())]
+        process = CommandProcess(words, self._environment, self.files)
+        self._stack.callback(process.close)
+        return process
+
+    def wait_until(self, what: str, obstacle: Callable[[], object]) -> None:
+        """Wait until `obstacle` returns something false. Raises: Failure."""
+        began = time.monotonic()
+        while True:
+            try:
+                found = obstacle()
+            except kvclient.KVError as error:
+                if not is_transient(error):
+                    raise
+                found = error
+            if not found:
+                return
+            self.health.check()
+            waited_s = time.monotonic() - began
+            if waited_s > WAIT_S:
+                raise Failure("no progress", f"waited {WAIT_S:.0f} s until {what}: {found}")
+            time.sleep(min(0.02 + waited_s / 10, 0.3))
+
+    def look_for_hints(self) -> None:
+        """End the calm if a fallback node has taken a write, as it may on a busy machine."""
+        now = time.time()
+        if self.model.is_calm and any(map(self.layout.may_use_fallbacks, self.layout.keyspaces)):
+            ledgers = self.caller.insist("listing hints", lambda: self.admin.hints()).values()
+            if any(each is None or any(one.pending for one in each) for each in ledgers):
+                self.model.disturb()
+        self.model.confirm_calm(now)
+
+    def end_step(self) -> None:
+        self.clients.disconnect(NEW)
+        self.health.check()

@@ -1,0 +1,171 @@
+"""The generator, the replay format, the shrinker, the retry policy and the log check."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import kvclient
+from tests import model
+from tests.model.calls import Caller, NoQuorum
+from tests.model.health import LogTail, first_alarm
+from tests.model.known_faults import KNOWN_FAULTS
+from tests.model.reference.failure import Failure
+from tests.model.reference.layout import Layout
+from tests.model.reference.model import Model, Place
+from tests.model.replay import format_steps, parse_steps
+from tests.model.runner import Runner
+from tests.model.shrinking import shrink
+from tests.model.steps.base import STEP_TYPES
+from tests.model.steps.keys import Get, Put
+from tests.model.steps.nodes import Converge, Kill
+
+# ---- the generator and the replay format ---------------------------------------------------------
+
+
+def test_a_seed_determines_its_steps():
+    assert Runner().steps_of(1) == Runner().steps_of(1)
+    assert Runner().steps_of(1) != Runner().steps_of(2)
+
+
+def test_a_few_seeds_use_every_type_of_step():
+    used = {type(step).__name__ for seed in range(5) for step in Runner().steps_of(seed)}
+    assert used == set(STEP_TYPES)
+
+
+@pytest.mark.parametrize("included", [frozenset(), frozenset(KNOWN_FAULTS)], ids=["none", "all"])
+def test_generated_steps_survive_the_replay_format(included):
+    steps = Runner(included).steps_of(3, rounds=3)
+    assert parse_steps(f"# a comment\n\n{format_steps(steps)}") == steps
+
+
+@pytest.mark.parametrize("line", ["Nothing()", "Kill()", "Kill('n1')", "Kill(node=open('x'))", "("])
+def test_a_line_that_is_not_a_step_is_refused_with_its_number(line):
+    with pytest.raises(ValueError, match="line 2"):
+        parse_steps(f"Converge()\n{line}")
+
+
+def test_every_known_fault_is_avoided_somewhere():
+    source = "".join(path.read_text() for path in Path(model.__file__).parent.rglob("*.py"))
+    assert set(KNOWN_FAULTS) <= set(re.findall(r'avoids\("([^"]+)"\)', source))
+
+
+# ---- the shrinker --------------------------------------------------------------------------------
+
+CAUSE = [Put(key="k1", tag=-1), Kill(node="n9"), Get(key="k1", client="x")]
+
+
+def planted():
+    noise = Runner().steps_of(4)
+    return [*noise[:50], CAUSE[0], *noise[50:200], CAUSE[1], *noise[200:], CAUSE[2]]
+
+
+def reproduce(steps):
+    return steps if all(step in steps for step in CAUSE) else None
+
+
+def test_the_shrinker_reduces_a_long_sequence_to_its_cause():
+    assert shrink(planted(), reproduce, lambda: True) == CAUSE
+
+
+def test_the_shrinker_stops_at_its_budget_with_a_sequence_that_fails():
+    attempts = []
+
+    def counted(steps):
+        attempts.append(steps)
+        return reproduce(steps)
+
+    short = shrink(planted(), counted, lambda: len(attempts) < 6)
+    assert len(attempts) == 6
+    assert reproduce(short)
+    assert len(short) < len(planted()) / 4
+
+
+def test_the_shrinker_keeps_a_sequence_whose_failure_does_not_repeat():
+    assert shrink(CAUSE, lambda _: None, lambda: True) == CAUSE
+
+
+def test_the_shrinker_ends_when_the_executor_appends_a_step():
+    def appending(steps):
+        ran = steps if steps[-1] == Converge() else [*steps, Converge()]
+        return ran if CAUSE[0] in steps else None
+
+    assert shrink([*CAUSE, Converge()], appending, lambda: True) == [CAUSE[0]]
+
+
+# ---- calls ---------------------------------------------------------------------------------------
+
+
+def write_with(errors, *, away=(), patience_s=60.0):
+    """Make a write that first raises `errors`; return whether each modelled attempt succeeded."""
+    clients = SimpleNamespace(
+        get=lambda _: SimpleNamespace(keyspace=lambda _: None),
+        repeats=lambda _: 0,
+        session=lambda _: 0,
+    )
+    layout = Layout(away=dict.fromkeys(away, "killed"))
+    caller = Caller(clients, Model(layout), lambda: None, Counter(), patience_s)
+    errors, attempts = list(errors), []
+
+    def call(_db, _timeout):
+        if errors:
+            raise errors.pop(0)
+
+    caller.write("a", Place("default"), call, lambda _, attempt: attempts.append(attempt))
+    return [attempt.is_acknowledged for attempt in attempts]
+
+
+def test_only_attempts_that_may_have_had_an_effect_reach_the_model():
+    assert write_with([kvclient.Unavailable("no"), kvclient.Uncertain("maybe")]) == [False, True]
+
+
+def test_a_call_that_keeps_failing_with_a_quorum_fails_the_run():
+    with pytest.raises(Failure, match="no service"):
+        write_with([kvclient.Unavailable("no")], away=["n1"], patience_s=-1)
+
+
+def test_a_call_may_fail_without_a_quorum():
+    with pytest.raises(NoQuorum):
+        write_with([kvclient.Unavailable("no")], away=["n1", "n2"])
+
+
+@pytest.mark.parametrize("away", [(), ("n1", "n2")])
+def test_damaged_data_is_never_an_acceptable_error(away):
+    with pytest.raises(kvclient.CorruptData):
+        write_with([kvclient.CorruptData("bad")], away=away)
+
+
+# ---- logs ----------------------------------------------------------------------------------------
+
+INFO = "2026-01-01T00:00:00.000Z INFO peer_down peer=n2\n"
+FAILED_JOB = (
+    "2026-01-01T00:00:01.000Z ERROR background_job_failed job=reaping\n"
+    "Traceback (most recent call last):\nAssertionError\n"
+)
+
+
+def test_an_error_event_is_reported_with_its_traceback():
+    assert first_alarm(INFO) is None
+    assert first_alarm(INFO + FAILED_JOB + INFO) == FAILED_JOB
+
+
+def test_an_expected_error_hides_no_other_error():
+    expected = "2026-01-01T00:00:00.000Z ERROR store_is_new epoch=5\n"
+    assert first_alarm(expected, ("store_is_new ",)) is None
+    assert first_alarm(expected + FAILED_JOB, ("store_is_new ",)) == FAILED_JOB
+
+
+def test_each_complete_log_line_is_read_once_across_a_rotation(tmp_path):
+    log = tmp_path / "node.log"
+    tail = LogTail(log)
+    assert tail.read() == ""
+    log.write_text("one\ntw")
+    assert tail.read() == "one\n"
+    log.write_text("one\ntwo\n")
+    log.rename(tmp_path / "node.log.1")
+    log.write_text("three\n")
+    assert tail.read() == "two\nthree\n"
