@@ -45,6 +45,9 @@ class Walk:
         self._page, self._last = _read(cursor) if cursor else (b"", b"")
         """Where the page begins that the rows are of, or that comes next; and the row of it up to
         which all was given out."""
+        self._skipped = self._last
+        """The last row of the walk that this one continues, until a later row has arrived. Pages
+        can be shorter this time, so the rows up to it may span several pages."""
         self._next: bytes | None = b"" if cursor == "" else None
         """Where the page behind these rows begins; empty: there is none; None: there are no rows,
         and a page is to be asked for."""
@@ -54,14 +57,14 @@ class Walk:
         """Where to go on; empty: there is nothing more."""
         if self._rows or self._next is None:
             return _written(self._page, self._last)
-        return _written(self._next, b"") if self._next else ""
+        return _written(self._next, self._skipped) if self._next else ""
 
     def ask(self) -> pb.ListRequest | None:
         """Return the next page to ask for; None: none is needed."""
         if self._next is not None:
             if not self._next:
                 return None
-            self._page, self._last, self._next = self._next, b"", None
+            self._page, self._last, self._next = self._next, self._skipped, None
         if self._left == 0:
             return None
         self._asked.cursor = self._page
@@ -72,6 +75,8 @@ class Walk:
         """Take in the page that was asked for; return how many it counts."""
         last = self._last
         self._rows.extend(row for row in page.entries if not last or self._is_behind(row.key, last))
+        if self._rows:
+            self._skipped = b""
         self._next = page.next
         return page.count
 

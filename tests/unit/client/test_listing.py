@@ -31,14 +31,14 @@ def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) ->
     return pb.ListResponse(entries=rows, count=len(rows), next=b"".join(ordered[end : end + 1]))
 
 
-def walked(walk: Walk, count: int | None = None) -> Iterator[bytes]:
+def walked(walk: Walk, count: int | None = None, most: int = 3) -> Iterator[bytes]:
     while count != 0:
         entry = walk.give()
         if entry is not None:
             yield entry.key
             count = None if count is None else count - 1
         elif (asked := walk.ask()) is not None:
-            walk.take(page_of(asked))
+            walk.take(page_of(asked, most=most))
         else:
             return
 
@@ -58,6 +58,22 @@ def test_another_goes_on_from_any_row(collection: bytes, reverse: bool) -> None:
         assert told + list(walked(begun(first.cursor))) == whole
     assert list(walked(first)) == []
     assert first.cursor == ""
+
+
+@pytest.mark.parametrize(("collection", "reverse"), [(b"", False), (ROOM, False), (ROOM, True)])
+def test_a_resumed_listing_repeats_no_row_when_its_pages_are_shorter(collection, reverse):
+    def begun(cursor=None):
+        asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
+        return Walk(asked, limit=None, cursor=cursor)
+
+    whole, first = list(walked(begun())), begun()
+    assert list(walked(first, 7, most=9)) == whole[:7]
+    assert list(walked(begun(first.cursor), most=2)) == whole[7:]
+
+    # The same holds for a cursor that is taken while the earlier rows are being skipped.
+    second = begun(first.cursor)
+    second.take(page_of(second.ask(), most=2))
+    assert list(walked(begun(second.cursor), most=2)) == whole[7:]
 
 
 @pytest.fixture
