@@ -62,6 +62,9 @@ def updated(
                 keyspace, key, value, None, ttl=ttl, context=context, collection=collection
             )
         yield written
+        if written.error is not None and is_changed:
+            text = f"the key is changed, but its siblings could not be merged: {written.error}"
+            raise Uncertain(text, replies=written.error.replies)
         answers.require_answer(written)
         is_changed = True
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvclient.errors import InvalidRequest, Timeout, Uncertain
+from kvclient.errors import InvalidRequest, Timeout, Unavailable, Uncertain
 from kvclient.operation import PUT_DELETE, PUT_EXPLICIT, Operation
 from kvclient.updating import Change, Steps, updated
 from kvproto import kv_pb2 as pb
@@ -113,4 +113,15 @@ def test_a_change_that_could_not_be_looked_at_again_is_uncertain() -> None:
     next(steps).error = Timeout("late")
 
     with pytest.raises(Uncertain, match=r"it is changed, but .*late"):
+        next(steps)
+
+
+def test_a_refused_merge_after_the_change_is_uncertain_and_not_unapplied():
+    key, steps = Key(), updated("carts", "k", adding("milk"), merge=union)
+    key.finish(next(steps))
+    key.finish(next(steps))
+    key.versions[99] = b"eggs"
+    key.finish(next(steps))
+    next(steps).error = Unavailable("too few replicas")
+    with pytest.raises(Uncertain, match="too few replicas"):
         next(steps)
