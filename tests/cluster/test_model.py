@@ -38,7 +38,8 @@ def test_further_fixed_seeds_agree_with_the_model(tmp_path, fixed):
 
 
 @pytest.mark.slow
-def test_consecutive_seeds_agree_with_the_model_for_as_long_as_the_soak_lasts(tmp_path, seed):
+def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
+    """One seed in CI. In the soak, fresh seeds for half an hour."""
     runner, deadline = Runner(shrink_s=600), time.monotonic() + lasting(0, soak_s=1_800)
     for number in itertools.count(seed):
         steps = runner.steps_of(number, rounds=2 if is_soak() else 1)

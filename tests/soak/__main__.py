@@ -55,6 +55,7 @@ ROLLING = "test_faults_in_turn_cost_no_operation_and_no_data"
 JOBS = (
     Job("main job", ("tests/cluster/test_main_job.py",)),
     Job("readiness", (f"{COMMAND}::test_five_nodes_get_ready_and_up_tells_after_how_long",)),
+    Job("model", ("tests/cluster/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
     Job("crashes and power cuts", ("tests/cluster/test_crash.py",)),
     Job("overload", ("tests/cluster/test_overload.py",)),
     Job("damaged, full and failing disks", (
