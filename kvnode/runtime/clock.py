@@ -3,7 +3,7 @@
 Laws: `now_us` never goes back and measures durations; `wall_ms` is what people call the time, may
 jump, and orders nothing by itself (the hybrid clock in the core does). Tests may set it off by an
 amount, in one node at a time: kvnode/runtime/lifecycle/faults.py.
-Tests: tests/unit/runtime/test_clock.py.
+Tests: tests/contract/test_clock_contract.py, tests/unit/runtime/test_clock.py.
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ from typing import Any, NamedTuple
 
 from kvnode.core.batch import Change, Family, Range
 from kvnode.core.bounds import SCAN_BYTES
-from kvnode.storage.port import Found, StorageError
+from kvnode.storage.port import CHUNK_REFERENCE, Found, StorageError
 from kvnode.storage.rocks import CHUNKS, UNKNOWN, RocksStore
 
 CHUNK_BYTES = 64 << 10
@@ -51,11 +51,9 @@ _BEHIND = b"\xff" * 3
 """Behind a title this is past all its chunks."""
 _END = b"\x00\x01"
 """Of a key within another, where 00 is written as 00 FF: so their order is that of the records."""
-_REFERENCE = b"\xffchunks1"
-"""No record or hint begins so: its first byte is its format."""
-_FIRST = _REFERENCE[0]
+_FIRST = CHUNK_REFERENCE[0]
 _WHERE = Struct("<QH")
-_HEAD = len(_REFERENCE) + _WHERE.size
+_HEAD = len(CHUNK_REFERENCE) + _WHERE.size
 _Place = tuple[Family, bytes]
 """Of an entry."""
 
@@ -329,9 +327,9 @@ def _chunks_of(family: Family, key: bytes, number: int, total: int) -> _Chunks:
 
 def _chunks_in(family: Family, key: bytes, value: bytes) -> _Chunks | None:
     """Return where the end is of what is stored under a key; None: it is stored whole."""
-    if not value.startswith(_REFERENCE):
+    if not value.startswith(CHUNK_REFERENCE):
         return None
-    return _chunks_of(family, key, *_WHERE.unpack_from(value, len(_REFERENCE)))
+    return _chunks_of(family, key, *_WHERE.unpack_from(value, len(CHUNK_REFERENCE)))
 
 
 def _title_in(name: bytes) -> bytes:
@@ -349,7 +347,7 @@ def _split(title: bytes) -> tuple[Family, bytes, bytes]:
 def _reference(staged: _Staged, entry: bytes) -> bytes:
     """Return what is stored in the place of an entry."""
     number, total, _ = staged.chunks
-    return _REFERENCE + _WHERE.pack(number, total) + entry[: -len(staged.end)]
+    return CHUNK_REFERENCE + _WHERE.pack(number, total) + entry[: -len(staged.end)]
 
 
 def _of_chunks(ranges: Sequence[Range]) -> Iterator[Range]:

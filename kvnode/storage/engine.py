@@ -41,6 +41,10 @@ from kvnode.storage.port import (
     StorageFenced,
     StorageFull,
     StorageStalled,
+    check_changes,
+    check_keys,
+    check_stage,
+    check_warm,
 )
 from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.rocks import Tuning
@@ -65,6 +69,7 @@ class RocksReader:
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return what is stored under each key; see the port."""
         store = self._open_store()
+        check_keys(keys)
         wanted = keys if type(keys) is list else list(keys)
         try:
             return store.get(family, wanted)
@@ -82,7 +87,6 @@ class RocksReader:
         is_reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return a slice of `family`; see the port."""
-        assert limit > 0
         return self._open_store().scan(family, start, end, limit, is_reverse=is_reverse)
 
     def approximate_count(self) -> int:
@@ -151,6 +155,7 @@ class RocksEngine(RocksReader):
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that may have to come from the disk; see the port."""
         store = self._open_store()
+        check_keys(keys)
         if self._looks % _LOOK_AT_CACHE_EVERY == 0:
             self._is_resident = store.is_resident()
         self._looks += 1
@@ -158,7 +163,7 @@ class RocksEngine(RocksReader):
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         """Read `keys` into the cache, or keep them beside it; see the port."""
-        assert family is Family.RECORDS
+        check_warm(family, keys)
         # Alone, each: together they would take the memory of all at once.
         for key in keys:
             try:
@@ -179,6 +184,7 @@ class RocksEngine(RocksReader):
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Write the end of what is to come, step by step; see the port."""
+        check_stage(family, key, end)
         store = self._store
         if store is None or self.fenced is not None or self.is_full:
             return
@@ -196,6 +202,7 @@ class RocksEngine(RocksReader):
 
     def write(self, batch: WriteBatch) -> Position:
         """Apply the batch at once, not yet durably; see the port."""
+        check_changes(batch.changes, batch.ranges)
         if self.fenced is not None or self._store is None:
             raise StorageFenced(self.fenced or "the store is closed")
         if self.is_exhausted:

@@ -4,11 +4,16 @@ An engine keeps ordered spaces of keys, one per `Family`. A write is atomic, vis
 durable only after a later `flush`. Writes are numbered from 1 within one opening of the engine: the
 number is the write's *position*, and "durable up to position p" is what acknowledgements wait for.
 
-Laws (tests/unit/storage/test_engines.py, for every engine):
+Laws (tests/contract/test_engine_contract.py, for every engine):
   1. A batch is applied in full or not at all, also across a crash.
   2. What a crash keeps is a prefix of the writes, and it holds everything up to the last flush.
   3. A key that cannot be read is a `ReadFailure` or an error, never an absence, never a short scan.
   4. After a flush has failed no later flush succeeds, until the engine is opened anew.
+  5. A closed store raises `StorageFenced` for reads and writes. `warm` and `stage` do nothing.
+
+The preconditions of the calls are the `check_*` functions below. Every engine calls them, including
+the ones that tests use, so a call that RocksDB cannot serve fails in the simulator too. A violation
+is a bug in the caller: it raises `AssertionError` and leaves the store unchanged and usable.
 
 Reads, `write` and `scan` are for one thread, the event loop's; `flush` is for the storage thread,
 `warm` for any other.
@@ -21,7 +26,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NewType, Protocol, TypeAlias
 
-from kvnode.core.batch import Family, WriteBatch, is_end
+from kvnode.core.batch import Change, Family, Range, WriteBatch, is_end
 
 Position = NewType("Position", int)
 """How many writes an engine has taken since it was opened; 0 is before the first."""
@@ -62,6 +67,14 @@ class ReadFailure:
 
 _PAGE = 4_096
 
+BEHIND_ALL = b"\xff" * 9
+"""Every stored key sorts below this, so it can serve as the end of a range that has none."""
+CHUNK_REFERENCE = b"\xffchunks1"
+"""The prefix that marks a value as stored in chunks (kvnode.storage.chunks). No record or hint
+starts with it, because their first byte is a format number."""
+STAGED_FAMILIES = (Family.RECORDS, Family.HINTS)
+"""The families whose values can be staged and stored in chunks."""
+
 Found: TypeAlias = bytes | ReadFailure | None
 """What one key's read gave: a value, a failure, or nothing stored."""
 
@@ -90,7 +103,7 @@ class Reader(Protocol):
         is_reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return up to `limit` pairs with start <= key < end in key order; None is past all keys.
-        Reverse: from the last one down.
+        Reverse: from the last one down. `limit` is at least 1. If start >= end the range is empty.
 
         It ends early, after at least one pair, once they hold SCAN_BYTES: the interpreter lock is
         held throughout. `kvnode.core.batch.is_end` says whether that was all; else the caller goes
@@ -112,7 +125,8 @@ class Reader(Protocol):
     def close(self, clean: bool = True) -> None:
         """Let go of the store. With `clean` everything written is made durable first, or it raises.
 
-        Without `clean` it behaves as a crash of this process would. Closing twice is allowed.
+        Without `clean` it behaves as a crash of this process would. Closing twice is allowed. The
+        store is closed even if the call raises, as a clean close of a fenced engine does.
         """
         ...
 
@@ -140,7 +154,7 @@ class Engine(Reader, Protocol):
 
     @property
     def fenced(self) -> str | None:
-        """Why no write is taken any more, or None."""
+        """The fault after which no write is accepted, or None. Closing is not a fault."""
         ...
 
     @property
@@ -203,6 +217,51 @@ class Engine(Reader, Protocol):
             StorageFenced: durability is unknown from the last durable position on, for good.
         """
         ...
+
+
+def check_keys(keys: Sequence[bytes]) -> None:
+    """Assert the precondition of `multi_get` and `cold`: every key is `bytes`."""
+    assert {*map(type, keys)} <= {bytes}, "keys must be bytes"
+
+
+def check_scan(start: bytes, end: bytes | None, limit: int) -> None:
+    """Assert the preconditions of `scan`: the bounds are `bytes` and the limit is at least 1."""
+    assert limit > 0, f"the limit of a scan must be at least 1, not {limit}"
+    assert type(start) is bytes, "the start of a scan must be bytes"
+    assert end is None or type(end) is bytes, "the end of a scan must be bytes or None"
+
+
+def check_warm(family: Family, keys: Sequence[bytes]) -> None:
+    """Assert the preconditions of `warm`: only records are read ahead."""
+    assert family is Family.RECORDS, f"only records can be warmed, not {family.name}"
+    check_keys(keys)
+
+
+def check_stage(family: Family, key: bytes, end: bytes) -> None:
+    """Assert the preconditions of `stage`. Engines check them at the first step."""
+    assert family in STAGED_FAMILIES, f"only records and hints can be staged, not {family.name}"
+    assert type(key) is type(end) is bytes, "a staged key and its value must be bytes"
+
+
+def check_changes(changes: Sequence[Change], ranges: Sequence[Range] = ()) -> None:
+    """Assert the preconditions of `write` for the contents of a batch.
+
+    Keys and values are `bytes`, keys sort below `BEHIND_ALL`, no range is empty or reversed, and no
+    record or hint starts with `CHUNK_REFERENCE`. There is no limit on sizes or on the number of
+    changes. Cost: about 0.1 microseconds per change.
+    """
+    for _, start, end in ranges:
+        last = BEHIND_ALL if end is None else end
+        assert type(start) is type(last) is bytes, "the bounds of a range must be bytes"
+        assert start < last, "a deleted range must start before its end"
+    for family, key, value in changes:
+        assert type(key) is bytes, "keys must be bytes"
+        assert key < BEHIND_ALL, "keys must sort below nine 0xff bytes"
+        if value is not None:
+            assert type(value) is bytes, "values must be bytes"
+            # The comparison is cheaper than `startswith`, and false for nearly every value.
+            if value >= CHUNK_REFERENCE and family in STAGED_FAMILIES:
+                assert not value.startswith(CHUNK_REFERENCE), "a value has a reserved prefix"
 
 
 def scan_all(store: Reader, family: Family) -> Iterator[tuple[bytes, bytes]]:

@@ -28,6 +28,7 @@ from kvnode.core.batch import Change, Family, Range
 from kvnode.core.bounds import SCAN_BYTES
 from kvnode.storage.fragments import disarm
 from kvnode.storage.port import (
+    BEHIND_ALL,
     Found,
     StorageDamaged,
     StorageError,
@@ -35,9 +36,10 @@ from kvnode.storage.port import (
     StorageFull,
     StorageLocked,
     StorageStalled,
+    check_scan,
 )
 from kvnode.storage.room import COLLECT_LEAST, COLLECT_OLDEST
-from kvnode.storage.tidying import BEHIND_ALL, MERGED_FROM, Tidying
+from kvnode.storage.tidying import MERGED_FROM, Tidying
 from kvnode.storage.tuning import Tuning as Tuning
 
 _MIB = 1 << 20
@@ -345,6 +347,7 @@ class RocksStore:
         is_reverse: bool = False,
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
         """Return the pairs that `scan` would, up to what cannot be read, and why it ended there."""
+        check_scan(start, end, limit)
         # An iterator of this kind and not items(): that one ends early, silently, at a bad block.
         bounds = rocksdict.ReadOptions()
         bounds.set_readahead_size(0 if is_reverse else self._ahead)

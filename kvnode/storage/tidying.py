@@ -14,7 +14,7 @@ from typing import Protocol
 
 from kvnode.core.batch import Change, Family
 from kvnode.storage import room
-from kvnode.storage.port import StorageStalled
+from kvnode.storage.port import BEHIND_ALL, StorageStalled
 
 MERGED_FROM = 4
 """New files that are merged together, as a rule."""
@@ -26,8 +26,6 @@ _UNDER_WAY = (
     "mem-table-flush-pending", "num-running-flushes", "compaction-pending",
     "num-running-compactions",
 )  # fmt: skip
-BEHIND_ALL = b"\xff" * 9
-"""No family has a key as high as this."""
 
 
 class Store(Protocol):

@@ -43,7 +43,7 @@ from kvproto.frames import (
     unpadded,
 )
 from kvproto.hpack import BadHeaders, decoded, encoded
-from kvproto.messages import MESSAGE_BYTES_MAX, MESSAGE_HEAD, Messages
+from kvproto.messages import MESSAGE_HEAD, Messages, check_message_size
 from kvproto.status import Code, Status
 
 FRAME_BYTES_MAX: Final = 1 << 18
@@ -187,7 +187,7 @@ class Connection:
             self._window_all -= size
             self.out.append(_heads.pack(size << 8, 0, _STREAM, 0, length) + message)
             return
-        assert length <= MESSAGE_BYTES_MAX, length
+        check_message_size(length)
         self.unsent.append(memoryview(MESSAGE_HEAD.pack(0, length)))
         if message:
             self.unsent.append(memoryview(message))

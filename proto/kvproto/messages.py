@@ -24,6 +24,11 @@ _SMALL_BYTES = 1 << 14
 """Smaller pieces are put together at once: each object that is kept has a cost of its own."""
 
 
+def check_message_size(length: int) -> None:
+    """Assert that a stream can carry a message of this many bytes. A longer one is a bug."""
+    assert length <= MESSAGE_BYTES_MAX, f"a message of {length:,} bytes is too large to send"
+
+
 class Messages:
     """The messages of one stream, as they come. Cost: a copy of each byte; of small pieces, two."""
 

@@ -22,7 +22,7 @@ def held(store: Path, family: Family) -> tuple[int, int]:
         values = [value for _, value in reader._open_store()._families[family].items()]
     finally:
         reader.close()
-    in_chunks = [value for value in values if value.startswith(chunks._REFERENCE)]
+    in_chunks = [value for value in values if value.startswith(chunks.CHUNK_REFERENCE)]
     return len(in_chunks), sum(len(value) >= STAGED_FROM for value in values)
 
 

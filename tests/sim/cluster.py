@@ -156,15 +156,17 @@ class Cluster:
         self.after(delay_us, act)
 
     def after(self, delay_us: int, act: Callable[..., Any], *args: object) -> None:
-        """Put a call on the agenda."""
-        heapq.heappush(self._agenda, (self.now_us + delay_us, next(self._order), act, args))
+        """Put a call on the agenda. As on a real event loop, a negative delay counts as 0."""
+        assert type(delay_us) is int, f"a delay is whole microseconds, not {delay_us!r}"
+        due_us = self.now_us + max(0, delay_us)
+        heapq.heappush(self._agenda, (due_us, next(self._order), act, args))
 
     def run(self, for_us: int, until: Callable[[], bool] | None = None) -> bool:
         """Let time pass, until `until` holds; returns whether it does."""
         end, agenda, pop = self.now_us + for_us, self._agenda, heapq.heappop
         while until is None or not until():
             if not agenda or agenda[0][0] > end:
-                self.now_us = end
+                self.now_us = max(self.now_us, end)  # a nested `run` may have gone further
                 return until is not None and until()
             self.now_us, _, act, args = pop(agenda)
             act(*args)

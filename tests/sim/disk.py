@@ -19,20 +19,19 @@ chance but what it is handed. Left out: bytes of the log itself (lengths are eno
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.core.batch import Change, Family, Range, WriteBatch
 from kvnode.storage.port import (
-    Found,
-    OnRead,
     Position,
     StorageDamaged,
-    StorageFenced,
     StorageFull,
     StorageStalled,
+    check_changes,
 )
 from kvnode.storage.tail import Run, find_hole
+from tests.support.fake_engine import FakeEngine
 from tests.support.spaces import Space, Spaces
 
 PAGE_BYTES = 512
@@ -67,15 +66,12 @@ class _Logged(NamedTuple):
     undo: list[Change]
 
 
-class Disk:
+class Disk(FakeEngine):
     """An engine (kvnode.storage.port) that outlives the lives of its node."""
 
     def __init__(self) -> None:
         """Begin empty."""
-        self.damage: tuple[str, ...] = ()
-        self.fenced: str | None = None
-        self.written = Position(0)
-        self.durable = Position(0)
+        super().__init__()
         self.sync_us = 3_000
         """How long a flush takes."""
         self.noise_us = 0
@@ -97,7 +93,6 @@ class Disk:
         """Later writes are there than some that are gone, whether an opening tells of it or not."""
         self.lives: tuple[int, ...] = ()
         """Who has written here; or is known to have written elsewhere under this name."""
-        self.spaces = Spaces()
         self._log: list[_Logged] = []
         self._synced = 0
         """How many of these a flush has made durable."""
@@ -107,55 +102,24 @@ class Disk:
 
     # ---- the port ------------------------------------------------------------------------
 
-    def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
-        return self.spaces.multi_get(family, keys)
-
-    def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Name none: which reads take long is drawn by whoever drives the node."""
-        return []
-
-    def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Do nothing: all of it is in memory."""
-
-    def scan(
-        self,
-        family: Family,
-        start: bytes,
-        end: bytes | None,
-        limit: int,
-        *,
-        is_reverse: bool = False,
-    ) -> list[tuple[bytes, bytes]]:
-        """Return a slice of `family`; see the port."""
-        pairs, error = self.spaces.scan(family, start, end, limit, is_reverse=is_reverse)
-        if error is not None:
-            raise error
-        return pairs
-
     def scan_what_reads(
         self, family: Family, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
         """Return the pairs up to the first that cannot be read, and why it cannot."""
         return self.spaces.scan(family, start, end, limit)
 
-    def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Take no step: that writes take long is left out."""
-        return iter(())
-
     def write(self, batch: WriteBatch) -> Position:
         """Apply the batch at once, not yet durably; see the port."""
-        if self.fenced is not None:
-            raise StorageFenced(self.fenced)
+        self._require_writable()
         if self.is_stalled:
             raise StorageStalled("injected")
         if self.is_exhausted:
             raise StorageFull("injected")
+        undo = self.spaces.apply(batch.changes, batch.ranges)
         size = _ENTRY_BYTES + _CHANGE_BYTES * len(batch)
         for _, key, value in (*batch.ranges, *batch.changes):
             size += len(key) + len(value or b"")
-        undo = self.spaces.apply(batch.changes, batch.ranges)
-        self._log.append(_Logged(size, batch.changes, batch.ranges, undo))
+        self._log.append(_Logged(size, [*batch.changes], [*batch.ranges], undo))
         self._log_bytes += size
         self.written = Position(self.written + 1)
         return self.written
@@ -169,8 +133,7 @@ class Disk:
         if self.fails_next_sync:
             self.fails_next_sync = False
             self.fenced = self.fenced or "IO error: injected"
-        if self.fenced is not None:
-            raise StorageFenced(self.fenced)
+        self._require_writable()
         self._synced = max(self._synced, len(self._log) - (self.written - position))
         self.durable = Position(max(self.durable, position))
         if self._log_bytes > _LOG_BYTES and self._flipped is None:
@@ -182,22 +145,6 @@ class Disk:
         """Forget what was lost; see the port."""
         self.damage, self.has_hole = (), False
 
-    def approximate_count(self) -> int:
-        """Return how many records there are."""
-        return self.spaces.count()
-
-    def size_bytes(self) -> int:
-        """Return how many bytes the keys and values have. Cost: O(n)."""
-        return self.spaces.size_bytes()
-
-    def close(self, clean: bool = True) -> None:
-        """Flush when `clean`; then take no more writes until `open`."""
-        try:
-            if clean and self.fenced is None:
-                self.flush()
-        finally:
-            self.fenced = self.fenced or "the store is closed"
-
     # ---- between two lives ---------------------------------------------------------------
 
     def open(self) -> None:
@@ -208,8 +155,7 @@ class Disk:
             self._take_back(kept)
             self.damage = (*self.damage, what)
         self._move_to_tables()
-        self.written = self.durable = Position(0)
-        self.fenced = None
+        self._open()
 
     def take_clean_stop(self) -> bool:
         """Return whether the last stop was clean, and forget it."""
@@ -330,6 +276,7 @@ class Disk:
     def take(self, batch: WriteBatch) -> None:
         """Hold what a batch puts, as if it had been written long ago."""
         assert not batch.ranges
+        check_changes(batch.changes)
         for family, key, value in batch.changes:
             assert value is not None
             self.put(family, key, value)

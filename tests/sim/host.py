@@ -288,6 +288,7 @@ class Host(Driver):
         self.life = self.identity = None
         self.why_ended = why
         self._forget()
+        self.disk.open_read_only()  # the checker reads the stores of stopped nodes
         if links is not None:
             links.close()
 

@@ -27,14 +27,16 @@ from kvnode.core.ring.standings import Standing
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
 from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers import claims
-from kvnode.runtime.peers.codec import Header, parse_frame
+from kvnode.runtime.peers.codec import Header, parse_frame, parse_hello
 from kvnode.runtime.peers.identity import Identity
 from kvnode.runtime.peers.service import refused_by_epoch
 from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
+from kvproto.messages import check_message_size
 from tests.sim.network import Way
 from tests.sim.story import Broken
 from tests.sim.wire import Wire
+from tests.support.peer_frames import batches
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster
@@ -235,7 +237,7 @@ class Links:
 
     def on_hello(self, stream: Stream, data: bytes) -> None:
         """Somebody dials us."""
-        frame = parse_frame(data)
+        frame = parse_hello(data)
         self._identity.take(frame)
         member = self._identity.topology.member(frame.hello.node)
         reply = self._wire.begin(with_topology=self._identity.is_news_to(frame))
@@ -262,7 +264,7 @@ class Links:
             self._hang_up(stream, stream.accepted_by)
         if peer is None or stream.is_open:
             return
-        frame = parse_frame(data)
+        frame = parse_hello(data)
         self._identity.take(frame)
         peer.is_behind = self._identity.is_news_to(frame)
         hello = frame.hello
@@ -343,7 +345,7 @@ class Links:
         for message in messages:
             if type(message) is Standing:
                 self._world.votes.on_standing(self._identity.number, message)
-        for batch in self._wire.batches(messages):
+        for batch in batches(messages, self._world.limits):
             peer.in_flight.begin(batch.messages, is_bulk=batch.is_bulk)
             lane = 2 * batch.is_bulk
             self._send(peer.stream, lane, batch.messages, self._begin(peer.stream, lane))
@@ -383,7 +385,7 @@ class Links:
         accepted = self.accepted.get(number)
         if accepted is None:
             return
-        for batch in self._wire.batches(messages):
+        for batch in batches(messages, self._world.limits):
             lane = 1 + 2 * batch.is_bulk
             frame = self._begin(accepted.stream, lane)
             self._send(accepted.stream, lane, batch.messages, frame)
@@ -422,6 +424,7 @@ class Links:
             if not messages:
                 return
         data = self._wire.codec.encode(frame, messages)
+        check_message_size(len(data))
         hear = there.on_reply_frame if is_back else there.on_request_frame
         self._carry(stream, lane, hear, stream, data)
 

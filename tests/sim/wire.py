@@ -9,29 +9,20 @@ ones, which go alone on the bulk stream).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable
 
 from kvnode.core.background_messages import ASKS, SETTLE_ASKS
 from kvnode.core.limits import Limits
-from kvnode.core.messages import ClientPut, Instant, PeerMessage, ReplicaRead, ReplicaWrite
+from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.standings import Standing
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec
 from kvnode.runtime.peers.identity import Identity
-from kvnode.runtime.peers.link import payload
 from kvproto import peer_pb2
 
 REQUESTS = frozenset((ReplicaWrite, ReplicaRead, ClientPut, Ballot, Standing, *ASKS, *SETTLE_ASKS))
 """What goes on its sender's own stream; all else, on its receiver's."""
-
-
-class Batch(NamedTuple):
-    """Messages that go as one frame."""
-
-    messages: list[PeerMessage]
-    is_bulk: bool
 
 
 class Wire:
@@ -50,7 +41,6 @@ class Wire:
         )
         self.codec = PeerCodec(validator, now_us)
         self._identity = identity
-        self._limits = limits
 
     def header(self) -> Header:
         """Return what a frame that leaves now says first."""
@@ -65,23 +55,3 @@ class Wire:
         frame = self.begin(with_topology=with_topology)
         frame.hello.CopyFrom(self._identity.hello(to))
         return frame.SerializeToString()
-
-    def batches(self, messages: list[PeerMessage]) -> Iterator[Batch]:
-        """Split messages into what goes as one frame each."""
-        limits = self._limits
-        queue: list[PeerMessage] = []
-        size = 0
-        for message in messages:
-            each = payload(message)
-            if each > limits.bulk_bytes:
-                yield Batch([message], is_bulk=True)
-                continue
-            if queue and (
-                size + each > limits.frame_bytes or len(queue) == limits.frame_operations
-            ):
-                yield Batch(queue, is_bulk=False)
-                queue, size = [], 0
-            queue.append(message)
-            size += each
-        if queue:
-            yield Batch(queue, is_bulk=False)

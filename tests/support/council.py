@@ -18,6 +18,8 @@ from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.storage.port import check_changes
+from tests.support.peer_frames import check_sendable
 
 
 def founded(nodes: int) -> Topology:
@@ -137,6 +139,7 @@ class Council:
         self._keep(seat, batch)
         for box in (out.peers, out.held_peers):
             for target, messages in box.items():
+                check_sendable(messages)
                 self.letters += [(number, target, one) for one in messages]  # type: ignore[misc]
         if (decided := seat.agreement.take_decided()) is not None:
             self.install(seat, decided)
@@ -183,6 +186,7 @@ class Council:
             self.now = Instant(self.now + 50_000)
 
     def _keep(self, seat: Seat, batch: WriteBatch) -> None:
+        check_changes(batch.changes, batch.ranges)
         for _, key, value in batch.changes:
             if value is None:
                 seat.rows.pop(key, None)

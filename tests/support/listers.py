@@ -31,6 +31,7 @@ from kvnode.core.spans.messages import ClientList, ClientLists, Listed, ListResu
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.runtime.events import as_events
+from tests.support.peer_frames import check_sendable
 from tests.support.spaces import Spaces
 from tests.unit.core.builders import CLUSTER_KEY, DEFAULT, NOW, SECOND_US, WALL_MS
 
@@ -152,14 +153,13 @@ class Cores:
         store.apply(turn.batch.changes, turn.batch.ranges)
         for boxes in (turn.out.peers, turn.out.held_peers):
             for other, messages in boxes.items():
+                if other != number:
+                    check_sendable(messages)
                 self.sent += [(number, other, message) for message in messages]
                 for _ in range(1 + self.is_doubling):
                     self.hear(other, *as_events(number, messages))
         for scan in turn.out.scans:
-            pairs, _ = store.scan(
-                scan.family, scan.start, scan.end, scan.limit, is_reverse=scan.is_reverse
-            )
-            self.hear(number, Scanned(scan.id, pairs))
+            self.hear(number, Scanned(scan.id, store.answer(scan)))
         self.answers += [answer for _, answer in turn.out.pages]
 
 

@@ -4,7 +4,7 @@ It keeps what a disk would keep: `crash` takes back what was not flushed, or all
 as a log does that was cut somewhere in its unsynced end. Faults are injected through `faults`, and
 through what its `spaces` cannot read.
 
-Laws: those of the port (tests/unit/storage/test_engines.py), and
+Laws: those of the port (tests/contract/test_engine_contract.py), and
 tests/unit/storage/test_memory_engine.py.
 Cost: O(log n) a change; an unflushed write also keeps the values that it replaced.
 Left out: stalls and free space other than injected ones.
@@ -18,15 +18,12 @@ from threading import Lock
 
 from kvnode.core.batch import Change, Family, WriteBatch
 from kvnode.storage.port import (
-    Found,
     OnRead,
     Position,
-    ReadFailure,
-    StorageFenced,
     StorageFull,
     StorageStalled,
 )
-from tests.support.spaces import Spaces
+from tests.support.fake_engine import FakeEngine
 
 
 @dataclass(slots=True)
@@ -43,17 +40,13 @@ class Faults:
     """Keys that a real store would have to ask its disk for."""
 
 
-class MemoryEngine:
+class MemoryEngine(FakeEngine):
     """An engine whose durable image is an object in memory."""
 
     def __init__(self) -> None:
         """Start empty."""
+        super().__init__()
         self.faults = Faults()
-        self.damage: tuple[str, ...] = ()
-        self.fenced: str | None = None
-        self.written = Position(0)
-        self.durable = Position(0)
-        self.spaces = Spaces()
         self.staged: list[tuple[Family, bytes, bytes]] = []
         # For each unflushed write, what takes it back.
         self._undo: list[list[Change]] = []
@@ -70,22 +63,16 @@ class MemoryEngine:
         """Whether it is full: this one has no reserve."""
         return self.faults.is_full
 
-    def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
-        return self.spaces.multi_get(family, keys)
-
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that tests have put on a slow disk; see the port."""
-        return [key for key in keys if key in self.faults.cold]
+        return super().cold(family, keys) + [key for key in keys if key in self.faults.cold]
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         """Have `keys` in memory; see the port."""
         self.faults.cold.difference_update(keys)
-        for key, found in zip(keys, self.multi_get(family, keys), strict=True):
-            if on_read is not None and not isinstance(found, ReadFailure):
-                on_read(key, found)
+        super().warm(family, keys, on_read)
 
-    def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
+    def _stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Take the two steps of a record that needs none; note them."""
         for _ in range(2):
             self.staged.append((family, key, end))
@@ -104,8 +91,7 @@ class MemoryEngine:
         if self.faults.fails_next_flush:
             self.faults.fails_next_flush = False
             self.fenced = self.fenced or "IO error: injected"
-        if self.fenced is not None:
-            raise StorageFenced(self.fenced)
+        self._require_writable()
         with self._lock:
             self._undo.clear()
             self.durable = self.written
@@ -118,37 +104,6 @@ class MemoryEngine:
         """Forget what tests said was lost."""
         self.damage = ()
 
-    def scan(
-        self,
-        family: Family,
-        start: bytes,
-        end: bytes | None,
-        limit: int,
-        *,
-        is_reverse: bool = False,
-    ) -> list[tuple[bytes, bytes]]:
-        """Return a slice of `family`; see the port."""
-        pairs, error = self.spaces.scan(family, start, end, limit, is_reverse=is_reverse)
-        if error is not None:
-            raise error
-        return pairs
-
-    def approximate_count(self) -> int:
-        """Return how many records there are."""
-        return self.spaces.count()
-
-    def size_bytes(self) -> int:
-        """Return how many bytes the keys and values have. Cost: O(n)."""
-        return self.spaces.size_bytes()
-
-    def close(self, clean: bool = True) -> None:
-        """Flush when `clean`; then take no more writes until `reopen` or `crash`."""
-        try:
-            if clean and self.fenced is None:
-                self.flush()
-        finally:
-            self.fenced = self.fenced or "the store is closed"
-
     def reopen(self) -> None:
         """Be opened anew after `close`: what is visible now was on the disk all along."""
         self.crash(keep=len(self._undo))
@@ -159,12 +114,10 @@ class MemoryEngine:
             while len(self._undo) > keep:
                 self.spaces.take_back(self._undo.pop())
             self._undo.clear()
-        self.written = self.durable = Position(0)
-        self.fenced = None
+        self._open()
 
     def _refuse_by_fault(self) -> None:
-        if self.fenced is not None:
-            raise StorageFenced(self.fenced)
+        self._require_writable()
         if self.faults.is_stalled:
             raise StorageStalled("injected")
         if self.faults.is_full:

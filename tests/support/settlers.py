@@ -32,6 +32,9 @@ from kvnode.core.ring.topology import Topology, Transfer
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import decode, encode
+from kvnode.storage.port import check_changes
+from tests.support.peer_frames import check_sendable
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, WALL_MS, topology
 
 LIMITS = Limits(settle_after_ms=1_000)
@@ -76,7 +79,10 @@ class Owner:
         out = Outbox()
         self.replica.begin({k: self.store.get((Family.RECORDS, k)) for k in keys}, set(), wall_ms)
         act(out)
-        for family, name, value in self.replica.end().changes:
+        batch = self.replica.end()
+        check_changes(batch.changes, batch.ranges)
+        assert not batch.ranges, "settling deletes no ranges"
+        for family, name, value in batch.changes:
             if value is None:
                 self.store.pop((family, name), None)
             else:
@@ -188,6 +194,8 @@ class Settlers:
     def _send(self, owner: Owner, out: Outbox) -> None:
         for boxes in (out.peers, out.held_peers):
             for target, messages in boxes.items():
+                if target != owner.number:
+                    check_sendable(messages)
                 for message in messages:
                     frame = (owner.number, target, message)
                     (self.held if self.holds(frame) else self.frames).append(frame)
@@ -195,9 +203,6 @@ class Settlers:
             owner.turn(lambda _, it=scan: self._scanned(owner, it), self.wall_ms)  # type: ignore[misc]
 
     def _scanned(self, owner: Owner, scan: Scan) -> None:
-        pairs = [
-            (key, value)
-            for key, value in owner.family(scan.family)
-            if scan.start <= key and (scan.end is None or key < scan.end)
-        ]
-        owner.settling.on_scanned(scan.id, pairs[: scan.limit], self.now)
+        owner.settling.on_scanned(
+            scan.id, answer_scan(scan, dict(owner.family(scan.family))), self.now
+        )

@@ -16,6 +16,7 @@ from kvnode.core.antientropy.key_repair import MEND_ID, Mender
 from kvnode.core.antientropy.responder import ANSWER_ID, Answers, Holdings, PeerFloors
 from kvnode.core.antientropy.schedule import Schedule
 from kvnode.core.background_messages import ASKS, TELLS
+from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -39,6 +40,8 @@ from kvnode.core.ring.row_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join, sync
 from kvnode.core.versions.record import Encoded, core_of, decode, encode
+from tests.support.peer_frames import check_sendable
+from tests.support.spaces import Spaces
 
 BITS = 1
 _KIND = 0b1111 << 60
@@ -68,7 +71,8 @@ class Side:
 
     def __init__(self, number: NodeNumber, topology: Topology, limits: Limits) -> None:
         self.number = number
-        self.records: dict[StorageKey, bytes] = {}
+        self._store = Spaces()
+        self.records = self._store.families[Family.RECORDS]
         self.writes = 0
         """Records that merging changed."""
         self.floors = Floors()
@@ -147,12 +151,7 @@ class Side:
         return decode(key, data) if data else EMPTY
 
     def scan(self, scan: Scan) -> list[tuple[bytes, bytes]]:
-        pairs: list[tuple[bytes, bytes]] = [
-            (key, data)
-            for key, data in sorted(self.records.items())
-            if scan.start <= key and (scan.end is None or key < scan.end)
-        ]
-        return pairs[: scan.limit]
+        return self._store.answer(scan)
 
     def take(self, sender: NodeNumber, message: PeerMessage, now: Instant, out: Outbox) -> None:
         """Hear one message."""
@@ -300,6 +299,8 @@ class Sides:
     def _post(self, number: NodeNumber, out: Outbox) -> None:
         for box in (out.peers, out.held_peers):
             for target, messages in box.items():
+                if target != number:
+                    check_sendable(messages)
                 for message in messages:
                     self._mail.append((number, target, message))
                     if target != number:

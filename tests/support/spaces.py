@@ -3,6 +3,9 @@
 What it decides: what a read, a scan and a batch of changes mean. What is durable, and what becomes
 of the rest, is the engine's (tests.support.memory_engine, and the simulator's disk).
 
+Every call checks the preconditions of kvnode.storage.port. Tests that keep their data in a
+dictionary answer scans with `answer_scan`, so that there is only one fake of a scan.
+
 Laws: a key that cannot be read is a failure, never an absence, until it is written again; changes
 are taken back to exactly what was there. Tests: tests/unit/storage/test_spaces.py.
 Cost: O(log n) a change, O(log n + pairs) a scan.
@@ -10,14 +13,22 @@ Cost: O(log n) a change, O(log n + pairs) a scan.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from sortedcontainers import SortedDict
 
 from kvnode.core.batch import Change, Family, Range
 from kvnode.core.bounds import SCAN_BYTES
-from kvnode.storage.port import Found, ReadFailure, StorageDamaged
+from kvnode.core.messages import Scan
+from kvnode.storage.port import (
+    Found,
+    ReadFailure,
+    StorageDamaged,
+    check_changes,
+    check_keys,
+    check_scan,
+)
 
 Space: TypeAlias = "SortedDict[bytes, bytes]"
 
@@ -35,6 +46,7 @@ class Spaces:
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return what is stored under each key; see the port."""
+        check_keys(keys)
         get, bad = self.families[family].get, self.unreadable
         if not bad:
             return [get(key) for key in keys]
@@ -50,7 +62,7 @@ class Spaces:
         is_reverse: bool = False,
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
         """Return the pairs up to the first that cannot be read, and why it cannot."""
-        assert limit >= 0
+        check_scan(start, end, limit)
         values, bad = self.families[family], self.unreadable
         pairs: list[tuple[bytes, bytes]] = []
         size = 0
@@ -63,8 +75,18 @@ class Spaces:
             size += len(key) + len(values[key])
         return pairs, None
 
-    def apply(self, changes: Iterable[Change], ranges: Iterable[Range] = ()) -> list[Change]:
+    def answer(self, scan: Scan) -> list[tuple[bytes, bytes]]:
+        """Return the result of a scan that the core requested. Raises: StorageDamaged."""
+        pairs, error = self.scan(
+            scan.family, scan.start, scan.end, scan.limit, is_reverse=scan.is_reverse
+        )
+        if error is not None:
+            raise error
+        return pairs
+
+    def apply(self, changes: Sequence[Change], ranges: Sequence[Range] = ()) -> list[Change]:
         """Empty `ranges`, carry out `changes`; return what `take_back` needs to undo them."""
+        check_changes(changes, ranges)
         before: list[Change] = []
         for family, start, end in ranges:
             values = self.families[family]
@@ -97,3 +119,13 @@ class Spaces:
     def size_bytes(self) -> int:
         """Return how many bytes the keys and values have. Cost: O(n)."""
         return sum(len(k) + len(v) for values in self.families for k, v in values.items())
+
+
+def answer_scan(scan: Scan, stored: Mapping[bytes, bytes]) -> list[tuple[bytes, bytes]]:
+    """Return the result of a scan over `stored`, the contents of the scanned family.
+
+    It sorts the contents on every call. A test that scans much data should keep it in `Spaces`.
+    """
+    spaces = Spaces()
+    spaces.families[scan.family].update(stored)
+    return spaces.answer(scan)

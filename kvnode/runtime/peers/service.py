@@ -158,7 +158,7 @@ class PeerService:
             self._pump.tracing.end(-node, messages)
         bulk = self._streams.get((node, BULK))
         limit = self.limits.bulk_bytes
-        if bulk is not None and max(map(payload, messages)) > limit:
+        if bulk is not None and max(map(payload, messages), default=0) > limit:
             bulk.push([one for one in messages if payload(one) > limit])
             messages = [one for one in messages if payload(one) <= limit]
         link = self._streams.get((node, LINK))

@@ -17,6 +17,7 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.replica.floors import Floors
 from kvnode.core.versions.record import encode
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import (
     KEY,
     NOW,
@@ -129,9 +130,8 @@ def test_unknown_trees_are_rebuilt_one_by_one_and_graves_found_on_the_way() -> N
     for number in range(2):
         (scan,) = scans_of(due(each, at(number * 10_000)), REBUILD_ID)
         assert scans_of(due(each, at(number * 10_000 + 9_000)), REBUILD_ID) == []  # awaited
-        inside = scan.start <= KEY and (scan.end is None or scan.end > KEY)
         each.replica.begin({}, frozenset(), WALL_MS)
-        each.scanned(scan.id, [(KEY, dead)] if inside else [])
+        each.scanned(scan.id, answer_scan(scan, {KEY: dead}))
         put += [family for family, _, _ in each.replica.end().changes]
     assert trees.unknown == ()
     assert trees.root(place, 1) != 0

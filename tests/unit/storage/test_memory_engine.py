@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.storage.port import StorageFenced, StorageFull, StorageStalled
+from kvnode.storage.port import StorageFull, StorageStalled
 from tests.support.memory_engine import MemoryEngine
 from tests.support.stores import put
 
@@ -35,18 +35,3 @@ def test_a_refused_write_leaves_no_trace() -> None:
     engine.faults.is_full = False
     assert engine.multi_get(Family.RECORDS, [b"a"]) == [None]
     assert engine.written == 0
-
-
-def test_a_failed_flush_fences_for_good() -> None:
-    engine = MemoryEngine()
-    put(engine, (b"a", b"1"))
-    engine.faults.fails_next_flush = True
-    for _ in range(2):
-        with pytest.raises(StorageFenced):
-            engine.flush()
-    with pytest.raises(StorageFenced):
-        put(engine, (b"b", b"1"))
-    assert engine.durable == 0
-    engine.crash()
-    assert engine.fenced is None
-    assert engine.multi_get(Family.RECORDS, [b"a"]) == [None]

@@ -9,6 +9,7 @@ from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import encode
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS, record, topology, version
 
 ROOM = encode_key("default", b"room")
@@ -32,8 +33,7 @@ class Desk:
         return out.scans
 
     def read(self, scan: Scan, now: int) -> None:
-        pairs = [(key, HELD[key]) for key in sorted(HELD) if scan.start <= key < (scan.end or b"~")]
-        self.each.on_scanned(Scanned(scan.id, pairs[: scan.limit]), Instant(now))
+        self.each.on_scanned(Scanned(scan.id, answer_scan(scan, HELD)), Instant(now))
 
 
 def test_sums_are_grown_slice_by_slice_and_then_nothing_is_due() -> None:

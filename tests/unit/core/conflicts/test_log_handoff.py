@@ -18,6 +18,7 @@ from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import MemberState
 from tests.support.movers import born, settled
 from tests.support.settlers import Owner
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS
 from tests.unit.core.conflicts.test_restoring import entry
 
@@ -63,9 +64,7 @@ class Members:
         out = node.turn(act, WALL_MS)
         assert not any(told == TellLogged(told.id, True) for b in out.peers.values() for told in b)
         for scan in out.scans:
-            held = [pair for pair in node.family(scan.family) if scan.start <= pair[0]]
-            pairs = [pair for pair in held if scan.end is None or pair[0] < scan.end]
-            event = Scanned(scan.id, pairs[: scan.limit])
+            event = Scanned(scan.id, answer_scan(scan, dict(node.family(scan.family))))
             self.turn(number, lambda out, event=event: part.on_scanned(event, self.now, out))
         for target, messages in (*out.peers.items(), *out.held_peers.items()):
             for message in messages if target not in self.silent else ():

@@ -34,6 +34,7 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.request_ids import Questions
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, context, record, version
 
 ME = 5
@@ -112,9 +113,7 @@ class Keeper:
         """Answer the scan that waits longest."""
         scan = self.scans.pop(0)
         if isinstance(pairs, str):
-            assert scan.end is not None
-            found = sorted(p for p in self.store.items() if scan.start <= p[0] < scan.end)
-            pairs = found[: scan.limit]
+            pairs = answer_scan(scan, self.store)
         self.turn(
             lambda handoff, out: handoff.on_scanned(scan.id, pairs, self.now, self.wall_ms, out)
         )

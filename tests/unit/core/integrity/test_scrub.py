@@ -17,6 +17,7 @@ from kvnode.core.integrity.scrub import (
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import encode
+from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, record, version
 
 PER_S = 100_000
@@ -44,12 +45,7 @@ class Walk:
         return out.scans[0] if out.scans else None
 
     def answer(self, scan: Scan) -> int:
-        pairs: list[tuple[bytes, bytes]] = [
-            (key, data)
-            for key, data in self.records.items()
-            if scan.family is Family.RECORDS and key >= scan.start
-        ]
-        page = pairs[: scan.limit]
+        page = answer_scan(scan, self.records if scan.family is Family.RECORDS else {})
         self.scrub.on_scanned(scan.id, page, self.now)
         return sum(len(key) + len(data) for key, data in page)
 

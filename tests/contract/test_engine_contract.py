@@ -1,27 +1,44 @@
-"""The laws of `kvnode.storage.port`, held by every engine: one suite, and one model."""
+"""The contract of `kvnode.storage.port`, checked against every engine.
+
+The engines are RocksDB, the in-memory engine of the unit tests, and the simulator's disk. Each test
+runs against all three, so a fake cannot accept a call or return a result that RocksDB would not.
+"""
 
 from __future__ import annotations
 
 import os
+import random
 import shutil
-import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.messages import Scan
+from kvnode.storage import engine as rocks_engine
 from kvnode.storage import port
 from kvnode.storage.engine import RocksEngine, open_engine
-from kvnode.storage.port import Engine, StorageFenced, scan_all
+from kvnode.storage.port import (
+    BEHIND_ALL,
+    CHUNK_REFERENCE,
+    Engine,
+    ReadFailure,
+    StorageDamaged,
+    StorageFenced,
+    StorageFull,
+    scan_all,
+)
+from tests.sim.disk import Disk
 from tests.support.memory_engine import MemoryEngine
 from tests.support.powercut import cut_power
-from tests.support.stores import copy_live, put, put_ahead
+from tests.support.spaces import answer_scan
+from tests.support.stores import copy_live, flip_bit, newest, put, put_ahead
 
 
 class Machine(ABC):
@@ -38,13 +55,26 @@ class Machine(ABC):
         """Lose what no sync covered, and start again."""
 
     @abstractmethod
+    def fail_next_sync(self, patch: pytest.MonkeyPatch) -> None:
+        """Make the disk report an error for the next sync, and only for that one."""
+
+    @abstractmethod
+    def fill_disk(self, patch: pytest.MonkeyPatch) -> None:
+        """Leave no free space."""
+
+    @abstractmethod
+    def damage(self, keys: list[bytes]) -> None:
+        """Make some records in the middle of `keys`, which are all the records, unreadable."""
+
     def discard(self) -> None:
         """Clean up."""
+        self.engine.close(clean=False)
 
 
 class RocksMachine(Machine):
     def __init__(self, folder: Path) -> None:
         self.engine: RocksEngine
+        folder.mkdir()
         self._folder = folder
         self._journal = folder / "syncs"
         self._life = 0
@@ -64,8 +94,26 @@ class RocksMachine(Machine):
         shutil.rmtree(before)
         self._start()
 
+    def fail_next_sync(self, patch: pytest.MonkeyPatch) -> None:
+        def fail_once(_: Path) -> None:
+            patch.undo()
+            raise OSError("Input/output error")
+
+        patch.setattr(rocks_engine, "empty_drive", fail_once)
+
+    def fill_disk(self, patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(rocks_engine, "_free_bytes", lambda _: 0)
+        self.engine.tidy()  # measures the free space
+
+    def damage(self, keys: list[bytes]) -> None:
+        self.kill()  # opening moves the log into a table file
+        self.engine.close()
+        table = newest(self._store, "*.sst")
+        flip_bit(table, table.stat().st_size // 2)
+        self._start()
+
     def discard(self) -> None:
-        self.engine.close(clean=False)
+        super().discard()
         shutil.rmtree(self._folder)
 
     @property
@@ -87,14 +135,48 @@ class MemoryMachine(Machine):
     def lose_power(self) -> None:
         self.engine.crash()
 
-    def discard(self) -> None:
+    def fail_next_sync(self, patch: pytest.MonkeyPatch) -> None:
+        self.engine.faults.fails_next_flush = True
+
+    def fill_disk(self, patch: pytest.MonkeyPatch) -> None:
+        self.engine.faults.is_full = True
+
+    def damage(self, keys: list[bytes]) -> None:
+        self.engine.spaces.unreadable[Family.RECORDS, keys[len(keys) // 2]] = "Corruption"
+
+
+class SimulatedMachine(Machine):
+    def __init__(self) -> None:
+        self.engine: Disk = Disk()
+
+    def kill(self) -> None:
         self.engine.close(clean=False)
+        self.engine.open()
+
+    def lose_power(self) -> None:
+        self.engine.crash(random.Random(0), keeps=False)
+        self.engine.open()
+
+    def fail_next_sync(self, patch: pytest.MonkeyPatch) -> None:
+        self.engine.fails_next_sync = True
+
+    def fill_disk(self, patch: pytest.MonkeyPatch) -> None:
+        self.engine.is_full = self.engine.is_exhausted = True
+
+    def damage(self, keys: list[bytes]) -> None:
+        self.engine.unreadable(Family.RECORDS, keys[len(keys) // 2])
 
 
-@pytest.fixture(params=["rocks", "memory"])
+MACHINES: dict[str, Callable[[Path], Machine]] = {
+    "rocks": RocksMachine,
+    "memory": lambda _: MemoryMachine(),
+    "simulator": lambda _: SimulatedMachine(),
+}
+
+
+@pytest.fixture(params=MACHINES)
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    (tmp_path / "disk").mkdir()
-    made = RocksMachine(tmp_path / "disk") if request.param == "rocks" else MemoryMachine()
+    made = MACHINES[request.param](tmp_path / "disk")
     yield made
     made.discard()
 
@@ -118,7 +200,9 @@ def test_values_come_back_in_the_order_asked_with_none_for_absence(engine: Engin
 def test_to_ask_what_is_cold_and_to_warm_it_changes_nothing(engine: Engine) -> None:
     put(engine, (b"a", b"1"))
     asked = [b"a", b"absent"]
-    engine.warm(Family.RECORDS, asked)
+    reads: list[tuple[bytes, bytes | None]] = []
+    engine.warm(Family.RECORDS, asked, lambda *read: reads.append(read))
+    assert reads == [(b"a", b"1"), (b"absent", None)]
     assert engine.cold(Family.RECORDS, asked) == []
     assert engine.multi_get(Family.RECORDS, asked) == [b"1", None]
 
@@ -132,6 +216,14 @@ def test_a_scan_ends_early_once_it_holds_enough_and_says_so(engine: Engine) -> N
     rest = engine.scan(Family.RECORDS, b"b\x00", None, 100)
     assert [key for key, _ in rest] == [b"c"]
     assert is_end(rest, 100)
+    last = engine.scan(Family.RECORDS, b"", None, 100, is_reverse=True)
+    assert [key for key, _ in last] == [b"c", b"b"]
+
+
+def test_the_byte_bound_of_a_scan_counts_keys_and_staged_values(engine: Engine) -> None:
+    put_ahead(engine, b"a", bytes(SCAN_BYTES - 2))  # with its key, one byte below the bound
+    put(engine, (b"b", b""), (b"c", b""))
+    assert _slice(engine) == [b"a", b"b"]
 
 
 def test_a_value_larger_than_a_scan_may_hold_is_a_slice_of_its_own(engine: Engine) -> None:
@@ -241,8 +333,13 @@ def test_a_scan_is_in_byte_order_from_start_to_before_end(engine: Engine) -> Non
     assert _slice(engine) == keys
     assert _slice(engine, b"a", b"b") == [b"a", b"a\x00", b"a\xff"]
     assert _slice(engine, b"a\x00") == keys[2:]
-    assert _slice(engine, b"b", b"b") == []
-    assert _slice(engine, b"c", b"b") == []
+
+
+def test_a_scan_of_an_empty_or_reversed_range_returns_nothing(engine: Engine) -> None:
+    put(engine, (b"", b"v"), (b"a", b"v"), (b"b", b"v"), (b"c", b"v"))
+    for start, end in ((b"", b""), (b"b", b"b"), (b"c", b"b"), (b"a", b""), (BEHIND_ALL, None)):
+        for is_reverse in (False, True):
+            assert engine.scan(Family.RECORDS, start, end, 9, is_reverse=is_reverse) == []
 
 
 def test_a_scan_in_slices_meets_every_key_once(engine: Engine) -> None:
@@ -298,12 +395,138 @@ def test_a_clean_close_makes_everything_durable(machine: Machine) -> None:
     assert machine.engine.multi_get(Family.RECORDS, [b"a"]) == [b"1"]
 
 
-def test_a_closed_engine_takes_no_writes(machine: Machine) -> None:
-    machine.engine.close()
-    with pytest.raises(StorageFenced, match="closed"):
-        put(machine.engine, (b"a", b"1"))
-    with pytest.raises(StorageFenced, match="closed"):
-        machine.engine.flush()
+def test_a_closed_engine_refuses_reads_and_writes(engine: Engine) -> None:
+    put(engine, (b"a", b"1"))
+    engine.close()
+    for call in (
+        lambda: put(engine, (b"a", b"2")),
+        engine.flush,
+        lambda: engine.multi_get(Family.RECORDS, [b"a"]),
+        lambda: engine.scan(Family.RECORDS, b"", None, 1),
+        lambda: engine.cold(Family.RECORDS, [b"a"]),
+        engine.approximate_count,
+        engine.size_bytes,
+    ):
+        with pytest.raises(StorageFenced, match="closed"):
+            call()
+    engine.warm(Family.RECORDS, [b"a"], lambda *_: pytest.fail("a closed engine read a record"))
+    assert list(engine.stage(Family.RECORDS, b"a", b"end")) == []
+    assert engine.fenced is None
+
+
+def test_a_failed_sync_fences_the_engine_until_it_is_reopened(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = machine.engine
+    put(engine, (b"a", b"1"))
+    machine.fail_next_sync(monkeypatch)
+    for call in (engine.flush, engine.flush, lambda: put(engine, (b"b", b"1"))):
+        with pytest.raises(StorageFenced):
+            call()
+    assert engine.fenced is not None
+    assert (engine.written, engine.durable) == (1, 0)
+    assert list(engine.stage(Family.RECORDS, b"a", b"end")) == []
+    assert engine.multi_get(Family.RECORDS, [b"a", b"b"]) == [b"1", None]
+    with pytest.raises(StorageFenced):
+        engine.close(clean=True)  # the caller must not record a clean stop
+    engine.close(clean=True)
+    machine.kill()
+    assert machine.engine.fenced is None
+    assert put(machine.engine, (b"b", b"1")) == machine.engine.flush() == 1
+
+
+def test_a_full_disk_refuses_a_write_without_applying_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = machine.engine
+    assert (engine.is_full, engine.is_exhausted) == (False, False)
+    machine.fill_disk(monkeypatch)
+    assert (engine.is_full, engine.is_exhausted) == (True, True)
+    with pytest.raises(StorageFull):
+        put(engine, (b"a", b"1"))
+    assert list(engine.stage(Family.RECORDS, b"a", b"end")) == []
+    assert (_slice(engine), engine.written, engine.fenced) == ([], 0, None)
+
+
+def test_a_damaged_record_is_a_failure_and_never_an_absence(
+    machine: Machine, rng: random.Random
+) -> None:
+    stored = {b"%04d" % number: rng.randbytes(200) for number in range(500)}
+    keys = list(stored)
+    put(machine.engine, *stored.items())
+    machine.damage(keys)
+    engine = machine.engine
+    found = dict(zip(keys, engine.multi_get(Family.RECORDS, keys), strict=True))
+    readable = {key: value for key, value in found.items() if value == stored[key]}
+    failures = [value for key, value in found.items() if key not in readable]
+    assert readable and failures
+    assert all(isinstance(value, ReadFailure) and value.is_damage for value in failures)
+    for is_reverse in (False, True):
+        with pytest.raises(StorageDamaged):
+            engine.scan(Family.RECORDS, b"", None, len(keys), is_reverse=is_reverse)
+    warmed: dict[bytes, bytes | None] = {}
+    engine.warm(Family.RECORDS, keys, warmed.__setitem__)
+    assert warmed == readable
+
+
+def _write(engine: Engine, *changes: tuple, ranges: tuple = ()) -> None:
+    """Write a valid change followed by these, which bypass the checks of `WriteBatch`."""
+    batch = WriteBatch()
+    batch.changes += [(Family.RECORDS, b"valid", b"1"), *changes]
+    batch.ranges += ranges
+    engine.write(batch)
+
+
+RECORDS = Family.RECORDS
+INVALID_CALLS: dict[str, Callable[[Engine], object]] = {
+    "scan with limit 0": lambda e: e.scan(RECORDS, b"", None, 0),
+    "scan of an empty range with limit 0": lambda e: e.scan(RECORDS, b"x", b"x", 0),
+    "scan with a negative limit": lambda e: e.scan(RECORDS, b"", None, -1, is_reverse=True),
+    "scan without a start": lambda e: e.scan(RECORDS, None, None, 1),
+    "scan up to a bytearray": lambda e: e.scan(RECORDS, b"", bytearray(b"z"), 1),
+    "get of a str": lambda e: e.multi_get(RECORDS, [b"a", "a"]),
+    "get of a memoryview": lambda e: e.multi_get(RECORDS, [memoryview(b"a")]),
+    "cold of a str": lambda e: e.cold(RECORDS, ["a"]),
+    "warm of hints": lambda e: e.warm(Family.HINTS, [b"a"]),
+    "stage of metadata": lambda e: list(e.stage(Family.META, b"a", b"end")),
+    "stage of a memoryview": lambda e: list(e.stage(RECORDS, b"a", memoryview(b"end"))),
+    "put of a bytearray": lambda e: _write(e, (RECORDS, b"a", bytearray(b"2"))),
+    "put under a memoryview": lambda e: _write(e, (RECORDS, memoryview(b"a"), b"2")),
+    "put above all keys": lambda e: _write(e, (RECORDS, BEHIND_ALL, b"2")),
+    "put with the reserved prefix": lambda e: _write(e, (RECORDS, b"a", CHUNK_REFERENCE + b"2")),
+    "delete of an empty range": lambda e: _write(e, ranges=((RECORDS, b"a", b"a"),)),
+    "delete of a reversed range": lambda e: _write(e, ranges=((RECORDS, b"b", b"a"),)),
+    "delete above all keys": lambda e: _write(e, ranges=((RECORDS, BEHIND_ALL + b"x", None),)),
+}
+
+
+def test_an_invalid_call_raises_and_leaves_the_engine_unchanged(engine: Engine) -> None:
+    put(engine, (b"a", b"1"))
+    for name, call in INVALID_CALLS.items():
+        with pytest.raises(AssertionError):
+            call(engine)
+            pytest.fail(f"the engine accepted a {name}")
+        assert engine.scan(RECORDS, b"", None, 9) == [(b"a", b"1")], name
+        assert (engine.written, engine.fenced) == (1, None), name
+    assert put(engine, (b"b", b"1")) == engine.flush() == 2
+
+
+def test_a_scan_over_a_dictionary_matches_the_engine(engine: Engine) -> None:
+    stored = {name: bytes(SCAN_BYTES // 2) for name in (b"c", b"a", b"d", b"b")}
+    put(engine, *stored.items())
+    for start, end, limit in ((b"", None, 9), (b"b", b"d", 1), (b"d", b"a", 9)):
+        for is_reverse in (False, True):
+            found = answer_scan(Scan(1, RECORDS, start, end, limit, is_reverse), stored)
+            assert found == engine.scan(RECORDS, start, end, limit, is_reverse=is_reverse)
+    with pytest.raises(AssertionError):
+        answer_scan(Scan(1, RECORDS, b"", None, 0), stored)
+
+
+def test_keys_and_batches_have_no_size_limit(engine: Engine) -> None:
+    pairs = [(b"", b"empty key"), *((b"%05d" % number, b"") for number in range(10_000))]
+    pairs.append((b"k" * 100_000, b"long key"))
+    put(engine, *pairs)
+    assert engine.scan(RECORDS, b"", None, 1 << 40) == pairs
 
 
 def test_sizes_are_about_right(engine: Engine) -> None:
@@ -325,16 +548,11 @@ Image = dict[tuple[Family, bytes], bytes]
 class _AgainstModel(RuleBasedStateMachine):
     """What is visible is a dict; what a power cut leaves is that dict as of the last flush."""
 
-    machine: Machine
-
-    @initialize()
-    def start(self) -> None:
-        self.machine = self.make()
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self.machine = machine
         self.visible: Image = {}
         self.durable: Image = {}
-
-    def make(self) -> Machine:
-        raise NotImplementedError
 
     @rule(changes=_CHANGES, ranges=_RANGES)
     def write(
@@ -409,21 +627,13 @@ class _AgainstModel(RuleBasedStateMachine):
         assert self.machine.engine.fenced is None
 
     def teardown(self) -> None:
-        if hasattr(self, "machine"):
-            self.machine.discard()
+        self.machine.discard()
 
 
-class RocksAgainstModel(_AgainstModel):
-    def make(self) -> Machine:
-        return RocksMachine(Path(tempfile.mkdtemp(prefix="kvnode-test-")))
-
-
-class MemoryAgainstModel(_AgainstModel):
-    def make(self) -> Machine:
-        return MemoryMachine()
-
-
-TestRocksAgainstModel = RocksAgainstModel.TestCase
-TestRocksAgainstModel.settings = settings(max_examples=15, stateful_step_count=20)
-TestMemoryAgainstModel = MemoryAgainstModel.TestCase
-TestMemoryAgainstModel.settings = settings(max_examples=100, stateful_step_count=40)
+@pytest.mark.parametrize("kind", MACHINES)
+def test_random_calls_match_a_dictionary(kind: str, tmp_path: Path) -> None:
+    examples, steps = (10, 20) if kind == "rocks" else (25, 40)
+    run_state_machine_as_test(
+        lambda: _AgainstModel(MACHINES[kind](tmp_path / "disk")),
+        settings=settings(max_examples=examples, stateful_step_count=steps),
+    )

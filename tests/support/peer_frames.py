@@ -1,0 +1,68 @@
+"""What a real link requires of messages, for the fakes that carry messages between nodes.
+
+A real link encodes messages as protobuf, sends at most `MESSAGE_BYTES_MAX` in one frame, and the
+receiver rejects frames that it cannot decode. A fake that passes Python objects would hide a number
+that is out of range, a malformed key or an oversized frame. The simulator encodes every frame with
+the runtime's codec. The smaller in-memory clusters of the unit tests call `check_sendable`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from kvnode.core.limits import Limits
+from kvnode.core.messages import Instant, PeerMessage
+from kvnode.runtime.clients.validation import Validator
+from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
+from kvnode.runtime.peers.link import payload
+from kvproto.messages import check_message_size
+from tests.unit.core.builders import CLUSTER_KEY, NOW, topology
+
+_LIMITS = Limits()
+_TOPOLOGY = topology()
+_HEADER = Header(_TOPOLOGY.cluster_id, _TOPOLOGY.epoch, 0)
+
+
+def _now() -> Instant:
+    return NOW
+
+
+_CODEC = PeerCodec(
+    Validator(lambda: _TOPOLOGY, _LIMITS, cluster_key=CLUSTER_KEY, now_us=_now), _now
+)
+
+
+class Batch(NamedTuple):
+    """Messages that travel as one frame."""
+
+    messages: list[PeerMessage]
+    is_bulk: bool
+
+
+def batches(messages: Sequence[PeerMessage], limits: Limits) -> Iterator[Batch]:
+    """Split messages into frames as a real link does. Each large message travels alone, on bulk."""
+    queue: list[PeerMessage] = []
+    size = 0
+    for message in messages:
+        each = payload(message)
+        if each > limits.bulk_bytes:
+            yield Batch([message], is_bulk=True)
+            continue
+        if queue and (size + each > limits.frame_bytes or len(queue) == limits.frame_operations):
+            yield Batch(queue, is_bulk=False)
+            queue, size = [], 0
+        queue.append(message)
+        size += each
+    if queue:
+        yield Batch(queue, is_bulk=False)
+
+
+def check_sendable(messages: Sequence[PeerMessage]) -> None:
+    """Encode and decode messages, and raise what a real sender or receiver would raise."""
+    for batch in batches(messages, _LIMITS):
+        data = _CODEC.encode(new_frame(_HEADER), batch.messages)
+        check_message_size(len(data))
+        frame = parse_frame(data)
+        for decode in (_CODEC.requests, _CODEC.replies, _CODEC.asks, _CODEC.tells, _CODEC.letters):
+            decode(1, frame)
