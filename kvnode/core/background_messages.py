@@ -101,6 +101,8 @@ class AskKeys(NamedTuple):
     limit: int
     wants_records: bool = False
     """In place of the fingerprints: the asker has hardly any of them."""
+    is_legacy: bool = False
+    """The sender runs release 0.2.0 or older: see kvnode.core.antientropy.legacy_guard."""
 
 
 class TellKeys(NamedTuple):

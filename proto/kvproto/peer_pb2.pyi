@@ -705,6 +705,7 @@ class AskKeys(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     RECORDS_FIELD_NUMBER: _builtins.int
     SLICE_FIELD_NUMBER: _builtins.int
+    SINCE_0_3_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     partition: _builtins.int
     start: _builtins.bytes
@@ -713,6 +714,8 @@ class AskKeys(_message.Message):
     limit: _builtins.int
     records: _builtins.bool
     """tell them whole, not their fingerprints"""
+    since_0_3: _builtins.bool
+    """The sender is newer than 0.2.0, which crashes on large collections."""
     @_builtins.property
     def slice(self) -> Global___AskSlice:
         """answered by a TellSlice. Who knows of none answers by a TellKeys"""
@@ -727,10 +730,11 @@ class AskKeys(_message.Message):
         limit: _builtins.int = ...,
         records: _builtins.bool = ...,
         slice: Global___AskSlice | None = ...,
+        since_0_3: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["slice", b"slice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "slice", b"slice", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "id", b"id", "limit", b"limit", "partition", b"partition", "records", b"records", "since_0_3", b"since_0_3", "slice", b"slice", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

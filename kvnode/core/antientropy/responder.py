@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence, Set
 from typing import NamedTuple, assert_never
 
 from kvnode.core.antientropy.exchange import PAGE, Page, Shared, shared, visited
+from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import (
     Ask,
     AskHashes,
@@ -134,6 +135,7 @@ class Answers:
     __slots__ = (
         "_compared",
         "_holdings",
+        "_legacy",
         "_next",
         "_on_peer_floors",
         "_scans",
@@ -145,6 +147,7 @@ class Answers:
     def __init__(self, holdings: Holdings, on_peer_floors: OnHeard) -> None:
         self._holdings = holdings
         self._on_peer_floors = on_peer_floors
+        self._legacy = LegacyGuard()
         self._next = 0
         self._scans: dict[int, tuple[NodeNumber, AskKeys, Shared]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
@@ -261,6 +264,10 @@ class Answers:
     def _scan(self, peer: NodeNumber, ask: AskKeys, out: Outbox) -> None:
         view = self._holdings.compared(peer, ask.partition)
         if view is None or len(self._scans) >= _SCANS_MAX:
+            self._refuse(peer, ask, out)
+            return
+        if self._legacy.must_refuse(peer, ask):
+            self.alarms += self._legacy.alarms_for(peer)
             self._refuse(peer, ask, out)
             return
         if not ask.limit and is_storage_key(ask.start):

@@ -59,9 +59,9 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | AskSlice]) 
                 )
             case AskHashes(number, partition, groups):
                 columns.hashes.add(id=number, partition=partition, group=groups)
-            case AskKeys(number, partition, start, end, limit, records):
+            case AskKeys(number, partition, start, end, limit, records, is_legacy):
                 rows = {"partition": partition, "start": start, "end": end, "limit": limit}
-                columns.keys.add(id=number, records=records, **rows)
+                columns.keys.add(id=number, records=records, since_0_3=not is_legacy, **rows)
             case TakeOver(question, partition, report, is_proven):
                 columns.take_over.add(
                     id=question, partition=partition, report=report, proven=is_proven
@@ -85,15 +85,16 @@ def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | AskSlice]:
         asks.append(AskRoots(roots.id, lines))
     asks += [AskHashes(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes]
     asks += [
-        decode_slice_ask(keys)
-        if keys.HasField("slice")
-        else AskKeys(
-            keys.id, Partition(keys.partition), keys.start, keys.end, keys.limit, keys.records
-        )
+        decode_slice_ask(keys) if keys.HasField("slice") else _decode_keys_ask(keys)
         for keys in columns.keys
     ]
     asks += [TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over]
     return asks
+
+
+def _decode_keys_ask(row: peer_pb2.AskKeys) -> AskKeys:
+    wanted = (Partition(row.partition), row.start, row.end, row.limit)
+    return AskKeys(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
 
 
 def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | TellSlice]) -> None:

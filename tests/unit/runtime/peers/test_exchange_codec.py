@@ -41,7 +41,7 @@ ASKS: list[Ask] = [
     AskHashes(1, P, ()),
     AskHashes(2, Q, (0, 31, 5)),
     AskKeys(3, P, b"", b"", 128),
-    AskKeys(4, P, KEYS[0], KEYS[1], 1),
+    AskKeys(4, P, KEYS[0], KEYS[1], 1, is_legacy=True),
     AskKeys(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
 ]

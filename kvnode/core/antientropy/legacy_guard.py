@@ -1,0 +1,58 @@
+"""Keeps nodes of release 0.2.0 from crashing while a cluster is upgraded.
+
+A node of 0.2.0 crashes when an exchange that it started has listed 16 consecutive pages of one
+collection. An upgraded node has just been down, so it is likely to differ from the other replicas,
+and all of them would crash within seconds of its return. It therefore refuses the request for the
+16th page. The old node ends that exchange as incomplete and tries again at its next sweep. The
+partition is repaired by read repair, or by the first exchange that an upgraded node starts.
+
+Requests of 0.1.0 look the same and are refused too. Nothing here can protect two old nodes from
+each other.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.background_messages import AskKeys
+from kvnode.core.keys import Partition, StorageKey, is_storage_key
+from kvnode.core.messages import NodeNumber
+from kvnode.core.spans.run_sums import room_of
+
+# These describe the released code, and must not follow changes to today's constants.
+_PAGE_KEYS = 128
+_FATAL_PAGE = 16
+
+
+class LegacyGuard:
+    """Counts the pages of a collection that each old peer has requested in each partition."""
+
+    __slots__ = ("_pages", "_reported")
+
+    def __init__(self) -> None:
+        self._pages: dict[tuple[NodeNumber, Partition], tuple[StorageKey, int]] = {}
+        """The collection that is being listed, and the number of the latest page."""
+        self._reported: set[NodeNumber] = set()
+
+    def must_refuse(self, peer: NodeNumber, ask: AskKeys) -> bool:
+        """Count a request for keys, and return whether answering it could crash the peer."""
+        if not ask.is_legacy or ask.wants_records or ask.limit != _PAGE_KEYS:
+            return False
+        previous = self._pages.pop((peer, ask.partition), None)
+        if not is_storage_key(ask.start):
+            return False  # The listing of a range starts at a token.
+        # A page starts right after the last key of the page before it. The first request that
+        # starts inside a collection is therefore for the second page that the peer counts.
+        collection = room_of(StorageKey(ask.start))
+        page = previous[1] + 1 if previous is not None and previous[0] == collection else 2
+        self._pages[peer, ask.partition] = (collection, page)
+        return page >= _FATAL_PAGE
+
+    def alarms_for(self, peer: NodeNumber) -> list[str]:
+        """Return the alarm for a refused request, the first time for each peer."""
+        if peer in self._reported:
+            return []
+        self._reported.add(peer)
+        alarm = (
+            f"node {peer} runs an older release that can crash when it compares a large "
+            "collection; this node refuses those comparisons until that node is upgraded"
+        )
+        return [alarm]

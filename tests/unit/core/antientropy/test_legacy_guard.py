@@ -1,0 +1,57 @@
+"""An upgraded node refuses exactly the request after which a node of 0.2.0 would crash."""
+
+from __future__ import annotations
+
+from kvnode.core.antientropy.legacy_guard import LegacyGuard
+from kvnode.core.background_messages import AskKeys, TellKeys
+from kvnode.core.keys import Partition, encode_key, partition_of_key
+from kvnode.core.messages import Outbox
+from tests.support.sides import BITS, Sides, three_owners
+
+PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
+FIRST_PAGE = AskKeys(1, PARTITION, bytes(8), b"", 128, is_legacy=True)
+
+
+def listing(pages: int, collection: bytes = b"room") -> list[AskKeys]:
+    """Return an old node's requests for the first pages of a range that holds one collection."""
+    starts = [encode_key("default", collection, b"%03d" % n) + b"\x00" for n in range(pages - 1)]
+    return [FIRST_PAGE, *(FIRST_PAGE._replace(start=start) for start in starts)]
+
+
+def refused(asks: list[AskKeys]) -> list[int]:
+    """Return the positions of the refused requests, counted from 1."""
+    guard = LegacyGuard()
+    return [number for number, ask in enumerate(asks, 1) if guard.must_refuse(2, ask)]
+
+
+def test_the_sixteenth_page_of_a_collection_is_refused_in_every_exchange() -> None:
+    assert refused(listing(16) + listing(16)) == [16, 32]
+
+
+def test_smaller_collections_in_one_range_are_listed_in_full() -> None:
+    assert refused(listing(15) + listing(15, b"hall")[1:] + listing(15)) == []
+
+
+def test_a_second_look_between_two_pages_does_not_reset_the_count() -> None:
+    asks = listing(16)
+    asks.insert(8, FIRST_PAGE._replace(limit=512))
+    assert refused(asks) == [17]
+
+
+def test_upgraded_peers_and_copies_of_whole_records_are_never_refused() -> None:
+    assert refused([ask._replace(is_legacy=False) for ask in listing(20)]) == []
+    assert refused([ask._replace(wants_records=True) for ask in listing(20)]) == []
+
+
+def test_peers_are_counted_separately() -> None:
+    guard = LegacyGuard()
+    assert not any(guard.must_refuse(peer, ask) for ask in listing(15) for peer in (2, 3))
+
+
+def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> None:
+    answers, out = Sides(three_owners(nodes=2))[1].answers, Outbox()
+    for ask in listing(16) * 2:
+        answers.on_ask(2, ask, out)
+    assert len(out.scans) == 30
+    assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(TellKeys, False)] * 2
+    assert len(answers.alarms) == 1
