@@ -1,113 +1,183 @@
-"""A cluster of version 0.1 is upgraded node by node while it serves, and may then be changed.
+"""A cluster of each release is upgraded one node at a time while it serves.
 
-The released code comes from the repository's history, and runs with today's packages.
+The releases are listed in tests/support/releases.py. The released client writes the data and the
+released command takes the backups, so both have the formats that users have.
 """
 
 from __future__ import annotations
 
-import io
+import functools
+import json
+import random
 import subprocess
-import sys
-import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 
 import pytest
 
 import kvclient
+import kvnode
 from kvnode.cli.cluster.local import LocalCluster
-from tests.support.nodes import Nodes, finished
+from tests.support import upgrade_client
+from tests.support.nodes import PATIENT, Nodes, finished, until
+from tests.support.releases import RELEASES, TODAY, Tree, unpack
+from tests.support.upgrade_client import KEYS
 
-RELEASED = "5b1ec03"
-TODAY = Path(__file__).parents[2]
-KEYS = [f"k{number}" for number in range(400)]
-DELETED = KEYS[::7]
-
-OF_TREE = """
-import sys
-sys.path[:0] = [sys.argv[1] + each for each in ("", "/client", "/proto")]
-del sys.argv[1]
+CARTS = '\n[keyspace.carts]\nresolve = "siblings"\n'
+MAKE_FIRST_KEY = """
+from pathlib import Path
+from kvnode.runtime import birth
+birth.create(Path(sys.argv[1]))
 """
-SERVE = OF_TREE + "from kvnode.cli.main import main; sys.exit(main(['serve', *sys.argv[1:]]))"
-MAKE_KEY = OF_TREE + "from pathlib import Path; from kvnode.runtime import birth;"
-MAKE_KEY += "birth.create(Path(sys.argv[1]))"
-WORK = (
-    OF_TREE
-    + """
-import threading
-import kvclient
+"""Writes cluster.key in the format of 0.1.0."""
 
-assert kvclient.__file__.startswith(sys.path[0])
-is_over = threading.Event()
-threading.Thread(target=lambda: (sys.stdin.read(), is_over.set()), daemon=True).start()
-with kvclient.Client(sys.argv[1], timeout=10) as db:
-    turn = 0
-    while not is_over.wait(0.002):
-        turn += 1
-        key, value = f"{sys.argv[2]}{turn % 50}", b"%d" % turn
-        db.put(key, value)
-        assert db.get(key) == value, (key, value)
-        if turn % 5 == 0:
-            db.delete(key)
-            assert db.get(key) is None, key
-        if turn == 1:
-            print("begun", flush=True)
-print(turn)
-"""
-)
+Trees = Callable[[str], Tree]
+Released = Callable[..., Nodes]
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Give the folder of the released code."""
-    asked = ["git", "-C", str(TODAY), "archive", RELEASED, "kvnode", "client", "proto"]
-    try:
-        packed = subprocess.run(asked, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"the released version, {RELEASED}, is not in this copy of the repository")
-    folder = tmp_path_factory.mktemp("released")
-    with tarfile.open(fileobj=io.BytesIO(packed)) as files:
-        files.extractall(folder, filter="data")
-    return folder
-
-
-@contextmanager
-def at_work(nodes: Nodes, tree: Path, name: str) -> Iterator[None]:
-    """Have a client of that code write and read all the while: no operation may fail."""
-    words = [sys.executable, "-c", WORK, str(tree), nodes.seeds, name]
-    pipe = subprocess.PIPE
-    process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
-    with finished(process):
-        assert process.stdout is not None
-        begun = process.stdout.readline()
-        assert begun == "begun\n", begun + process.stdout.read()
-        yield
-        said, _ = process.communicate("", timeout=30)
-        assert process.returncode == 0, said
+def trees(tmp_path_factory: pytest.TempPathFactory) -> Trees:
+    """Return a function that returns the source of a release."""
+    return functools.cache(lambda name: unpack(RELEASES[name], tmp_path_factory.mktemp("release")))
 
 
 @pytest.fixture
-def nodes(cluster: Callable[..., Nodes], released: Path) -> Nodes:
-    """Give three nodes of the released version; `upgrade` starts today's in the place of one."""
-    nodes = cluster(start=False, program=(sys.executable, "-c", SERVE, str(released)))
-    directory = nodes.local.directory
-    (directory / "cluster.key").unlink()
-    subprocess.run([sys.executable, "-c", MAKE_KEY, released, directory], check=True)
-    nodes.start()
-    return nodes
+def released(cluster: Callable[..., Nodes], trees: Trees) -> Released:
+    """Return a function that creates a cluster of a release, and by default starts it."""
+
+    def make(name: str, count: int = 3, *, settings: str = "", start: bool = True) -> Nodes:
+        serve = trees(name).kvnode("serve")
+        nodes = cluster(count, start=False, settings=CARTS + settings, program=serve)
+        if name == "0.1.0":
+            (nodes.local.directory / "cluster.key").unlink()
+            run(trees(name).python(MAKE_FIRST_KEY, nodes.local.directory))
+        if start:
+            nodes.start()
+            nodes.wait_linked()
+        return nodes
+
+    return make
+
+
+def run(command: Sequence[str]) -> str:
+    """Run a command that must succeed, and return its standard output."""
+    done = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def run_today(nodes: Nodes, *arguments: object) -> str:
+    """Run today's command on a cluster. It must succeed."""
+    status, output = nodes.run(*map(str, arguments))
+    assert status == 0, output
+    return output
+
+
+def check_today(nodes: Nodes, kinds: Sequence[str]) -> None:
+    """Read all data with a new client of today's version."""
+    with nodes.client(timeout=20) as db:
+        upgrade_client.run(db, "check", kinds)
+
+
+@contextmanager
+def working_client(nodes: Nodes, tree: Tree, prefix: str) -> Iterator[None]:
+    """Keep a client of that version writing and reading. None of its operations may fail."""
+    pipe, command = subprocess.PIPE, tree.client(nodes.seeds, "work", prefix)
+    process = subprocess.Popen(
+        command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True
+    )
+    with finished(process):
+        assert process.stdout is not None
+        first_line = process.stdout.readline()
+        assert first_line == "started\n", first_line + process.stdout.read()
+        yield
+        output, _ = process.communicate("", timeout=60)
+        assert process.returncode == 0, output
+
+
+def start_upgraded(nodes: Nodes, name: str) -> None:
+    """Start today's version on the data directory of a stopped node."""
+    nodes.local = LocalCluster(nodes.local.directory)
+    nodes.start(name)
 
 
 def upgrade(nodes: Nodes, name: str) -> None:
     nodes.stop(name)
-    nodes.local = LocalCluster(nodes.local.directory)
-    nodes.start(name)
+    start_upgraded(nodes, name)
     nodes.wait_linked()
 
 
-def test_collections_wait_for_nodes_that_know_them(nodes: Nodes) -> None:
-    """An older one neither takes their keys for others, nor loses what it is given to hold."""
+def versions(nodes: Nodes) -> dict[str, str]:
+    """Return the version of each node, as `kvnode status` reports it."""
+    status = json.loads(run_today(nodes, "status", "--json"))
+    return {node["id"]: node["version"] for node in status["nodes"]}
+
+
+def assert_no_node_crashed(nodes: Nodes, names: Sequence[str] = ()) -> None:
+    for name in names or nodes.ids:
+        assert nodes.pid(name)
+        assert "Traceback" not in nodes.log(name)
+
+
+def make_files(directory: Path) -> Path:
+    """Create files for `kvnode load`, one of which is large enough to be stored in parts."""
+    directory.mkdir()
+    (directory / "small.txt").write_text("small")
+    (directory / "parts.bin").write_bytes(random.Random(0).randbytes(2_500_000))
+    return directory
+
+
+@pytest.mark.parametrize("name", [pytest.param("0.1.0", marks=pytest.mark.slow), "0.2.0"])
+def test_a_rolling_upgrade_keeps_all_data_and_serves_old_and_new_clients(
+    name: str, released: Released, trees: Trees, tmp_path: Path
+) -> None:
+    release, old, nodes = RELEASES[name], trees(name), released(name)
+    files = make_files(tmp_path / "files")
+    run(old.client(nodes.seeds, "write", *release.kinds))
+    run(old.kvnode("load", files, "--seeds", nodes.seeds))
+    expected = dict.fromkeys(nodes.ids, release.reports)
+    with working_client(nodes, old, "old"), working_client(nodes, TODAY, "new"):
+        for node in nodes.ids:
+            upgrade(nodes, node)
+            expected[node] = kvnode.__version__
+            assert versions(nodes) == expected
+            check_today(nodes, release.kinds)
+    run(old.client(nodes.seeds, "check", *release.kinds))
+    run(old.kvnode("verify", files, "--seeds", nodes.seeds))
+    run_today(nodes, "verify", files)
+    assert_no_node_crashed(nodes)
+
+
+# ---- 0.1.0 --------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees: Trees) -> None:
+    nodes = released("0.1.0")
+    directory = nodes.local.directory
+    with ExitStack() as stack:
+        db = stack.enter_context(nodes.client())
+        upgrade_client.write_values(db)
+        stack.enter_context(working_client(nodes, trees("0.1.0"), "old"))
+        for name in nodes.ids:
+            for change in (db.create_keyspace, functools.partial(db.alter_keyspace, n=2)):
+                with pytest.raises(kvclient.Unavailable, match="its version"):
+                    change("default", timeout=2.0)
+            upgrade(nodes, name)
+        db.create_keyspace("orders")
+        stack.callback(lambda: LocalCluster.open(directory).stop(["n4"]))
+        run_today(nodes, "add", "--yes")
+        db.keyspace("orders").put("k", b"v")
+        upgrade_client.check_values(db)
+
+
+@pytest.mark.slow
+def test_collections_wait_for_a_node_newer_than_0_1_0(released: Released) -> None:
+    """A node of 0.1.0 stores the entries that it is sent, and keeps them apart from plain keys."""
+    nodes = released("0.1.0")
     with nodes.client() as db:
         room = db.collection("room")
         db.put("k", b"plain")
@@ -125,7 +195,9 @@ def test_collections_wait_for_nodes_that_know_them(nodes: Nodes) -> None:
         assert db.get_many(["k", *KEYS]) == [b"plain", *[None] * len(KEYS)]
 
 
-def test_listings_wait_until_enough_owners_can_tell_theirs(nodes: Nodes) -> None:
+@pytest.mark.slow
+def test_listings_wait_for_a_quorum_of_nodes_newer_than_0_1_0(released: Released) -> None:
+    nodes = released("0.1.0")
     with nodes.client() as db:
         db.put_many({key: key.encode() for key in KEYS})
         for name in ("n1", "n2"):
@@ -135,26 +207,146 @@ def test_listings_wait_until_enough_owners_can_tell_theirs(nodes: Nodes) -> None
         assert sorted(db.keys()) == sorted(key.encode() for key in KEYS)
 
 
-def test_nodes_are_upgraded_one_by_one_while_old_and_new_clients_work(
-    nodes: Nodes, released: Path
+# ---- 0.2.0 --------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_a_backup_and_exports_of_0_2_0_restore_into_a_new_cluster(
+    released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:
-    directory = nodes.local.directory
-    with ExitStack() as stack:
-        db = stack.enter_context(nodes.client())
-        db.put_many({key: key.encode() for key in KEYS})
-        for key in DELETED:
-            db.delete(key)
-        for tree, prefix in ((released, "old"), (TODAY, "new")):
-            stack.enter_context(at_work(nodes, tree, prefix))
-        for name in nodes.ids:
-            for change in (db.create_keyspace, partial(db.alter_keyspace, n=2)):
-                with pytest.raises(kvclient.Unavailable, match="its version"):
-                    change("default", timeout=2.0)
+    kinds, old, source = RELEASES["0.2.0"].kinds, trees("0.2.0"), released("0.2.0")
+    files, backups = make_files(tmp_path / "files"), tmp_path / "backups"
+    run(old.client(source.seeds, "write", *kinds))
+    run(old.kvnode("load", files, "--seeds", source.seeds))
+    run(old.kvnode("backup", backups, "--seeds", source.seeds))
+    run(old.kvnode("export", "--out", tmp_path / "all.jsonl", "--seeds", source.seeds))
+    # A table cannot hold the large values, so it gets only the keys with this prefix.
+    run(old.kvnode("export", "k", "--out", tmp_path / "some.csv", "--seeds", source.seeds))
+    source.stop()
+
+    restored = cluster()
+    run_today(restored, "backup", backups, "--verify")
+    run_today(restored, "restore", backups)
+    check_today(restored, kinds)
+    run_today(restored, "verify", files)
+    restored.stop()
+
+    imported = cluster()
+    run_today(imported, "import", tmp_path / "some.csv")
+    with imported.client() as db:
+        kept = [key.encode() for key in KEYS if key not in upgrade_client.DELETED]
+        assert dict(db.items()) == {key: key for key in kept}
+    run_today(imported, "import", tmp_path / "all.jsonl")
+    check_today(imported, [kind for kind in kinds if kind not in ("siblings", "keyspaces")])
+    run_today(imported, "verify", files)
+
+
+@pytest.mark.slow
+def test_membership_changes_work_before_during_and_after_an_upgrade_from_0_2_0(
+    released: Released, trees: Trees
+) -> None:
+    kinds, old = RELEASES["0.2.0"].kinds, trees("0.2.0")
+    nodes = released("0.2.0", 4)
+    run(old.client(nodes.seeds, "write", *kinds))
+    run(old.kvnode("set", "n1", "--weight", "2", "--yes", "--seeds", nodes.seeds))
+    with working_client(nodes, old, "old"):
+        for name in ("n1", "n2"):
             upgrade(nodes, name)
-        db.create_keyspace("carts")
-        stack.callback(lambda: LocalCluster.open(directory).stop(["n4"]))
-        status, said = nodes.run("add", "--yes")
-        assert status == 0, said
-        db.keyspace("carts").put("k", b"v")
-        wanted = [None if key in DELETED else key.encode() for key in KEYS]
-        assert db.get_many(KEYS) == wanted
+        run(old.kvnode("remove", "n4", "--yes", "--seeds", nodes.seeds))
+        until(lambda: "n4" not in nodes.local.running(), what="the exit of the removed node")
+        check_today(nodes, kinds)
+        upgrade(nodes, "n3")
+        with nodes.client() as db:
+            db.create_keyspace("orders")
+            db.keyspace("orders").put("k", b"v")
+    check_today(nodes, kinds)
+    assert versions(nodes) == dict.fromkeys(("n1", "n2", "n3"), kvnode.__version__)
+    assert_no_node_crashed(nodes, ("n1", "n2", "n3"))
+
+
+@pytest.mark.slow
+def test_certificates_and_users_of_0_2_0_keep_working(released: Released, trees: Trees) -> None:
+    old, nodes = trees("0.2.0"), released("0.2.0", start=False)
+    directory = nodes.local.directory
+    run(old.kvnode("certs", "--data", directory))
+    run(old.kvnode("certs", "--user", "ada", "--data", directory))
+    nodes.local = LocalCluster(directory, program=old.kvnode("serve"))
+    nodes.start()
+    create_users = """
+import kvclient
+with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as db:
+    db.create_user("ada", rights=["read"])
+    db.create_user("shop", password="secret", rights=[kvclient.Right("write", "default", "cart:")])
+"""
+    run(old.python(create_users, nodes.seeds, directory / "certs"))
+    connect = functools.partial(kvclient.Client, tls=directory / "certs", timeout=20)
+    for name in nodes.ids:
+        nodes.stop(name)
+        start_upgraded(nodes, name)
+        address = nodes.node(name).address
+        with connect(address, user="shop", password="secret") as shop:
+            shop.put("cart:1", name.encode(), w=3)
+            with pytest.raises(kvclient.PermissionDenied):
+                shop.put("other", b"v")
+        with connect(address, user="ada") as ada:
+            assert ada.get("cart:1") == name.encode()
+            with pytest.raises(kvclient.PermissionDenied):
+                ada.put("cart:1", b"v")
+    assert_no_node_crashed(nodes)
+
+
+# A node of 0.2.0 crashes when an exchange that it started has listed 2,048 entries of a collection.
+# Of two replicas, the one with the lower number starts the exchanges.
+
+
+@pytest.fixture
+def large(released: Released) -> Iterator[tuple[Nodes, kvclient.Client, dict[bytes, bytes]]]:
+    """Return a cluster of 0.2.0 with a collection of 5,000 entries, a client, and the entries.
+
+    An exchange between two old nodes while the collection is written could crash them without any
+    upgrade. So periodic exchanges are turned off, and `repair` takes the place of the first one.
+    """
+    nodes = released("0.2.0", settings=PATIENT + "exchange_interval_ms = 86400000\n")
+    run_today(nodes, "repair")
+    entries = {b"%06d" % number: b"v" for number in range(5_000)}
+    with nodes.client(timeout=60) as db:
+        db.collection("large").put_many(entries, w=3)
+        yield nodes, db, entries
+
+
+def upgrade_with_missed_writes(nodes: Nodes, name: str, db: kvclient.Client) -> dict[bytes, bytes]:
+    """Upgrade a node, write 50 entries of the large collection while it is down, return them."""
+    nodes.stop(name)
+    missed = {b"%s %02d" % (name.encode(), number): b"w" for number in range(50)}
+    db.collection("large").put_many(missed)
+    start_upgraded(nodes, name)
+    return missed
+
+
+@pytest.mark.slow
+def test_an_upgrade_in_ascending_order_repairs_a_large_collection_at_every_step(large) -> None:
+    nodes, db, entries = large
+    for name in ("n1", "n2", "n3"):
+        entries |= upgrade_with_missed_writes(nodes, name, db)
+        db.wait_converged(timeout=60)
+        assert_no_node_crashed(nodes)
+    assert dict(db.collection("large").range()) == entries
+
+
+@pytest.mark.slow
+def test_an_upgraded_node_does_not_let_0_2_0_nodes_crash_on_a_large_collection(large) -> None:
+    """Kubernetes upgrades in this order, from the highest number down."""
+    nodes, db, entries = large
+    entries |= upgrade_with_missed_writes(nodes, "n3", db)
+
+    def has_protected_both() -> bool:
+        assert_no_node_crashed(nodes)
+        return all(f"node {number} runs an older release" in nodes.log("n3") for number in (1, 2))
+
+    until(has_protected_both, what="the refusal of both old nodes' exchanges")
+    assert dict(db.collection("large").range()) == entries
+    for name in ("n2", "n1"):
+        upgrade(nodes, name)
+    db.wait_converged(timeout=60)
+    assert_no_node_crashed(nodes)
+    assert dict(db.collection("large").range(r=3)) == entries

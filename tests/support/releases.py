@@ -1,0 +1,89 @@
+"""The released versions of kvnode, and how tests run their code.
+
+A release is unpacked from the repository's history and runs with today's packages, without the
+optional C extension.
+"""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+class Release(NamedTuple):
+    """One released version."""
+
+    name: str
+    commit: str
+    reports: str
+    """The version that its nodes show in `kvnode status`."""
+    kinds: tuple[str, ...]
+    """The kinds of data that it can store: see tests/support/upgrade_client.py."""
+
+
+_FIRST_KINDS = ("values", "large_values", "ttls", "siblings")
+RELEASES = {
+    release.name: release
+    for release in (
+        Release("0.1.0", "5b1ec03", "0.1.0", _FIRST_KINDS),
+        Release(
+            "0.2.0",
+            "73af1737",
+            "0.1.0",
+            (*_FIRST_KINDS, "collections", "counters", "touches", "keyspaces"),
+        ),
+    )
+}
+
+_USE_TREE = """
+import sys
+tree = sys.argv.pop(1)
+sys.path[:0] = [tree, tree + "/client", tree + "/proto"]
+import kvproto
+assert kvproto.__file__.startswith(tree), kvproto.__file__
+"""
+_MAIN = "from kvnode.cli.main import main; sys.exit(main(sys.argv[1:]))"
+_SCRIPT = "import runpy; runpy.run_path(sys.argv.pop(1), run_name='__main__')"
+
+
+class Tree(NamedTuple):
+    """A directory with the source of one version."""
+
+    path: Path
+
+    def python(self, code: str, *arguments: object) -> tuple[str, ...]:
+        """Return the command line that runs `code` with this version's packages."""
+        return (sys.executable, "-c", _USE_TREE + code, *map(str, (self.path, *arguments)))
+
+    def kvnode(self, *arguments: object) -> tuple[str, ...]:
+        """Return the command line of this version's `kvnode`."""
+        return self.python(_MAIN, *arguments)
+
+    def client(self, *arguments: object) -> tuple[str, ...]:
+        """Return the command line of tests/support/upgrade_client.py with this version's client."""
+        return self.python(_SCRIPT, Path(__file__).with_name("upgrade_client.py"), *arguments)
+
+
+TODAY = Tree(ROOT)
+
+
+def unpack(release: Release, directory: Path) -> Tree:
+    """Unpack a release into `directory`. Skips the test if this clone lacks the commit."""
+    command = ["git", "-C", str(ROOT), "archive", release.commit, "kvnode", "client", "proto"]
+    try:
+        packed = subprocess.run(command, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(
+            f"the released version, {release.commit}, is not in this copy of the repository"
+        )
+    with tarfile.open(fileobj=io.BytesIO(packed)) as files:
+        files.extractall(directory, filter="data")
+    return Tree(directory)
