@@ -36,7 +36,7 @@ from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
 from kvnode.runtime.lifecycle.faults import asked_for
 from kvnode.runtime.lifecycle.log_lines import shape_output
 from kvnode.runtime.lifecycle.logs import begin_logging
-from kvnode.runtime.lifecycle.signals import SIGNALS, end_later
+from kvnode.runtime.lifecycle.signals import SIGNALS, end_later, interruptible
 from kvnode.runtime.lifecycle.systemd import keep_told
 from kvnode.runtime.settings.config import ClusterConfig, load
 from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault, is_loopback
@@ -88,10 +88,11 @@ def run(options: ServeOptions) -> int:
 
 
 def _run(options: ServeOptions) -> int:
-    config = load(options.config)
-    birth = load_cluster_key(options.config.parent)
-    listen = _listen_address(options, config)
-    gate = _gate_of(options, config)
+    with interruptible():  # the operator's files may be pipes, whose reads can block forever
+        config = load(options.config)
+        birth = load_cluster_key(options.config.parent)
+        listen = _listen_address(options, config)
+        gate = _gate_of(options, config)
     data = _folder_of(options, config)
     folder = DataFolder.open(
         data,

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 _HEEDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_WAKE_S = 0.1
 
 
 def end_now() -> None:
@@ -33,6 +34,35 @@ def end_now() -> None:
 
 def end_later() -> None:
     """Leave it to whoever asks `is_told`."""
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """Make sure that signal handlers run even if the main thread blocks in a system call.
+
+    Python only records a signal when it arrives, and runs the handler between two instructions. A
+    signal that arrives after the last instruction but before a blocking call does not interrupt
+    that call, so the handler waits until the call returns, which a read from a pipe may never do.
+    Within this block a thread interrupts the main thread periodically with a signal that has no
+    other effect. Python then runs the recorded handlers and resumes the call.
+    """
+    import threading  # noqa: PLC0415 (not before the handlers are installed)
+
+    main, is_done = threading.get_ident(), threading.Event()
+
+    def wake() -> None:
+        while not is_done.wait(_WAKE_S):
+            signal.pthread_kill(main, signal.SIGURG)
+
+    before = signal.signal(signal.SIGURG, lambda *_: None)
+    waker = threading.Thread(target=wake, name="signal-waker", daemon=True)
+    waker.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        waker.join()
+        signal.signal(signal.SIGURG, before)
 
 
 class Signals:

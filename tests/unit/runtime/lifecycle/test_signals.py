@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import pty
+import select
 import signal
 import threading
 from collections.abc import Iterator
 
 import pytest
 
-from kvnode.runtime.lifecycle.signals import Signals, end_later
+from kvnode.runtime.lifecycle.signals import Signals, end_later, interruptible
 
 
 @pytest.fixture
@@ -76,3 +77,22 @@ def test_what_comes_while_a_process_is_replaced_is_the_next_ones(signals: Signal
     assert not signals.is_told
     signals.heed()  # as the next does first
     assert signals.is_told
+
+
+def test_a_handler_runs_although_its_signal_did_not_interrupt_a_blocking_call(
+    signals: Signals,
+) -> None:
+    """A signal delivered to another thread is recorded without interrupting the main thread, just
+    like one that arrives immediately before the call."""
+    reader, writer = os.pipe()
+    signals.end = lambda: os.write(writer, b"handled")
+    sender = threading.Timer(
+        0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+    )
+    with interruptible():
+        sender.start()
+        readable, _, _ = select.select([reader], [], [], 60)
+    sender.join()
+    os.close(reader)
+    os.close(writer)
+    assert readable == [reader]
