@@ -18,7 +18,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from sysconfig import get_config_var
@@ -45,8 +44,13 @@ CHECKS = (
 """What runs before pytest, quickest first."""
 
 CLUSTERS = "tests/cluster"
-"""Tests of real clusters, which wait more than they compute: all others run beside them."""
-PYTEST = ("python", "-m", "pytest", "--dist", "worksteal", "--maxprocesses", "8", "--numprocesses")
+"""Tests of real clusters. Their nodes need the processors, so these run alone, in one process."""
+PYTEST = ("python", "-m", "pytest")
+PARALLEL = ("--numprocesses", "auto", "--maxprocesses", "8", "--dist", "worksteal")
+NO_TESTS = 5
+"""The exit status of pytest when its arguments select nothing."""
+TIERS = {"--quick": ("-m", "not slow"), "--slow": ("-m", "slow"), "--all": ()}
+"""The options of `dev.py test`, each with the pytest arguments that select its tests."""
 
 
 def fits() -> bool:
@@ -144,40 +148,6 @@ def run(tool: str, *args: str) -> None:
         sys.exit(status if status > 0 else 1)
 
 
-class beside:  # noqa: N801 - reads as a statement
-    """Runs a tool of .venv meanwhile, with a smaller share of the processors: with the smallest it
-    would stand still for seconds, and its tests tell the time."""
-
-    def __init__(self, tool: str, *args: str) -> None:
-        self.said = tempfile.NamedTemporaryFile()  # noqa: SIM115 - lives as long as this does
-        with open(self.said.name, "wb") as said:
-            self.process = subprocess.Popen(
-                ["nice", "-n", "5", BIN / tool, *args],
-                cwd=ROOT,
-                stdin=subprocess.DEVNULL,
-                stdout=said,
-                stderr=subprocess.STDOUT,
-            )
-
-    def __enter__(self) -> beside:
-        return self
-
-    def end(self) -> int:
-        """Print all that it says, until its end; return its exit status."""
-        is_over = False
-        while not is_over:
-            is_over = self.process.poll() is not None
-            sys.stdout.buffer.write(self.said.read())
-            sys.stdout.flush()
-            time.sleep(0 if is_over else 0.1)
-        return self.process.returncode
-
-    def __exit__(self, *how: object) -> None:
-        self.process.terminate()  # if it still runs, something else has failed
-        self.process.wait()
-        self.said.close()
-
-
 def become(tool: str, *args: str) -> None:
     """Turn this process into a tool of .venv, so that signals and the exit status are its own."""
     os.execv(BIN / tool, [str(BIN / tool), *args])
@@ -197,27 +167,39 @@ def check() -> None:
 
 
 def test(args: list[str]) -> None:
-    """Check everything and run every test; with ARGS: pytest ARGS."""
+    """Run the checks and the quick tests; --slow: only the rest; --all: both; ARGS: pytest ARGS."""
     setup("dev")
     os.chdir(ROOT)
     # Hundreds of nodes start: without bytecode each compiles itself, a third of what a start costs.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    if args:
+    tier, *rest = args or ["--quick"]
+    if tier != "--slow":
         check()
-        become("python", "-m", "pytest", *args)
+    if tier in TIERS:
+        sys.exit(test_tier(*TIERS[tier], *rest))
     else:
-        sys.exit(test_all())
+        become(*PYTEST, *args)
 
 
-def test_all() -> int | str:
-    """Run every test; return the exit status, or what failed where that is not said last."""
-    with beside(*PYTEST, "auto", f"--ignore={CLUSTERS}") as others:
-        check()
-        print("-- tests of clusters, and all others beside them", flush=True)
-        clusters = subprocess.run([BIN / PYTEST[0], *PYTEST[1:], "2", CLUSTERS]).returncode
-        print("-- all other tests", flush=True)
-        status = others.end()
-    return f"dev.py: tests of clusters failed, with status {clusters}" if clusters else status
+def test_tier(*selection: str) -> int | str:
+    """Run the selected cluster tests, then all other selected tests, even if the first part fails.
+
+    Returns:
+        0, or a message that names the parts that failed.
+    """
+    parts = {
+        "tests of real clusters": (CLUSTERS,),
+        "other tests": (*PARALLEL, f"--ignore={CLUSTERS}"),
+    }
+    statuses = {}
+    for name, where in parts.items():
+        print(f"-- {name}", flush=True)
+        command = [str(BIN / PYTEST[0]), *PYTEST[1:], *selection, *where]
+        statuses[name] = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL).returncode
+    if all(status == NO_TESTS for status in statuses.values()):
+        return "dev.py: no test was selected"
+    failed = [name for name, status in statuses.items() if status not in (0, NO_TESTS)]
+    return f"dev.py: {' and '.join(failed)} failed; see above" if failed else 0
 
 
 def prepare(args: list[str]) -> None:

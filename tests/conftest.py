@@ -34,6 +34,15 @@ settings.register_profile("thorough", settings.get_profile("default"), max_examp
 settings.load_profile(os.environ.get("KVNODE_PROFILE", "default"))
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Offer a random order, which finds tests that depend on what ran before them."""
+    parser.addoption(
+        "--shuffle",
+        action="store_true",
+        help="run files, and the tests of each file, in an order that KVNODE_SEED decides",
+    )
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Hand the seed to hypothesis before its own plugin reads the option."""
@@ -66,10 +75,22 @@ def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Col
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Bring the tests of all workers into one order, and what takes longest to its beginning: at
-    the end one worker would be busy with it alone."""
-    if hasattr(config, "workerinput"):
+    """Give all workers the same order: shuffled, or with the longest file first, so that no worker
+    is left running it alone at the end."""
+    if config.option.shuffle:
+        items.sort(key=_shuffled_position)
+    elif hasattr(config, "workerinput"):
         items.sort(key=lambda item: (item.path.name != _LONGEST, item.path))
+
+
+def _shuffled_position(item: pytest.Item) -> tuple[int, int]:
+    """Return a sort key that keeps a file's tests together, because they may share a cluster.
+
+    The key does not depend on which other tests were selected, so running one file with the same
+    seed repeats its order.
+    """
+    file, seed = item.nodeid.partition("::")[0], seeds.run_seed()
+    return seeds.derive(seed, f"order of {file}"), seeds.derive(seed, f"order of {item.nodeid}")
 
 
 def pytest_collection_finish() -> None:
@@ -100,7 +121,9 @@ def pytest_runtest_makereport(
             report.outcome = "failed"
             report.longrepr = f"this machine lacks what .ci/run promises: {reason}"
     if report.failed:
-        report.sections.append(("seed", f"KVNODE_SEED={seeds.run_seed()} pytest '{item.nodeid}'"))
+        file = item.nodeid.partition("::")[0]
+        what = f"--shuffle {file}" if item.config.option.shuffle else f"'{item.nodeid}'"
+        report.sections.append(("seed", f"KVNODE_SEED={seeds.run_seed()} pytest {what}"))
     return report
 
 

@@ -11,6 +11,8 @@ import kvclient
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.nodes import Nodes, free_base
 
+pytestmark = pytest.mark.slow
+
 ADDED = ("n4", "n5", "n6", "n7")
 OUT = "is no member of cluster kvnode (n1, n2 and n3), which lives"
 
@@ -37,7 +39,7 @@ def test_nodes_that_were_added_to_the_file_found_no_second_cluster(
     try:
         status, told = nodes.run("up", "--detach")
         assert status == 1
-        assert [f"kvnode: {name} refuses every request: {name} {OUT}" in told for name in ADDED]
+        assert all(f"kvnode: {name} refuses every request: {name} {OUT}" in told for name in ADDED)
         assert told.count(OUT) == len(ADDED)
         for name in ADDED:
             node = local.nodes[name]

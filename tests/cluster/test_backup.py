@@ -7,6 +7,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 import kvclient
 from kvnode.cli.backup.folder import BackupFolder
 from tests.support.nodes import Nodes, until
@@ -64,6 +66,7 @@ def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
         assert db.keyspace("old").get("k8") == b"8"
 
 
+@pytest.mark.slow
 def test_what_was_restored_is_the_same_conflict_log_included(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -50,7 +50,7 @@ def unharmed(trio: Nodes) -> Iterator[None]:
     with trio.client(_NODE) as client:
         assert client.get("canary") == b"alive"
     assert trio.peers_up(_NODE) == {"n2", "n3"}
-    until(lambda: resident(pid) - before < _GROWTH_MAX, within_s=5, what="giving memory back")
+    until(lambda: resident(pid) - before < _GROWTH_MAX, what="giving memory back")
     assert "Traceback" not in trio.log(_NODE)
 
 

@@ -8,7 +8,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.nodes import Nodes, environment
+
+pytestmark = pytest.mark.slow
 
 MADE_OF = {
     "a": ("read", "update"),

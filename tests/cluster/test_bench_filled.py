@@ -6,6 +6,8 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 import kvclient
 from bench.cluster import configured, serving
 from bench.filled import fill
@@ -13,6 +15,8 @@ from kvclient.testing.ports import Ports
 from kvnode.bench.workload import key_at
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.topology import Durability
+
+pytestmark = pytest.mark.slow
 
 KEYS = 5_000
 

@@ -17,6 +17,8 @@ from kvnode.bench.workers import Generator
 from tests.support.scale import is_soak
 from tests.unit.bench.builders import a_job
 
+pytestmark = pytest.mark.slow
+
 NEEDS = {
     "etcd": ("etcd", "aetcd"),
     "redis": ("redis-server", "redis"),

@@ -14,6 +14,8 @@ from bench.__main__ import main
 from kvnode.bench.machine import ROOT
 from kvnode.bench.workers import environment
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_short_run_measures_every_workload_and_keeps_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -23,6 +23,8 @@ from kvnode.cli.load import chaos as command_module
 from kvnode.cli.main import main
 from tests.support.nodes import environment, until
 
+pytestmark = pytest.mark.slow
+
 SCHEDULE = """
 [[fault]]
 at_s = 0.3

@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvnode.cli.cluster.local import READY_TIMEOUT_S, LocalCluster
+from kvnode.cli.cluster.local import LocalCluster
 from tests.support.nodes import free_base, until
-from tests.support.scale import is_soak
+from tests.support.scale import soak_bound
 
-pytestmark = pytest.mark.cluster
+pytestmark = pytest.mark.slow
 
 COMMAND = [sys.executable, "-m", "kvnode.cli.main"]
 BIG = os.urandom(3_000_000)
@@ -78,6 +78,7 @@ def everyone_is_up(cluster: Cluster) -> Iterator[None]:
     yield
     cluster.local.start(cluster.local.nodes)
     assert cluster.local.wait_ready(cluster.local.nodes) == {}
+    until(lambda: set(cluster.states().values()) == {"up"}, what="all nodes being up")
 
 
 def test_what_was_put_is_got_byte_by_byte(cluster: Cluster, tmp_path: Path) -> None:
@@ -103,8 +104,9 @@ def test_a_key_is_one_record_however_often_it_is_written(cluster: Cluster) -> No
         shown = json.loads(cluster.run("status", "--json")[1])
         return sum(node["records"] for node in shown["nodes"])
 
-    before = records()
     with kvclient.Client(cluster.local.addresses) as client:
+        client.wait_converged(60)  # hints and repairs of earlier tests add records
+        before = records()
         client.put_many([("counted", b"%d" % number) for number in range(500)], w=3)
     assert records() <= before + 3  # deleted ones may go meanwhile
 
@@ -284,4 +286,5 @@ def test_five_nodes_get_ready_and_up_tells_after_how_long(tmp_path: Path) -> Non
     assert LocalCluster.open(tmp_path).stop() == 0
     (line,) = (one for one in done.stdout.splitlines() if one.startswith(b"5 nodes ready in "))
     took_s = float(line.split()[4])
-    assert 0 < took_s < (3 if is_soak() else READY_TIMEOUT_S)
+    assert took_s > 0
+    soak_bound("seconds until five nodes are ready", took_s, at_most=3)

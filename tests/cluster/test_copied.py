@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.nodes import Nodes
 
+pytestmark = pytest.mark.slow
+
 COPY = "is a copy of the folder of the cluster that answers"
 
 

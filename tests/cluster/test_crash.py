@@ -33,7 +33,7 @@ _SOON_S = 2.0
 """Where all nodes die, the writes under way may as well give up."""
 
 
-@pytest.mark.timeout(scaled(180, soak=1_800))
+@pytest.mark.timeout(scaled(300, soak=1_800))
 def test_a_kill_under_load_loses_nothing_that_was_acknowledged(cluster: Cluster) -> None:
     chance = random.Random(seeds.derive(seeds.run_seed(), "kills"))
     nodes = cluster()
@@ -80,6 +80,7 @@ def test_when_power_is_lost_everywhere_every_acknowledged_write_survives(cluster
     assert found == [write.value for write in acked.values()]
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_sync_is_caught_by_a_power_cut_and_not_by_a_kill(
     cluster: Cluster,
 ) -> None:
@@ -94,6 +95,7 @@ def test_a_node_that_does_not_sync_is_caught_by_a_power_cut_and_not_by_a_kill(
         assert len(missing_on(nodes.store(name), promised)) == len(promised) > 0
 
 
+@pytest.mark.slow
 def test_what_an_older_log_has_lost_is_mended_and_dropped_by_nobody(cluster: Cluster) -> None:
     # Row 37: a second log has just begun, and is whole; the older one loses its unsynced end.
     nodes = cluster(program=program("behind"))
@@ -137,16 +139,10 @@ _KEEPS_DOUBTS = "\n[limits]\nexchange_grace_ms = 60000\n"
 """No exchange mends what differs while the test looks."""
 
 
-@pytest.fixture(scope="module")
-def doubtful(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    """Give the nodes that the two tests below share; each spoils the log of another."""
-    nodes = Nodes(tmp_path_factory.mktemp("doubtful") / "cluster", 3, settings=_KEEPS_DOUBTS)
-    try:
-        nodes.start()
-        nodes.wait_linked()
-        yield nodes
-    finally:
-        nodes.close()
+@pytest.fixture
+def doubtful(cluster: Cluster) -> Nodes:
+    """Return a new cluster, so that the nodes' logs hold only what this test writes."""
+    return cluster(settings=_KEEPS_DOUBTS)
 
 
 def fill_and_kill(nodes: Nodes, victim: str) -> dict[str, bytes]:
@@ -166,6 +162,7 @@ def check_there(nodes: Nodes, name: str, written: dict[str, bytes]) -> None:
             assert client.get_many(written, r=r) == list(written.values())
 
 
+@pytest.mark.slow
 def test_a_torn_end_of_the_log_is_dropped_and_told_and_raises_no_doubt(doubtful: Nodes) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n2")
     log = newest(nodes.store("n2"), "*.log")
@@ -178,10 +175,11 @@ def test_a_torn_end_of_the_log_is_dropped_and_told_and_raises_no_doubt(doubtful:
     check_there(nodes, "n2", written)
 
 
+@pytest.mark.slow
 def test_after_a_bit_flips_inside_a_synced_log_nothing_is_silently_gone(doubtful: Nodes) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n3")
     log = newest(nodes.store("n3"), "*.log")
-    flip_bit(log, log.stat().st_size * 3 // 4)  # before it is what the test above wrote
+    flip_bit(log, log.stat().st_size * 3 // 4)
     lost = len(missing_on(nodes.store("n3"), {key.encode(): v for key, v in written.items()}))
     assert 0 < lost < len(written), "the flip cost nothing, or everything"
     nodes.start("n3")

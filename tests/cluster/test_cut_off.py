@@ -20,9 +20,11 @@ from kvclient.testing.workloads import KEYSPACES, Load
 from kvproto import kv_pb2
 from tests.support.figures import tell
 from tests.support.nodes import until
-from tests.support.scale import lasting, scaled
+from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.trials import changes, most_in_a_minute, suffer
 from tests.support.wire import Refusal, call
+
+pytestmark = pytest.mark.slow
 
 _KEYS = scaled(16, soak=40)
 """How many each shape of a partition has for itself."""
@@ -120,7 +122,7 @@ def assert_fit(answer: Answer, *, can: bool | None, why: str) -> None:
     """Assert that a put was acknowledged, or was refused as certainly nowhere, and soon."""
     said, took_s = answer
     assert can is None or isinstance(said, Refusal) != can, (why, said)
-    assert took_s < _SOON_S, (why, said, took_s)
+    soak_bound(f"seconds for a put of {why}", took_s, at_most=_SOON_S)
     if isinstance(said, Refusal):
         assert said.code is grpc.StatusCode.UNAVAILABLE, (why, said)
 
@@ -198,7 +200,6 @@ def wait_noticed(cluster: Cluster, reached: Reached) -> None:
 # ---- 20: a cut one way ------------------------------------------------------------------------
 
 
-@pytest.mark.timeout(300)
 def test_a_one_way_cut_is_noticed_by_both_ends_with_few_changes_and_costs_nothing() -> None:
     seconds = lasting(6, soak_s=150)
     load = Load(
@@ -220,5 +221,5 @@ def test_a_one_way_cut_is_noticed_by_both_ends_with_few_changes_and_costs_nothin
     tell("one-way cut", **trial.figures(), most_changes_a_minute=max(most.values()))
     assert "n2" in {peer for _, peer in found["n1"]}
     assert "n1" in {peer for _, peer in found["n2"]}
-    assert max(most.values()) <= 3, found
+    soak_bound(f"changes of state in a minute ({found})", max(most.values()), at_most=3)
     trial.check()

@@ -30,6 +30,8 @@ from tests.support.scale import scaled
 from tests.support.stores import flip_bit, small_disk
 from tests.support.wire import Refusal, call
 
+pytestmark = pytest.mark.slow
+
 Cluster = Callable[..., Nodes]
 
 _PARTS = 2
@@ -81,7 +83,7 @@ def spoil(store: Path, chance: random.Random) -> str:
     return f"{file.name} flipped at {at}"
 
 
-@pytest.mark.timeout(scaled(180, soak=3_600))
+@pytest.mark.timeout(scaled(300, soak=3_600))
 @pytest.mark.parametrize("part", range(_PARTS))
 def test_a_spoilt_store_yields_no_wrong_byte_and_no_false_absence(
     cluster: Cluster, part: int

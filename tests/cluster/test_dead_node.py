@@ -10,11 +10,12 @@ import pytest
 
 import kvclient
 from tests.support.nodes import Nodes
+from tests.support.scale import soak_bound
 
 _WORKERS = 200
 _OPERATIONS = 4_000
 _WORST_S = 2.0
-"""Generous: the shared machines of CI stall. On an idle one it is below a tenth of that."""
+"""For the soak. An idle machine needs less than a tenth of this."""
 
 
 class Run:
@@ -69,7 +70,7 @@ def test_a_death_under_two_hundred_requests_fails_none_of_them(
     record_testsuite_property("worst_ms_around_a_death", round(1_000 * run.worst_s))
     assert run.failed == []
     assert run.wrong == []
-    assert run.worst_s < _WORST_S
+    soak_bound("slowest operation, in seconds", run.worst_s, at_most=_WORST_S)
 
 
 async def killing(nodes: Nodes) -> Run:
@@ -94,4 +95,4 @@ def test_a_single_request_after_a_death_is_answered_at_once(survivors: Nodes, vi
         nodes.kill(victim)
         began = time.monotonic()
         assert all(client.get(f"k{number}") == b"v" for number in range(50))
-    assert time.monotonic() - began < _WORST_S
+    soak_bound("seconds for 50 reads", time.monotonic() - began, at_most=_WORST_S)

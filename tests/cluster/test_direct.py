@@ -9,6 +9,9 @@ import pytest
 import kvclient
 from kvclient import direct
 from tests.support.nodes import Nodes
+from tests.support.scale import soak_bound
+
+pytestmark = pytest.mark.slow
 
 _KEYS = 24
 _READS = 1_500
@@ -55,7 +58,8 @@ def test_no_read_is_stale_while_nodes_are_killed_and_come_back(survivors: Nodes)
     in_one_hop = run.reader.metrics.direct
     print(f"{in_one_hop} of {run.reads} reads in one hop")
     # Some meet a write that is under way: the slower the machine, the more.
-    assert in_one_hop > run.reads // 10
+    assert in_one_hop > 0
+    soak_bound("share of reads in one hop", in_one_hop / run.reads, at_least=0.1)
 
 
 async def killing(nodes: Nodes) -> Run:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -52,12 +53,16 @@ def test_what_was_exported_comes_in_as_it_was(trio: Nodes, tmp_path: Path, name:
         assert "exported 7 keys" in told
         client.drop_keyspace(name[5:])
         client.create_keyspace(name[5:])
+        began = time.monotonic()
         status, told = trio.run("import", "--keyspace", name[5:], str(file))
+        took_ms = 1_000 * (time.monotonic() - began)
         assert status == 0, told
 
         again = sorted(db.rows())
         assert [row[:2] for row in again] == [row[:2] for row in rows]
-        assert [abs(a.expires_ms - b.expires_ms) < 100 for a, b in zip(rows, again, strict=True)]
+        # Import turns an expiry time into a TTL, which shifts it by however long the write takes.
+        expiries = [row.expires_ms for row in rows]
+        assert [row.expires_ms for row in again] == pytest.approx(expiries, abs=took_ms)
         assert list(db.collection("room").items()) == [(b"1", b"a"), (b"\xfe", b"b")]
 
 

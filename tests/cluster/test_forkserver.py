@@ -14,6 +14,8 @@ import pytest
 from tests.support.forkserver import words_of
 from tests.support.nodes import Nodes, environment
 
+pytestmark = pytest.mark.slow
+
 KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 
 

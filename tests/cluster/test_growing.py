@@ -21,9 +21,11 @@ from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
 from tests.support.figures import tell
 from tests.support.nodes import until
-from tests.support.scale import is_soak, lasting, scaled
+from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
 from tests.support.trials import suffer
+
+pytestmark = pytest.mark.slow
 
 _WORST_MS = 1_000
 _LEAST_A_SECOND = 1_000
@@ -82,8 +84,7 @@ def test_changes_among_faults_cost_no_operation_and_no_data() -> None:
         trial.check()
         until(lambda: not misplaced(cluster), within_s=60, what="the end of former copies")
         assert [*cluster.running] == [*cluster.ids]
-    if is_soak():
-        assert trial.outcome.verdict.worst_ms < _WORST_MS
-        assert len(trial.took_ms()) >= _LEAST_A_SECOND * seconds
-    else:
+    soak_bound("slowest operation, in ms", trial.outcome.verdict.worst_ms, at_most=_WORST_MS)
+    soak_bound("operations a second", len(trial.took_ms()) / seconds, at_least=_LEAST_A_SECOND)
+    if not is_soak():
         assert not trial.outcome.missed

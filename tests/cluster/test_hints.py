@@ -139,6 +139,7 @@ def test_a_strict_keyspace_refuses_where_a_sloppy_one_goes_on(cluster: Cluster) 
         assert db.get_many(taken) == [b"kept"] * len(taken)
 
 
+@pytest.mark.slow
 def test_with_two_owners_cut_off_what_stand_ins_took_survives_their_kill(tmp_path: Path) -> None:
     # Row 1: 1,000 writes, two of whose three owners are cut off; then the fallbacks die.
     with Kit(5, directory=tmp_path / "kit", settings=_STRICT) as kit, kit.client() as db:
@@ -185,6 +186,7 @@ def assert_refused(channel: grpc.Channel, keys: Sequence[bytes]) -> None:
         assert answer.failure.outcome == kv_pb2.NOT_APPLIED
 
 
+@pytest.mark.slow
 def test_a_hint_that_counted_survives_a_kill_within_any_sync(cluster: Cluster) -> None:
     # Row 10: the stand-in dies within the first, the second, ... sync of hints, and its machine
     # with it: the log is cut to its last completed sync. At last the owner dies, within the first

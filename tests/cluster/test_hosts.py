@@ -19,6 +19,8 @@ import pytest
 from kvnode.runtime.access.needs import HTTP_ROUTES, METHODS, Need
 from tests.support.nodes import environment, until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/security.md").read_text()
 SRV = Path("/srv/kvnode")
@@ -151,7 +153,6 @@ def lines_of(heading: str) -> list[str]:
     return [re.sub(r"\s+#.*", "", line) for line in re.findall(r"^    (\S.*)$", section, re.M)]
 
 
-@pytest.mark.timeout(300)
 def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
     settings = re.search(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     assert settings is not None

@@ -19,6 +19,8 @@ from kvnode.storage.engine import open_read_only
 from kvnode.storage.port import scan_all
 from tests.support.nodes import Nodes, environment, finished, free_base, until
 
+pytestmark = pytest.mark.slow
+
 Cluster = Callable[..., Nodes]
 
 _KEYS = [f"key{number}" for number in range(100)]

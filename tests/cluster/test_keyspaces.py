@@ -77,6 +77,7 @@ def test_of_two_who_make_the_same_one_is_told_that_it_exists(trio: Nodes) -> Non
         db.drop_keyspace("both")
 
 
+@pytest.mark.slow
 def test_a_node_that_slept_through_both_lives_brings_nothing_back(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -126,6 +127,7 @@ class Steady:
             self.missed.append(error)
 
 
+@pytest.mark.slow
 def test_a_keyspace_gets_more_copies_and_fewer_while_it_is_used(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -149,14 +151,15 @@ def test_a_keyspace_gets_more_copies_and_fewer_while_it_is_used(
             assert carts.get_many(KEYS, r=3) == expected
             db.alter_keyspace("carts", n=2)
             until(lambda: db.transfers().is_over, within_s=60, what="giving up copies")
+            until(lambda: steady.missed or steady.rounds > 20, what="20 rounds")
         assert steady.missed == []
-        assert steady.rounds > 20
         nodes.kill("n3")
         nodes.start("n3")
         assert carts.get_many(KEYS) == expected
         db.wait_converged(60)
 
 
+@pytest.mark.slow
 def test_what_is_altered_survives_kills_and_can_be_cancelled(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -183,6 +186,7 @@ def test_what_is_altered_survives_kills_and_can_be_cancelled(
             assert one.get_many(KEYS) == [b"v"] * len(KEYS)
 
 
+@pytest.mark.slow
 def test_without_a_majority_nothing_is_changed(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with nodes.client("n1") as db:
@@ -195,6 +199,7 @@ def test_without_a_majority_nothing_is_changed(cluster: Callable[..., Nodes]) ->
         db.keyspace("carts").put("k", b"v")
 
 
+@pytest.mark.slow
 def test_the_command_does_the_same_and_keeps_the_file(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(settings="\n[limits]\n# for a test\nvalue_bytes = 2000000\n")
     assert (

@@ -6,6 +6,8 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from kvnode.core.batch import Family
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage import chunks
@@ -13,6 +15,8 @@ from kvnode.storage.engine import open_read_only
 from tests.cluster.test_hints import keys_of, pending
 from tests.cluster.test_members import grown
 from tests.support.nodes import Nodes, until
+
+pytestmark = pytest.mark.slow
 
 
 def held(store: Path, family: Family) -> tuple[int, int]:

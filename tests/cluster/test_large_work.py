@@ -8,9 +8,13 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 import kvclient
 from tests.support.nodes import Nodes, until
 from tests.support.stores import chunks_held, chunks_needed, opened
+
+pytestmark = pytest.mark.slow
 
 BRISK = "\n[limits]\nmax_skew_ms = 500\nexchange_interval_ms = 500\nsettle_after_ms = 500\n"
 VALUE = b"v" * (1 << 20)
@@ -33,9 +37,11 @@ def test_values_of_any_size_expire_and_are_reaped_beside_clients(
         def is_reaped() -> bool:
             db.put("small", b"1")
             assert db.get("small") == b"1"
-            return reaped(nodes) >= 12 * 3
+            # Not every replica counts every key: one may learn from another that it was reaped.
+            is_gone = all(nodes.metric(name, "records") == 1 for name in nodes.ids)
+            return is_gone and reaped(nodes) >= 12
 
-        until(is_reaped, within_s=40, what="reaping")
+        until(is_reaped, what="reaping")
 
 
 def test_conflicts_between_values_of_any_size_are_settled_beside_clients(
@@ -55,7 +61,7 @@ def test_conflicts_between_values_of_any_size_are_settled_beside_clients(
             assert db.get("small") == b"1"
             return sum(nodes.metric(name, "conflicts_settled") for name in nodes.ids) >= CONFLICTS
 
-        until(is_settled, within_s=40, what="settling")
+        until(is_settled, what="settling")
 
 
 def test_megabytes_are_whole_and_leave_nothing_whoever_is_killed_while_they_come(

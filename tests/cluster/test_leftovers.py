@@ -7,8 +7,12 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.nodes import Nodes, finished, output, until
+
+pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 

@@ -23,6 +23,8 @@ from tests.support.load import Writers, acked_by, missing_on
 from tests.support.nodes import Nodes, environment, finished, free_base, until
 from tests.support.wire import Refusal, Stream, call
 
+pytestmark = pytest.mark.slow
+
 Cluster = Callable[..., Nodes]
 
 _KEYS = [f"key{number}" for number in range(200)]
@@ -48,7 +50,7 @@ def test_nodes_whose_folder_was_removed_end_by_themselves(cluster: Cluster) -> N
     living = [process for name in nodes.ids if (process := nodes.node(name).process())]
     assert len(living) == 2
     shutil.rmtree(nodes.local.directory)
-    assert all(process.wait(10) for process in living)
+    assert all(process.wait(60) for process in living)
     assert [nodes.local.exit_status(process.pid) for process in living] == [70, 70]
 
 

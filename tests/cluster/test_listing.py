@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Callable, Iterator
 
 import pytest
 
 from kvproto import kv_pb2
-from tests.support.nodes import Nodes
+from tests.support.nodes import PATIENT, Nodes
 
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    nodes = Nodes(Path(tmp_path_factory.mktemp("listing")) / "cluster", 3)
-    try:
-        nodes.start()
-        yield nodes
-    finally:
-        nodes.close()
+pytestmark = pytest.mark.slow
 
 
 def pages(nodes: Nodes, name: str, **asked: object) -> Iterator[kv_pb2.ListResponse]:
@@ -38,7 +29,8 @@ def pages(nodes: Nodes, name: str, **asked: object) -> Iterator[kv_pb2.ListRespo
             request.cursor = page.next
 
 
-def test_each_key_is_told_once_page_by_page_by_any_node(nodes: Nodes) -> None:
+def test_each_key_is_told_once_page_by_page_by_any_node(cluster: Callable[..., Nodes]) -> None:
+    nodes = cluster(settings=PATIENT)
     with nodes.client() as db:
         db.put_many((f"key:{number}", str(number).encode()) for number in range(3_000))
         db.delete("key:7")
@@ -53,7 +45,8 @@ def test_each_key_is_told_once_page_by_page_by_any_node(nodes: Nodes) -> None:
     assert sum(counts) == 1_111
 
 
-def test_the_command_lists_and_counts(nodes: Nodes) -> None:
+def test_the_command_lists_and_counts(cluster: Callable[..., Nodes]) -> None:
+    nodes = cluster()
     with nodes.client() as db:
         db.put_many((f"told:{number}", b"") for number in range(30))
         seen: list[int] = []

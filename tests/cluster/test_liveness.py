@@ -20,8 +20,10 @@ import pytest
 import kvclient
 from kvclient.testing import Cluster
 from kvnode.cli.main import main
-from tests.support.nodes import environment, until
-from tests.support.scale import scaled
+from tests.support.nodes import PATIENT, environment, until
+from tests.support.scale import scaled, soak_bound
+
+pytestmark = pytest.mark.slow
 
 _CHANGE = re.compile(r"^(\S+) INFO peer_(\w+) peer=(\w+) why=(.*)$", re.MULTILINE)
 NEVER_SILENT = "\n[limits]\nsilence_ms = 60000\ntimeout_ms = 60000\n"
@@ -129,7 +131,7 @@ def test_a_killed_node_is_noticed_by_the_break_and_not_by_silence(patient: Clust
     for name in ("n1", "n3"):
         *_, down = awaited(patient, name, killed, is_down("n2"))
         assert down.why == "connection lost"
-        assert down.after_s < 2  # 20 ms alone, more where the machine is busy
+        soak_bound("seconds until the node is down", down.after_s, at_most=2.0)
     with patient.client() as db:
         assert peers(db, "n1") == {"n2": "down", "n3": "up"}
 
@@ -141,7 +143,7 @@ def test_a_halted_node_is_down_for_all_within_two_seconds_and_accuses_nobody(kit
     for name in ("n1", "n2"):
         *_, down = awaited(kit, name, halted, is_down("n3"))
         assert down.why == "silent"
-        assert 0.5 < down.after_s <= 2.0
+        soak_bound("seconds until the node is down", down.after_s, at_least=0.5, at_most=2.0)
     resumed = time.time()
     kit.resume("n3")
     kit.wait_linked()
@@ -155,12 +157,12 @@ def test_what_a_halted_node_owes_is_asked_of_others_long_before_it_is_down(
     with asking(patient, "n1", "n2") as asker:
         halted = time.time()
         patient.pause("n3")
-    assert max(asker.took_s) < 1.5
+    soak_bound("slowest operation, in seconds", max(asker.took_s), at_most=1.5)
     for name in ("n1", "n2"):
         ours = [change for change in changes(patient, name, halted) if change.peer == "n3"]
         assert [(change.what, change.why) for change in ours] == [("silent", "owes answers")]
     with patient.client() as db:
-        assert peers(db, "n1") == {"n2": "up", "n3": "suspect"}
+        until(lambda: peers(db, "n1") == {"n2": "up", "n3": "suspect"}, what="suspecting only n3")
         patient.resume("n3")
         until(lambda: peers(db, "n1") == {"n2": "up", "n3": "up"}, what="its return")
 
@@ -177,25 +179,27 @@ def test_a_node_that_is_cut_off_one_way_changes_minds_at_most_three_times(kit: C
             asker.ask(1)
     for one, other in (("n1", "n2"), ("n2", "n1")):
         told = [change for change in changes(kit, one, cut) if change.peer == other]
-        assert [change.what for change in told if change.what != "silent"] == ["down"], told
-        assert len(told) <= 2
+        assert [change.what for change in told if change.what in ("down", "up")] == ["down"], told
+        soak_bound(f"changes of state ({told})", len(told), at_most=2)
     kit.heal()
     kit.wait_linked()
     for one, other in (("n1", "n2"), ("n2", "n1")):
         told = [change for change in changes(kit, one, cut) if change.peer == other]
-        assert len(told) <= 3, told
+        soak_bound(f"changes of state ({told})", len(told), at_most=3)
 
 
-def test_a_stopping_node_is_gone_around_before_it_goes(kit: Cluster) -> None:
-    with asking(kit, "n1", "n2"):
-        stopped = time.time()
-        kit.kill("n3", signal=signal.SIGTERM)
-    for name in ("n1", "n2"):
-        told = [change for change in changes(kit, name, stopped) if change.peer == "n3"]
-        assert [(change.what, change.why) for change in told[:2]] == [
-            ("silent", "stopping"),
-            ("down", "connection lost"),
-        ]
+def test_a_stopping_node_is_gone_around_before_it_goes() -> None:
+    # With the default timeouts, a busy machine adds suspicions of its own to the log.
+    with kit_of(PATIENT) as kit:
+        with asking(kit, "n1", "n2"):
+            stopped = time.time()
+            kit.kill("n3", signal=signal.SIGTERM)
+        for name in ("n1", "n2"):
+            logged = awaited(kit, name, stopped, is_down("n3"))
+            assert [(change.what, change.why) for change in logged if change.peer == "n3"][:2] == [
+                ("silent", "stopping"),
+                ("down", "connection lost"),
+            ]
 
 
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
@@ -209,5 +213,5 @@ def test_status_tells_who_hangs_and_whom_nobody_hears(
         told = json.loads(capfd.readouterr().out)
         return {node["id"]: node["state"] for node in told["nodes"]}
 
-    until(lambda: states()["n3"] == "suspect", within_s=WITHIN_S, what="suspicion")
-    assert states() == {"n1": "up", "n2": "up", "n3": "suspect"}
+    expected = {"n1": "up", "n2": "up", "n3": "suspect"}
+    until(lambda: states() == expected, within_s=WITHIN_S, what="suspecting only n3")

@@ -17,6 +17,8 @@ import pytest
 from tests.support.nodes import Nodes, finished, output, until
 from tests.support.scale import is_soak
 
+pytestmark = pytest.mark.slow
+
 _BEGUN = 200
 """Operations after which a load or a verify is surely under way, of some thousands."""
 
@@ -56,7 +58,6 @@ def counted(said: str, verb: str) -> int:
     return int(found[1].replace(",", ""))
 
 
-@pytest.mark.timeout(240)
 def test_a_library_loads_and_verifies_while_nodes_die_in_turn(
     cluster: Callable[..., Nodes], library: Path
 ) -> None:

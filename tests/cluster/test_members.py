@@ -16,6 +16,8 @@ from kvnode.cli import ask
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.nodes import Nodes, finished, free_base, until
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"k{number}" for number in range(500)]
 
 

@@ -18,7 +18,9 @@ import kvclient
 from tests.support.figures import tell
 from tests.support.nodes import Nodes, until
 from tests.support.pressure import Flood, Pressure, Tally, pin, resident_mib
-from tests.support.scale import is_soak, scaled
+from tests.support.scale import is_soak, scaled, soak_bound
+
+pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 
@@ -63,13 +65,15 @@ def test_a_burst_beyond_all_bounds_is_answered_or_refused_and_then_it_is_over(
     assert set(after.outcomes) == {"ok"}, "it is over when the load is"
     alive = ("n1", "n2")
     assert sum(nodes.metric(name, "operations_refused") for name in alive) > 0
-    assert all(nodes.metric(name, "operations_waiting") == 0 for name in alive)
+    until(
+        lambda: not any(nodes.metric(name, "operations_waiting") for name in alive),
+        what="emptying the queues",
+    )
     grown = {name: resident_mib(nodes.pid(name)) - before[name] for name in alive}
     assert max(grown.values()) < 64, grown
     nodes.local.signal("n3", signal.SIGCONT)
 
 
-@pytest.mark.timeout(240)
 def test_three_times_the_load_for_long_leaves_nothing_behind(
     cluster: Cluster, record_testsuite_property: Callable[[str, object], None]
 ) -> None:
@@ -127,8 +131,7 @@ def test_three_times_the_load_for_long_leaves_nothing_behind(
         assert not flood.tally.unhelpful
     assert share <= 0.1
     assert told["grown_mib"] < 256  # type: ignore[operator]
-    if is_soak():
-        assert goodput[2] >= 0.9 * goodput[0], "within a minute"
+    soak_bound("goodput within a minute of the overload", goodput[2], at_least=0.9 * goodput[0])
 
 
 # ---- 27: one hot key, large values beside small ones --------------------------------------------
@@ -171,8 +174,7 @@ def test_other_keys_take_no_longer_beside_a_hot_one(survivors: Nodes) -> None:
     assert (len(alone), len(beside)) == (count, count // 10)
     p99_ms = [1_000 * sorted(took)[int(0.99 * len(took))] for took in (alone, beside)]
     tell("hot key", **{"p99 ms": p99_ms[0], "beside it": p99_ms[1]})
-    if is_soak():
-        assert p99_ms[1] <= 2 * p99_ms[0]
+    soak_bound("p99 beside a hot key, in ms", p99_ms[1], at_most=2 * p99_ms[0])
 
 
 async def put_others(client: kvclient.AsyncClient, count: int, *, hot: int) -> list[float]:
@@ -220,7 +222,9 @@ def test_small_operations_pass_large_ones_and_heartbeats_are_not_late(
     record_testsuite_property("gets_beside_large_puts_p99_ms", [round(one) for one in p99])
     assert len(beside) > count
     for name in nodes.ids:
-        assert "peer_down" not in nodes.log(name)
+        soak_bound(
+            f"peers that {name} took for down", nodes.log(name).count("peer_down"), at_most=0
+        )
     nodes.wait_linked()
 
 

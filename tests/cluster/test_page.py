@@ -10,6 +10,7 @@ import json
 import os
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -57,16 +58,18 @@ def url(nodes: Nodes, name: str = "n1") -> str:
 
 
 def test_every_node_tells_the_whole_cluster(asked: Nodes) -> None:
-    until(lambda: bool(told(asked)["keys"]), what="samples of the busiest keys")
-    for name in asked.ids:
+    def with_samples(name: str) -> dict | None:
         seen = told(asked, name)
+        is_sampled = MARKUP in {each["key"] for each in seen["keys"]}
+        return seen if is_sampled and seen["work"]["operations"][0]["per_s"] > 0 else None
+
+    for name in asked.ids:
+        seen = until(partial(with_samples, name), what="sampling the rate and the busiest keys")
         assert seen["node"] == name
         assert [(each["id"], each["state"]) for each in seen["nodes"]] == [
             (each, "up") for each in asked.ids
         ]
         assert all(each["memory_bytes"] > 1 << 20 for each in seen["nodes"])
-        assert seen["work"]["operations"][0]["per_s"] > 0
-        assert MARKUP in {each["key"] for each in seen["keys"]}
 
 
 def test_a_name_that_somebody_gave_to_loopback_shows_nothing(trio: Nodes) -> None:
@@ -96,6 +99,7 @@ def test_a_person_sees_that_all_is_well_then_who_died_and_what_to_do(asked: Node
             pictures(browser, "one-down")
         finally:
             asked.start("n3")
+            asked.wait_linked()
         browser.until("document.querySelectorAll('#nodes [data-state=up]').length === 3")
         assert browser.run("document.title") != "broken out"
         assert browser.errors == []
@@ -134,6 +138,7 @@ def test_a_page_whose_own_node_dies_says_so_and_names_the_others(trio: Nodes) ->
             assert browser.run("document.querySelector('#text a').href") == url(trio)
         finally:
             trio.start("n2")
+            trio.wait_linked()
 
 
 def pictures(browser: Browser, name: str) -> None:

@@ -10,6 +10,8 @@ import pytest
 import kvclient
 from tests.support.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"key{number}" for number in range(200)]
 
 

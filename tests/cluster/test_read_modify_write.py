@@ -6,8 +6,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import pytest
+
 import kvclient
 from tests.support.nodes import Nodes, until
+
+pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 

@@ -31,7 +31,9 @@ from kvnode.cli.backup.segments import keys_of
 from tests.support.figures import tell
 from tests.support.nodes import environment, until
 from tests.support.pressure import Pressure, Tally, worked_s
-from tests.support.scale import is_soak, lasting, scaled
+from tests.support.scale import is_soak, lasting, scaled, soak_bound
+
+pytestmark = pytest.mark.slow
 
 PREFIX = b"listed:"
 _WITHIN_S = 600.0
@@ -104,6 +106,7 @@ def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
     failing.result().join()
     memory = {name: peak_mib(cluster.pid(name)) for name in cluster.running}
     cluster.start("n5")
+    cluster.wait_linked()
     if is_soak():
         await_calm(cluster)
         usual += asyncio.run(load_on(cluster, lasting(1, soak_s=30)))
@@ -128,8 +131,7 @@ def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
     )
     assert told == bytes([1]) * count
     assert joined(usual + meanwhile).outcomes.keys() == {"ok"}, joined(meanwhile).outcomes
-    if is_soak():
-        assert typical_p99(meanwhile) <= 2 * typical_p99(usual)
+    soak_bound("typical p99, in seconds", typical_p99(meanwhile), at_most=2 * typical_p99(usual))
 
 
 def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[bytes]:

@@ -87,9 +87,11 @@ def clone(tmp_path_factory: pytest.TempPathFactory, base: int) -> Path:
 def moved(text: str, base: int) -> str:
     """Return a text with the nodes' usual ports replaced by free ones.
 
-    Of Python's library the half is left out that only some have: a static library in one file.
+    Outside a soak, the two largest parts of Python's library are left out, which only some
+    installations have: its own tests and a static library.
     """
-    text = text if is_soak() else text.replace("'__pycache__'", "'__pycache__', 'config-*'")
+    if not is_soak():
+        text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test'")
     return re.sub(r"127\.0\.0\.1:700(\d)", lambda m: f"127.0.0.1:{base + int(m[1]) - 1}", text)
 
 
@@ -142,7 +144,6 @@ class Terminal:
         self.process.communicate()
 
 
-@pytest.mark.timeout(300)
 def test_what_the_readme_shows_happens_as_it_is_typed(clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)
     typed = [one for one, _ in shown()]

@@ -11,6 +11,8 @@ import kvclient
 from tests.cluster.test_members import members
 from tests.support.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"k{number}" for number in range(300)]
 
 

@@ -11,6 +11,8 @@ from kvnode.core.keys import encode_key, partition_of_key
 from tests.support.load import missing_on
 from tests.support.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
 Cluster = Callable[..., Nodes]
 
 _NO_HINTS = "\n[limits]\nhint_bytes = 0\nexchange_grace_ms = 100\n"

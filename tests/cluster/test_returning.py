@@ -23,9 +23,11 @@ from tests.support.figures import tell
 from tests.support.load import missing_on
 from tests.support.nodes import until
 from tests.support.pressure import Pressure, Tally
-from tests.support.scale import is_soak, lasting, scaled
+from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.trials import suffer
 from tests.support.wire import call
+
+pytestmark = pytest.mark.slow
 
 _TIMEOUT_S = 20.0
 _BATCH = 500
@@ -76,10 +78,9 @@ def test_hints_all_arrive_under_a_load_and_no_faster_than_their_rate() -> None:
     assert delivered >= pending >= len(writes)
     assert dropped == 0
     assert set(before.outcomes) == set(during.outcomes) == {"ok"}, during.outcomes
-    if is_soak():
-        assert p99[1] <= 2 * p99[0]
-    else:
-        assert [excess(one) for one in samples if excess(one) > 0] == []
+    soak_bound("p99 during delivery, in ms", p99[1], at_most=2 * p99[0])
+    # A slow machine only delivers fewer, so this upper bound on the rate cannot fail by chance.
+    assert [excess(one) for one in samples if excess(one) > 0] == []
 
 
 def fill(cluster: Cluster, count: int) -> dict[bytes, bytes]:

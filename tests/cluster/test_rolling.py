@@ -13,9 +13,11 @@ from kvclient.testing import Cluster
 from kvclient.testing.schedule import by_chance
 from kvclient.testing.workloads import KEYSPACES, Load
 from tests.support.figures import tell
-from tests.support.scale import is_soak, lasting, scaled
+from tests.support.scale import is_soak, lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
 from tests.support.trials import suffer
+
+pytestmark = pytest.mark.slow
 
 _WORST_MS = 1_000
 """Of a soak, on a machine that does nothing else."""
@@ -58,5 +60,4 @@ def test_faults_in_turn_cost_no_operation_and_no_data(kind: str) -> None:
         trial = suffer(cluster, load, faults)
     tell(f"rolling {kind}", **trial.figures())
     trial.check()
-    if is_soak():
-        assert trial.outcome.verdict.worst_ms < _WORST_MS
+    soak_bound("slowest operation, in ms", trial.outcome.verdict.worst_ms, at_most=_WORST_MS)

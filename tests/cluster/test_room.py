@@ -11,6 +11,8 @@ import kvclient
 from tests.support.disks import on_small_disks, used_mib
 from tests.support.nodes import Nodes, until
 
+pytestmark = pytest.mark.slow
+
 Cluster = Callable[..., Nodes]
 
 _DISK_MIB = 64

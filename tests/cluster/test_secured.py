@@ -46,7 +46,8 @@ def test_clients_and_the_command_need_only_know_where_the_certificates_are(secur
     with secured.client() as db:
         db.put("k", b"v")
         assert db.get("k") == b"v"
-        assert list(db.keys()) == [b"k"]
+        db.put("listed:1", b"v")
+        assert list(db.keys("listed:")) == [b"listed:1"]  # other tests leave keys here too
         assert all(db.status().values())
         db.create_keyspace("carts")
     with kvclient.Client(secured.seeds, tls=certs(secured)) as db:
@@ -128,6 +129,7 @@ def test_a_user_is_no_node(secured):
     assert denied == {path for path, need in METHODS.items() if need is Need.NODE}
 
 
+@pytest.mark.slow
 def test_certificates_are_renewed_under_load_and_nobody_notices():
     with Cluster(3, is_secured=True) as cluster, cluster.client() as db:
         failed: list[BaseException] = []
@@ -151,12 +153,12 @@ def test_certificates_are_renewed_under_load_and_nobody_notices():
                 cluster.restart(name)  # which all connect to anew, by the new ones
                 with cluster.client() as other:
                     other.put("other", name.encode())
+            until(lambda: done[0] > 100, what="100 writes")
         finally:
             over.set()
             for worker in workers:
                 worker.join()
         assert failed == []
-        assert done[0] > 100
 
 
 def test_half_open_connections_hold_up_nobody(secured):
@@ -174,6 +176,7 @@ def test_half_open_connections_hold_up_nobody(secured):
             one.close()
 
 
+@pytest.mark.slow
 def test_the_benchmark_and_its_processes_are_let_in(secured, tmp_path):
     words = ("bench", "--seconds", "1", "--keys", "100", "--seeds", secured.seeds, "--json")
     command = [*secured._command, *words, str(tmp_path / "told")]
@@ -182,6 +185,7 @@ def test_the_benchmark_and_its_processes_are_let_in(secured, tmp_path):
     assert json.loads((tmp_path / "told").read_text())
 
 
+@pytest.mark.slow
 def test_faults_are_judged_on_a_secured_cluster():
     with Cluster(3, is_secured=True) as cluster:
         outcome = asyncio.run(

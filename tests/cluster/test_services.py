@@ -117,6 +117,7 @@ def test_a_node_that_has_stopped_serves_no_page(cluster: Callable[..., Nodes]) -
         nodes.page("n1", "/live")
 
 
+@pytest.mark.slow
 def test_a_node_without_its_peers_is_ready_and_says_who_is_down(
     cluster: Callable[..., Nodes],
 ) -> None:
@@ -130,6 +131,7 @@ def test_a_node_without_its_peers_is_ready_and_says_who_is_down(
     }
 
 
+@pytest.mark.slow
 def test_a_new_node_without_its_peers_waits_for_them_and_says_so(
     cluster: Callable[..., Nodes],
 ) -> None:

@@ -15,9 +15,11 @@ import pytest
 from tests.support.disks import on_small_disks, used_mib
 from tests.support.figures import tell
 from tests.support.nodes import Nodes, until
-from tests.support.scale import is_soak, lasting, scaled
+from tests.support.scale import lasting, scaled, soak_bound
 from tests.support.seeds import derive, run_seed
 from tests.support.sessions import Sessions
+
+pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 
@@ -84,10 +86,11 @@ def test_what_expires_is_dropped_as_fast_as_it_comes(cluster: Cluster) -> None:
             },
         )
         assert load.failed == []
-        assert load.most("records", 0.75, 1) < 2 * _RATE * kept_s
-        if is_soak():
-            for figure in ("disk", "memory"):
-                assert load.most(figure, 0.75, 1) < 1.2 * load.most(figure, 0.25, 0.75)
-            assert load.p99_ms(0.75, 1) < 2 * load.p99_ms(0.25, 0.5)
+        soak_bound("records", load.most("records", 0.75, 1), at_most=2 * _RATE * kept_s)
+        for figure in ("disk", "memory"):
+            late, earlier = load.most(figure, 0.75, 1), load.most(figure, 0.25, 0.75)
+            soak_bound(f"{figure} in the last quarter", late, at_most=1.2 * earlier)
+        late, earlier = load.p99_ms(0.75, 1), load.p99_ms(0.25, 0.5)
+        soak_bound("p99 in the last quarter, in ms", late, at_most=2 * earlier)
         # Nobody writes any more, and yet all is dropped.
         until(lambda: figures(nodes)["records"] == 0, within_s=3 * kept_s + 20, what="dropping all")

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 import kvclient
 import kvclient.testing
 from tests.support.nodes import Nodes, until
+
+pytestmark = pytest.mark.slow
 
 Cluster = Callable[..., Nodes]
 

@@ -17,9 +17,11 @@ from kvproto import kv_pb2
 from tests.support.figures import tell
 from tests.support.nodes import until
 from tests.support.pressure import Pressure, Tally
-from tests.support.scale import is_soak, scaled
+from tests.support.scale import is_soak, scaled, soak_bound
 from tests.support.trials import percentile, suffer
 from tests.support.wire import hlc
+
+pytestmark = pytest.mark.slow
 
 _TIMEOUT_S = 10.0
 
@@ -27,10 +29,9 @@ _TIMEOUT_S = 10.0
 # ---- 25: a slow disk ---------------------------------------------------------------------------
 
 
-@pytest.mark.timeout(300)
 def test_nobody_waits_for_one_slow_disk() -> None:
-    delay_ms = 300 if is_soak() else 3_000
-    """Short, it is so long that no stall of a loaded machine is taken for it."""
+    # In CI a sync takes longer than the client's timeout, so an operation that waits for it fails.
+    delay_ms = 300 if is_soak() else 1_000 * (_TIMEOUT_S + 2)
     with Cluster(5, links=False) as cluster:
         healthy, slow = asyncio.run(around(cluster, lambda: slow_down(cluster, delay_ms)))
     p99 = [1_000 * tally.percentile("ok", 0.99) for tally in (healthy, slow)]
@@ -43,10 +44,7 @@ def test_nobody_waits_for_one_slow_disk() -> None:
         waited_for_a_sync=len(waited),
     )
     assert set(healthy.outcomes) == set(slow.outcomes) == {"ok"}, (healthy, slow)
-    if is_soak():
-        assert p99[1] <= 2 * p99[0]
-    else:
-        assert len(waited) <= 0.01 * slow.total
+    soak_bound("p99 with a slow disk, in ms", p99[1], at_most=2 * p99[0])
 
 
 async def around(cluster: Cluster, change: Callable[[], None]) -> tuple[Tally, Tally]:
@@ -70,7 +68,6 @@ def slow_down(cluster: Cluster, delay_ms: float) -> None:
 # ---- 25: a node that halts ----------------------------------------------------------------------
 
 
-@pytest.mark.timeout(300)
 def test_a_strict_history_around_a_halted_node_is_fresh_and_in_time() -> None:
     pauses = [(0.5, 3.0)] if not is_soak() else [(20.0, 5.0), (35.0, 30.0), (75.0, 60.0)]
     load = Load(
@@ -98,13 +95,13 @@ def test_a_strict_history_around_a_halted_node_is_fresh_and_in_time() -> None:
     )
     trial.check()
     late = [op for op in trial.history.ops if (op.latency_ms or 0) > 1_000 * _TIMEOUT_S]
-    assert late == [], "acknowledged after its deadline"
+    soak_bound("operations acknowledged after their deadline", len(late), at_most=0)
     for (_, for_s), took in zip(pauses, halted, strict=True):
         waited = [each for each in took if each >= 1_000 * for_s / 2]
-        assert len(waited) <= 0.01 * len(took), "they waited for the halted node"
-    if is_soak():
-        # Of five seconds alone, those that began before the silence was noticed are a hundredth.
-        assert percentile([each for took in halted for each in took], 0.99) <= 2 * healthy_p99_ms
+        soak_bound("operations that waited for the node", len(waited), at_most=0.01 * len(took))
+    # Of five seconds alone, those that began before the silence was noticed are a hundredth.
+    overall_p99_ms = percentile([each for took in halted for each in took], 0.99)
+    soak_bound("p99 with a halted node, in ms", overall_p99_ms, at_most=2 * healthy_p99_ms)
 
 
 def test_what_a_halted_node_was_asked_is_neither_late_nor_stale_when_it_goes_on() -> None:

@@ -6,8 +6,12 @@ import asyncio
 import json
 from collections.abc import Sequence
 
+import pytest
+
 import kvclient
 from tests.support.nodes import Nodes
+
+pytestmark = pytest.mark.slow
 
 
 def merged(carts: Sequence[bytes]) -> bytes:

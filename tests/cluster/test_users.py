@@ -21,6 +21,8 @@ from kvproto.tls import TLS
 from tests.support.nodes import until
 from tests.support.scale import scaled
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def secured() -> Iterator[Cluster]:
@@ -163,6 +165,8 @@ def test_the_command_manages_users_and_what_it_did_is_written_down(secured):
         assert command(secured, "user", "remove", "ann")[0] == 0
         with pytest.raises(kvclient.Unauthenticated):
             db.keyspace("carts").put("k", b"v")
+    with client(secured, "reader", "r") as db, pytest.raises(kvclient.PermissionDenied):
+        db.create_keyspace("mine")
     logs = [(secured.directory / name / "audit.log").read_text() for name in secured.ids]
     audit = "".join(logs)
     assert "change by=admin from=127.0.0.1 outcome=made" in audit
@@ -176,6 +180,7 @@ def test_users_outlive_their_nodes(secured):
         for name in secured.ids:
             secured.restart(name)
         assert db.get("user:1") == b"ada"
+    secured.wait_linked()
     assert "reader" in command(secured, "user", "list")[1]
 
 
@@ -186,7 +191,7 @@ def test_users_change_under_load_and_nobody_else_notices(secured):
     def work(db: kvclient.Client) -> None:
         while not over.is_set():
             try:
-                db.keyspace("carts").put(f"cart:{done[0] % 50}", b"v")
+                db.keyspace("carts").put(f"cart:load{done[0] % 50}", b"v")
                 done[0] += 1
             except kvclient.KVError as error:
                 failed.append(error)
@@ -207,13 +212,13 @@ def test_users_change_under_load_and_nobody_else_notices(secured):
                         other.put("other", b"w")
                 admin.alter_user("shop", password=f"new{number}")  # counts for new connections
                 admin.remove_user(name)
+            until(lambda: done[0] > 100, what="100 writes")
         finally:
             over.set()
             for worker in workers:
                 worker.join()
             admin.alter_user("shop", password="s")
     assert failed == []
-    assert done[0] > 100
 
 
 def test_who_is_removed_and_made_again_says_anew_who_they_are(secured):

@@ -13,6 +13,7 @@ from tests.support.council import Council
 from tests.support.seeds import derive, run_seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", range(60))
 def test_one_topology_an_epoch_in_any_history(history: int) -> None:
     chance = random.Random(derive(run_seed(), f"agreement {history}"))

@@ -285,6 +285,7 @@ def play(seed: int) -> None:
     world.judge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 100))
 def test_each_increment_counts_once_whatever_happens(first: int) -> None:
     for seed in range(first, first + 100):

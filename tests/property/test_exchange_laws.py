@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ def play(sides: Sides, events: list[tuple[StorageKey, int, set[int], int]]) -> l
     return written
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(0, 40), st.randoms(use_true_random=False))
 def test_owners_become_equal_and_stay_so(
@@ -76,6 +78,7 @@ def test_owners_become_equal_and_stay_so(
     assert writes == [side.writes for side in sides.sides.values()]
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(history, st.integers(1, 3))
 def test_an_owner_that_lost_a_partition_is_whole_again_and_nothing_else_is_lost(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -97,6 +98,7 @@ def test_a_dropped_partition_is_forgotten_alone(arrived: Arrivals) -> None:
     assert dropped == saved(after(arrived)).keys() - saved(kept).keys()
 
 
+@pytest.mark.slow
 @given(arrivals, arrivals, arrivals)
 def test_taking_over_is_having_seen_both(first: Arrivals, second: Arrivals, more: Arrivals) -> None:
     """In any order, and whatever comes in between: as if all dots had been here."""

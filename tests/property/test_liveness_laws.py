@@ -20,6 +20,7 @@ MOST = 3
 S = 1_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks_every_us", [None, 50_000, 300_000], ids=["idle", "busy", "calm"])
 @pytest.mark.parametrize("both_ways", [False, True], ids=["one way", "both ways"])
 def test_links_that_lose_a_fifth_of_all_frames_change_at_most_three_times_a_minute(
@@ -39,6 +40,7 @@ def test_links_that_lose_a_fifth_of_all_frames_change_at_most_three_times_a_minu
             assert "PeerDown" not in pair.told(one), f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks_every_us", [None, 20_000], ids=["idle", "busy"])
 def test_a_link_that_is_cut_one_way_goes_down_once_on_both_sides_and_stays_down(
     rng: random.Random, asks_every_us: int | None

@@ -143,11 +143,13 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
     return told
 
 
+@pytest.mark.slow
 @given(steps)
 def test_the_common_way_comes_to_what_the_general_way_comes_to(history: list[Step]) -> None:
     assert played(Replica, history) == played(General, history)
 
 
+@pytest.mark.slow
 @given(steps)
 def test_what_was_worked_out_ahead_changes_nothing(history: list[Step]) -> None:
     assert played(Replica, history) == played(Foreseeing, history)

@@ -302,6 +302,7 @@ def refusal(ask: ReplicaWrite | ReplicaRead | ClientPut) -> PeerMessage:
     return ReplicaWriteReply(ask.id, Status.REFUSED_EPOCH, Encoded(b""))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_what_is_ok_is_held_by_w_of_each_row(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=True)
@@ -309,6 +310,7 @@ def test_what_is_ok_is_held_by_w_of_each_row(seed: int, part: int) -> None:
     assert world.found["ok while it moves"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(4))
 def test_no_write_fails_for_a_change_of_the_topology(seed: int, part: int) -> None:
     world = World(seed + part, is_rough=False)

@@ -101,6 +101,7 @@ def test_owners_are_distinct_and_as_many_as_there_can_be(case: Case) -> None:
         assert set(row) <= known
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_every_prefix_of_the_owners_lies_in_as_many_racks_as_it_can(case: Case) -> None:
@@ -140,6 +141,7 @@ def test_equal_nodes_own_equal_parts_within_five_percent_of_the_mean(case: Case)
         assert max(owned.values()) <= 1.05 * copies / nodes
 
 
+@pytest.mark.slow
 @given(cases(most_racks=1))
 @EXAMPLES
 def test_without_racks_every_place_is_shared_evenly(case: Case) -> None:

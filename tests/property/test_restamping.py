@@ -14,6 +14,8 @@ import itertools
 import random
 from dataclasses import dataclass, field
 
+import pytest
+
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Record, join, newest_rival
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled
@@ -160,6 +162,7 @@ def test_without_a_new_stamp_a_put_by_a_lagging_clock_is_lost(rng: random.Random
     assert len(lost) > 5
 
 
+@pytest.mark.slow
 def test_with_a_new_stamp_no_put_loses_to_what_was_acknowledged_before_it_began(
     rng: random.Random,
 ) -> None:

@@ -19,6 +19,8 @@ import random
 from collections import Counter
 from dataclasses import dataclass, field
 
+import pytest
+
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
@@ -243,12 +245,14 @@ def outcomes(
     return found
 
 
+@pytest.mark.slow
 def test_settling_loses_no_value_and_changes_no_answer(rng: random.Random) -> None:
     found = outcomes(rng, Way(), restores=False)
     assert (found["lost"], found["changed"], found["stale"]) == (0, 0, 0), found
     assert found["pruned"] > HISTORIES // 10, found
 
 
+@pytest.mark.slow
 def test_settling_loses_no_value_where_an_owner_comes_back_with_an_older_state(
     rng: random.Random,
 ) -> None:

@@ -91,6 +91,7 @@ class Story:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_explicit", [False, True], ids=["plain", "explicit"])
 def test_the_stuck_attempt_never_buries_what_came_later(is_explicit: bool) -> None:
     count = 0

@@ -188,6 +188,7 @@ KINDS = ["put", "put", "delete", "edit", "edit", "erase", "retry", "exchange"]
 KINDS += ["touch", "deliver"] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 40))
 def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
     for seed in range(first, first + 40):

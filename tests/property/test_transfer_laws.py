@@ -247,6 +247,7 @@ class History:
         assert is_short or not any(0 in row for row in rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
 def test_the_laws_hold_whatever_is_changed_while_it_moves(part: int) -> None:
     for at in range(part, HISTORIES, 8):

@@ -19,6 +19,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -154,6 +155,7 @@ def shares(rng: random.Random, *, stand_in_share: float) -> dict[str, float]:
     return share
 
 
+@pytest.mark.slow
 def test_without_a_new_write_no_full_read_changes_its_answer_under_this_rule_alone(
     rng: random.Random,
 ) -> None:
@@ -163,6 +165,7 @@ def test_without_a_new_write_no_full_read_changes_its_answer_under_this_rule_alo
     assert share["newest"] > 0.02, share
 
 
+@pytest.mark.slow
 def test_writes_through_stand_ins_alone_change_it_least_under_this_rule(
     rng: random.Random,
 ) -> None:

@@ -42,6 +42,7 @@ def test_it_is_made_while_a_minority_is_dead_and_they_hear_of_it_when_they_retur
     assert epochs(cluster) == {2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [0, 1, 2, 3, 5, 8, 13])
 def test_who_asked_may_be_killed_at_any_moment_and_asks_again(seed: int, after_ms: int) -> None:
     cluster = cluster_of(seed)

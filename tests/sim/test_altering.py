@@ -85,6 +85,7 @@ def check_well(cluster: Cluster) -> None:
     end_well(cluster, [(keyspace.name, key) for keyspace in cluster.keyspaces for key in KEYS])
 
 
+@pytest.mark.slow
 def test_n_goes_up_and_down_while_clients_read_and_write(seed: int) -> None:
     cluster = filled(seed)
     for n, quorum in ((5, 3), (2, 2), (4, 3)):
@@ -97,6 +98,7 @@ def test_n_goes_up_and_down_while_clients_read_and_write(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_owners_of_one_keyspace_get_another_beside_it(seed: int) -> None:
     """Their floors cover what they never held of it: taken for superseded, it would be lost."""
     cluster = filled(seed, DEFAULT, ONE)
@@ -111,6 +113,7 @@ def test_owners_of_one_keyspace_get_another_beside_it(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_reads_of_one_see_what_was_written_to_two_while_an_owner_was_away(seed: int) -> None:
     cluster = filled(seed)
     cluster.hosts[2].kill()
@@ -128,6 +131,7 @@ def test_reads_of_one_see_what_was_written_to_two_while_an_owner_was_away(seed: 
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_new_owner_that_dies_or_loses_its_disk_goes_on(seed: int) -> None:
     cluster = filled(seed)
     alter(cluster, n=5)
@@ -140,6 +144,7 @@ def test_a_new_owner_that_dies_or_loses_its_disk_goes_on(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_the_copies_that_go_may_be_the_last_where_an_owner_that_stays_lost_its_disk(
     seed: int,
 ) -> None:
@@ -153,6 +158,7 @@ def test_the_copies_that_go_may_be_the_last_where_an_owner_that_stays_lost_its_d
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_change_that_is_cancelled_and_asked_for_again_leaves_nothing_old(seed: int) -> None:
     cluster = filled(seed, DEFAULT, ONE)
     for _ in range(3):
@@ -167,6 +173,7 @@ def test_a_change_that_is_cancelled_and_asked_for_again_leaves_nothing_old(seed:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_two_nodes_go_on_without_the_third_that_is_lost(seed: int) -> None:
     """Two copies are asked for once there are no more: whoever is lost is not waited for."""
     cluster = filled(seed, nodes=3)
@@ -180,6 +187,7 @@ def test_two_nodes_go_on_without_the_third_that_is_lost(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(3, 5), (5, 3)])
 def test_who_slept_through_all_of_it_comes_back_rightly(seed: int, before: int, after: int) -> None:
     quorum = before // 2 + 1

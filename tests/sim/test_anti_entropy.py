@@ -61,6 +61,7 @@ def is_repair(message: PeerMessage) -> bool:
 # ---- what differs becomes equal -----------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["value", "tombstone", "absent"])
 def test_replicas_that_differ_are_mended_and_then_repairs_fall_to_zero(
     seed: int, what: str
@@ -93,6 +94,7 @@ def test_replicas_that_differ_are_mended_and_then_repairs_fall_to_zero(
     assert mended(cluster) == settled
 
 
+@pytest.mark.slow
 def test_under_load_nothing_is_repaired_and_nothing_is_deleted(seed: int) -> None:
     # Row 29.
     cluster = cluster_of(seed)
@@ -144,6 +146,7 @@ def test_an_exchange_that_was_held_back_does_not_undo_what_came_later(seed: int)
 # ---- deletes ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_value_deleted_while_an_owner_was_away_is_gone_there_too_and_reaped(seed: int) -> None:
     # Row 4.
     cluster = cluster_of(seed)

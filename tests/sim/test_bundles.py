@@ -38,6 +38,7 @@ def together(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(workloads.KINDS, "put_over", _put_together)
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_of_what_is_put_together(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = sizes_of_bundles(monkeypatch)
     verdict = run(generate(15))
@@ -45,6 +46,7 @@ def test_nothing_is_lost_of_what_is_put_together(monkeypatch: pytest.MonkeyPatch
     assert max(sizes) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 4])
 def test_reads_that_come_together_are_no_older_than_what_was_acknowledged(number: int) -> None:
     plan = generate(number)

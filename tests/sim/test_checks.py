@@ -429,6 +429,7 @@ def _notes_in_trees(world: World, nodes: tuple[int, ...]) -> None:
         life.replica.trees.note(NAME, None, encode(NAME, record(version("a1", key=NAME))))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "name"), PLANTED, ids=lambda each: getattr(each, "__name__", ""))
 def test_what_is_planted_is_found_by_its_name(plant: Plant, name: str, seed: int) -> None:
     with pytest.raises(Broken) as found:

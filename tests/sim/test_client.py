@@ -136,6 +136,7 @@ def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(seed: int) -
     assert client.get(KEY, at=b).value == b"old"
 
 
+@pytest.mark.slow
 def test_what_was_reaped_is_not_missed_where_an_owner_has_lost_its_floors(seed: int) -> None:
     cluster = cluster_of(seed)
     a, b, c = cluster.owners(NAME)

@@ -123,6 +123,7 @@ def conflicted(seed: int, *, limits: Limits | None = None) -> tuple[Cluster, lis
     return cluster, [a, b, c]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))), ids=str)
 def test_a_conflict_has_one_answer_before_during_and_after_repair_in_every_order(
     seed: int, order: tuple[int, ...]
@@ -179,6 +180,7 @@ def test_a_read_repair_that_was_held_back_does_not_undo_what_came_later(seed: in
 # --- deletes --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_value_deleted_while_an_owner_was_away_never_comes_back(seed: int) -> None:
     # Row 4, the part without anti-entropy; invariant 2.
     cluster = cluster_of(seed)
@@ -320,6 +322,7 @@ def test_other_bytes_under_one_dot_are_overruled_by_those_that_most_owners_hold(
     assert all(holds(cluster, node, b"v") for node in (a, b, c))
 
 
+@pytest.mark.slow
 def test_power_lost_everywhere_costs_nothing_that_was_acknowledged(rng: random.Random) -> None:
     # Rows 31 and 34.
     for _ in range(scaled(4, soak=200)):
@@ -360,6 +363,7 @@ def test_a_wrong_clock_breaks_no_causal_order_and_drags_no_other_along(
         assert ahead <= cluster.limits.max_skew_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [50_000, 300_000])
 def test_after_all_clocks_were_ahead_what_others_put_and_delete_is_so_for_everybody(
     seed: int, ahead_ms: int
@@ -381,6 +385,7 @@ def test_after_all_clocks_were_ahead_what_others_put_and_delete_is_so_for_everyb
         cluster.run(60_000_000)
 
 
+@pytest.mark.slow
 def test_a_client_that_heard_a_wrong_time_long_ago_ends_no_value_early(seed: int) -> None:
     cluster = cluster_of(seed)
     for host in cluster.hosts.values():
@@ -424,6 +429,7 @@ def test_a_write_stamped_beyond_the_skew_is_refused_and_never_seen(seed: int) ->
 # --- siblings -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_hundred_interleaved_writes_with_stale_contexts_leave_two_siblings(seed: int) -> None:
     # Row 15.
     cluster = cluster_of(seed, keyspace=SIBLINGS)
@@ -438,6 +444,7 @@ def test_a_hundred_interleaved_writes_with_stale_contexts_leave_two_siblings(see
     assert final.values == {b"49 by 0", b"49 by 1"}
 
 
+@pytest.mark.slow
 def test_two_hundred_blind_puts_leave_one_version_and_a_small_context(seed: int) -> None:
     # Row 16.
     cluster = cluster_of(seed)
@@ -533,6 +540,7 @@ def test_a_message_from_an_unknown_record_format_changes_nothing(seed: int) -> N
     assert Client(cluster, 1).get(KEY, at=b).value == b"v"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crashes_at_ms", [0, 1, 2, 3, 5, 8])
 def test_what_a_put_superseded_elsewhere_stays_so_though_its_coordinator_crashes(
     seed: int, crashes_at_ms: int

@@ -20,6 +20,7 @@ SEED = 4
 """Its plan is short."""
 
 
+@pytest.mark.slow
 def test_one_seed_ends_with_its_trace_and_its_plan_replays_with_the_same(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -77,6 +78,7 @@ def test_many_seeds_end_with_their_sum_and_name_those_that_broke_something(
     assert "violation: seed 2: 3-x" in told
 
 
+@pytest.mark.slow
 def test_processes_that_begin_anew_run_seeds_as_forks_do() -> None:
     # As Python 3.14 has it; a package's `__main__` is not imported there.
     words = (

@@ -18,6 +18,7 @@ S = 1_000_000
 KEYS = [b"%d" % number for number in range(240)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slice_", [512, 16])
 def test_a_wiped_node_is_filled_while_clients_write(
     seed: int, slice_: int, monkeypatch: pytest.MonkeyPatch
@@ -42,6 +43,7 @@ def test_a_wiped_node_is_filled_while_clients_write(
     end_well(cluster, [("default", key) for key in KEYS])
 
 
+@pytest.mark.slow
 def test_who_copies_from_those_that_serve_clients_takes_its_time(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

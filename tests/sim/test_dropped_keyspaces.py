@@ -68,6 +68,7 @@ def go_on(cluster: Cluster) -> None:
     use(cluster)
 
 
+@pytest.mark.slow
 def test_nothing_of_one_life_is_read_or_left_in_the_next(seed: int) -> None:
     cluster = cluster_of(seed)
     go_on(cluster)
@@ -81,6 +82,7 @@ def test_nothing_of_one_life_is_read_or_left_in_the_next(seed: int) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_node_that_hears_of_another_n_only_with_the_drop_keeps_true_trees(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, CreateKeyspace(EXTRA, {"n": 2}))
@@ -107,6 +109,7 @@ def test_what_a_crash_interrupts_is_cleaned_by_the_next_life(seed: int) -> None:
     assert entries(cluster, Family.RECORDS) == 0
 
 
+@pytest.mark.slow
 def test_lives_that_are_not_told_apart_are_found_out(seed: int) -> None:
     with planted(MUTANTS["a dropped keyspace's records under the new one"]):
         cluster = cluster_of(seed)

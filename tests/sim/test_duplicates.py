@@ -59,6 +59,7 @@ def test_both_attempts_are_one_value_until_then(seed: int) -> None:
     assert Client(cluster, 1).get(KEY, at=a, r=3).values == {b"old"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("us", [10_000_000, 600_000_000])
 def test_a_client_that_is_put_back_to_a_snapshot_loses_no_put(seed: int, us: int) -> None:
     cluster = cluster_of(seed)

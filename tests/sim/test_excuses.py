@@ -51,6 +51,7 @@ def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: 
     check_phase(world.cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "lacks"), [(1, 0), (1, 1), (2, 1), (2, 2), (3, 0)])
 def test_only_owners_of_a_keyspace_with_fewer_copies_may_lack_the_floor_of_a_reaped_delete(
     seed: int, n: int, lacks: int

@@ -54,6 +54,7 @@ def state(cluster: Cluster) -> list[tuple[object, ...]]:
     return [*links(cluster), *hosts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_a_fault_that_has_ended_has_left_nothing_behind(seed: int, kind: str) -> None:
     cluster, clients, faults = world_of(seed)
@@ -163,6 +164,7 @@ def test_what_one_loss_of_power_draws_changes_nothing_of_a_later_one(seed: int) 
     assert left_later(100_000, 200_000) == left_later(200_000)
 
 
+@pytest.mark.slow
 def test_a_second_disk_is_not_damaged_before_the_first_is_whole_again(seed: int) -> None:
     cluster, clients, faults = world_of(seed)
     assert clients[0].put(KEY, b"v").outcome == OK
@@ -235,6 +237,7 @@ def begin_duplicate(faults: Faults) -> None:
     assert faults.begin(Fault(id="f0", at_us=0, kind="duplicate", args=args, for_us=1_000_000))
 
 
+@pytest.mark.slow
 def test_a_copy_that_goes_on_beside_its_original_is_a_violation(seed: int) -> None:
     with planted(MUTANTS["a copy of a folder is let in"]):
         cluster, _, faults = world_of(seed)

@@ -24,6 +24,7 @@ def held(cluster: Cluster, node: NodeNumber, name: StorageKey) -> Record:
     return decode(name, data) if data else EMPTY
 
 
+@pytest.mark.slow
 def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None:
     """Stand-ins took an old put for two owners. The third has reaped the delete, and forgets it
     before it is compared with them: nobody keeps a hint for it. Those hold both the delete
@@ -70,6 +71,7 @@ def test_what_a_forgotten_delete_postdated_does_not_come_back(seed: int) -> None
     assert (read.outcome, read.value) == (OK, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl_s", [0, 35, 80, 300], ids=["deleted", "over", "expired", "alive"])
 def test_what_is_older_than_a_reaped_delete_goes_with_proof_or_was_superseded(
     seed: int, ttl_s: int

@@ -36,6 +36,8 @@ from tests.sim.cluster import Cluster
 from tests.sim.host import Host
 from tests.sim.planted import Mutant, Place, planted
 
+pytestmark = pytest.mark.slow
+
 S = 1_000_000
 KEY = b"k"
 NAME = encode_key("default", KEY)

@@ -22,6 +22,7 @@ def cluster_of(seed: int, nodes: int = 3) -> Cluster:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 4, 7])
 def test_nodes_that_were_only_added_to_the_file_serve_nobody_and_say_why(
     seed: int, count: int
@@ -36,6 +37,7 @@ def test_nodes_that_were_only_added_to_the_file_serve_nobody_and_say_why(
     assert Client(world, 1).get(KEY).value == b"v"
 
 
+@pytest.mark.slow
 def test_they_found_no_cluster_either_while_all_members_are_silent(seed: int) -> None:
     world = cluster_of(seed)
     for host in world.hosts.values():
@@ -88,6 +90,7 @@ def _planned(world: Cluster) -> list[bool]:
     return [host.identity.topology.is_planned for host in world.hosts.values() if host.identity]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_wiped", [False, True])
 def test_a_member_that_knows_none_of_the_others_any_more_is_told_by_them(
     seed: int, is_wiped: bool

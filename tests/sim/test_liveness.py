@@ -146,6 +146,7 @@ def test_after_healing_all_are_up_within_a_second(seed: int) -> None:
     assert all(standing is PeerState.UP for standing in standings(cluster).values())
 
 
+@pytest.mark.slow
 def test_a_one_way_cut_under_load_changes_minds_once_and_fails_nothing(seed: int) -> None:
     # Row 20.
     cluster = cluster_of(seed)
@@ -161,6 +162,7 @@ def test_a_one_way_cut_under_load_changes_minds_once_and_fails_nothing(seed: int
     assert {write.outcome for write in writes} == {OK}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drops", [0.05, 0.2])
 def test_links_that_lose_messages_change_minds_at_most_three_times_a_minute(
     rng: random.Random, drops: float
@@ -206,6 +208,7 @@ def test_a_node_that_hears_nobody_gives_late_links_no_more_than_failover_ms(seed
     assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSilent"]] * 2
 
 
+@pytest.mark.slow
 def test_with_the_same_seed_nodes_change_their_minds_alike(seed: int) -> None:
     def changes() -> list[tuple[int, NodeNumber, object]]:
         cluster = cluster_of(seed)

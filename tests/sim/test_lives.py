@@ -51,6 +51,7 @@ def cluster(seed: int, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return made
 
 
+@pytest.mark.slow
 def test_a_session_reads_on_while_the_oldest_lives_are_forgotten(cluster: Cluster) -> None:
     for life in range(1, CONTEXT_ENTRIES_MAX + 1):
         written_in(cluster, life)
@@ -62,6 +63,7 @@ def test_a_session_reads_on_while_the_oldest_lives_are_forgotten(cluster: Cluste
     assert (last.outcome, last.value) == (OK, b"v%d" % life)
 
 
+@pytest.mark.slow
 def test_an_owner_that_was_away_for_all_those_lives_becomes_equal(cluster: Cluster) -> None:
     away = cluster.owners(NAME)[2]
     written_in(cluster, 1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from kvnode.core.ring.topology import MemberState
 from tests.sim.atlas import Atlas
 from tests.sim.client import Client
@@ -43,6 +45,7 @@ def run_until_still(world: Cluster) -> None:
     assert world.run(120 * S, until=is_still), world.topology
 
 
+@pytest.mark.slow
 def test_each_change_is_made_and_its_nodes_serve(seed: int) -> None:
     world, operator, client = begin(seed)
     chance = random.Random(seed)
@@ -102,6 +105,7 @@ def test_who_cannot_be_done_without_is_started_again(seed: int) -> None:
     assert not operator.lost
 
 
+@pytest.mark.slow
 def test_what_is_paused_goes_on_in_the_end(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
@@ -132,6 +136,7 @@ def test_copies_that_nobody_makes_since_that_was_cancelled_are_made_in_the_end(s
     assert not any(0 in row for row in world.topology.owner_numbers)
 
 
+@pytest.mark.slow
 def test_a_newcomer_is_named_by_one_change_at_a_time(seed: int) -> None:
     world, operator, _ = begin(seed)
     chance = random.Random(seed)
@@ -150,6 +155,7 @@ def test_a_newcomer_is_named_by_one_change_at_a_time(seed: int) -> None:
     assert {*world.hosts} == {2, 3, 4, 5, 6, 7}
 
 
+@pytest.mark.slow
 def test_where_too_few_remember_what_they_promised_all_vote_again_in_the_end(seed: int) -> None:
     world = Cluster(seed, nodes=4)
     world.run(S)

@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import Keyspace, Stage
 from tests.sim.checks import OK
@@ -63,6 +65,7 @@ def newcomer_of(cluster: Cluster) -> int:
     return cluster.topology.newcomers(cluster.topology.transfers[0].partition)[0]
 
 
+@pytest.mark.slow
 def test_copies_move_and_none_is_left_where_it_is_not_owned(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
@@ -97,6 +100,7 @@ def test_a_newcomer_that_loses_its_disk_begins_again(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_node_that_slept_through_losing_and_regaining_a_partition_is_new_there(
     seed: int,
 ) -> None:
@@ -118,6 +122,7 @@ def test_a_node_that_slept_through_losing_and_regaining_a_partition_is_new_there
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_what_stand_ins_keep_finds_the_new_owners(seed: int) -> None:
     """A former owner may have the only copy that is no hint of what was written meanwhile."""
     cluster = filled(seed, Keyspace(name="default", sloppy=True))
@@ -132,6 +137,7 @@ def test_what_stand_ins_keep_finds_the_new_owners(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_clients_read_and_write_while_copies_move_to_and_fro(seed: int) -> None:
     cluster = filled(seed)
     client, chance = Client(cluster, 1), cluster.chance("moving")

@@ -45,6 +45,7 @@ def hunts(names: tuple[str, ...]) -> dict[str, Hunt]:
     return {found.name: found for found in hunt_all(bugs, seeds_for(names))}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("name", chosen())
 def test_the_mutant_is_found(name: str) -> None:
@@ -104,12 +105,14 @@ def test_a_mutant_that_replaces_what_is_no_function_always_matters() -> None:
 HARMLESS = Mutant("harmless", "nothing", lambda: [(WriteOp, "_uncertain", WriteOp._uncertain)])
 
 
+@pytest.mark.slow
 def test_a_mutant_that_breaks_nothing_is_not_found() -> None:
     found = hunt(HARMLESS, [4, 77])  # it matters to the first plan alone
     assert (found.seeds, found.seed, found.unsound) == (2, None, ())
     assert "not found" in found.row
 
 
+@pytest.mark.slow
 def test_a_plan_that_the_store_breaks_by_itself_finds_no_mutant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,6 +122,7 @@ def test_a_plan_that_the_store_breaks_by_itself_finds_no_mutant(
     assert found.unsound != ()
 
 
+@pytest.mark.slow
 def test_a_mutant_that_is_not_found_fails_the_command(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

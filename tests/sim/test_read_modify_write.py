@@ -118,6 +118,7 @@ def change_again_and_again(client: Client, times: int, writes: list[Write]) -> N
     client.get(KEY, wait=False, then=change)
 
 
+@pytest.mark.slow
 def test_a_key_that_many_change_at_a_time_goes_on_and_every_change_leaves_a_trace(
     seed: int,
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.sim.bugs import MUTANTS
 from tests.sim.generate import generate
 from tests.sim.planted import planted
@@ -22,6 +24,7 @@ def test_somebody_writes_while_losers_are_logged_and_a_plan_without_the_knob_has
     assert Running(replace(plan, knobs=others)).rivals is None
 
 
+@pytest.mark.slow
 def test_who_prunes_what_it_has_not_told_of_is_found_by_that() -> None:
     plan = generate(BUG.seed)
     assert run(plan).violation is None

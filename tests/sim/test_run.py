@@ -1,4 +1,4 @@
-"""Plans of the tree's seed, run to their checked end; and phases that find what is wrong."""
+"""Seeded random plans, run to their checked end; and phases that find what is wrong."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ from tests.support.seeds import derive, run_seed
 
 _PARTS = 20
 """Tests among which the random plans are divided, so that several processes share them."""
+_QUICK_PARTS = 4
+"""How many of them are in the quick tier."""
 _EACH = scaled(3, soak=100)
 """Plans of each."""
 _MOVES = scaled(1, soak=25)
@@ -162,7 +164,10 @@ def test_an_error_that_nobody_caught_is_a_violation(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.timeout(scaled(300, soak=3_600))
-@pytest.mark.parametrize("part", range(_PARTS))
+@pytest.mark.parametrize(
+    "part",
+    [pytest.param(n, marks=() if n < _QUICK_PARTS else pytest.mark.slow) for n in range(_PARTS)],
+)
 def test_random_plans_break_no_invariant(part: int) -> None:
     told = []
     for plan in plans(part):

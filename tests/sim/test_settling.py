@@ -181,6 +181,7 @@ def late_write(cluster: Cluster, state: Record, kind: WriteKind) -> ReplicaWrite
 KINDS = (AskState, TellState, LogLosers, TellLogged, Prune, TellPruned)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps", [True, False], ids=["torn log", "lost log"])
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
@@ -259,6 +260,7 @@ def all_settle(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Settling, "_is_settler", lambda self, owners: True)
 
 
+@pytest.mark.slow
 def test_two_settlers_at_once_do_no_harm(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     all_settle(monkeypatch)
     cluster, _ = conflicted(seed)
@@ -323,6 +325,7 @@ def full_answer(cluster: Cluster) -> tuple[bytes | None] | None:
     return (read.value,) if read.outcome == OK else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settlers", ["one settler", "all settle"])
 def test_settling_changes_no_answer_in_any_history(
     rng: random.Random, settlers: str, monkeypatch: pytest.MonkeyPatch
@@ -423,6 +426,7 @@ def test_prunes_that_were_overtaken_by_a_write_change_nothing(seed: int) -> None
 # --- the log --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_log_that_is_full_leaves_conflicts_open(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_bytes=10))
     assert answer(cluster) == b"A"
@@ -431,6 +435,7 @@ def test_a_log_that_is_full_leaves_conflicts_open(seed: int) -> None:
     assert all(settling_of(cluster, node).settled == 0 for node in owners)
 
 
+@pytest.mark.slow
 def test_entries_outlive_their_node_and_are_purged_in_their_time(seed: int) -> None:
     cluster, owners = conflicted(seed, limits=Limits(conflict_log_ms=120_000))
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -443,6 +448,7 @@ def test_entries_outlive_their_node_and_are_purged_in_their_time(seed: int) -> N
     assert not any(logged(cluster).values())
 
 
+@pytest.mark.slow
 def test_the_log_outlives_all_nodes_that_wrote_it(seed: int) -> None:
     cluster, owners = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))

@@ -98,6 +98,7 @@ def test_a_node_that_is_gone_for_good_is_replaced(seed: int) -> None:
     assert_owners_hold(cluster, topology)
 
 
+@pytest.mark.slow
 def test_a_removed_node_leaves_once_others_have_what_it_held(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))
@@ -108,6 +109,7 @@ def test_a_removed_node_leaves_once_others_have_what_it_held(seed: int) -> None:
     assert_owners_hold(cluster, topology)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [2, 4])
 def test_a_node_that_dies_meanwhile_holds_nobody_up_for_good(seed: int, victim: int) -> None:
     cluster = cluster_of(seed)

@@ -32,6 +32,7 @@ FAULTS: dict[str, tuple[Act, Act]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_operation_takes_long_while_copies_move_and_a_node_is_away(
     seed: int, fault: str

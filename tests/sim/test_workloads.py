@@ -44,6 +44,7 @@ def item(name: str, kind: str, client: int = 0) -> Operation:
     return Operation(id=name, at_us=0, client=client, kind=kind, keyspace="default", key="k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_every_kind_ends_well_in_a_cluster_that_is_well(seed: int, kind: str) -> None:
     cluster, workloads = workloads_of(seed)

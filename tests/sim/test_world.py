@@ -48,6 +48,7 @@ def unproven(cluster: Cluster, node: NodeNumber) -> int:
     return len(life.replica.proving.unproven)
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process(seed: int) -> None:
     traces = set()
     for hash_seed in ("0", "4242"):
@@ -223,6 +224,7 @@ def test_a_node_without_room_waits_and_goes_on(seed: int) -> None:
     assert holds(cluster, a, b"v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["is_exhausted", "is_stalled"])
 def test_a_node_that_can_store_nothing_holds_up_nobody(seed: int, trouble: str) -> None:
     cluster = cluster_of(seed)

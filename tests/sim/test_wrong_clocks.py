@@ -29,6 +29,7 @@ def have_a_wrong_clock(cluster: Cluster, node: NodeNumber, *, is_cut: bool, us: 
     cluster.hosts[node].set_clock(0)
 
 
+@pytest.mark.slow
 @cut_or_not
 @pytest.mark.parametrize("owner", [0, 1, 2])
 def test_a_clock_that_jumps_ahead_expires_nothing_for_the_others(
@@ -44,6 +45,7 @@ def test_a_clock_that_jumps_ahead_expires_nothing_for_the_others(
     assert (read.outcome, read.value) == (OK, b"v")
 
 
+@pytest.mark.slow
 @cut_or_not
 def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default"))
@@ -57,6 +59,7 @@ def test_a_clock_that_jumps_ahead_purges_no_conflict_log(seed: int, is_cut: bool
     assert cluster.hosts[a].entries()
 
 
+@pytest.mark.slow
 @cut_or_not
 def test_a_clock_that_was_set_right_judges_expiry_rightly(seed: int, is_cut: bool) -> None:
     cluster = cluster_of(seed)
@@ -73,6 +76,7 @@ def test_a_clock_that_was_set_right_judges_expiry_rightly(seed: int, is_cut: boo
     assert (read.outcome, read.value) == (OK, b"v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [30_000, 300_000, YEAR_MS])
 def test_what_expires_soon_is_there_until_then_though_another_node_is_ahead(
     seed: int, ahead_ms: int
@@ -90,6 +94,7 @@ def test_what_expires_soon_is_there_until_then_though_another_node_is_ahead(
         cluster.run(5 * S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("patience_s", [28, 200])
 @pytest.mark.parametrize(
     ("clock_ms", "lag_ms"), [(40_000, 0), (0, 40_000)], ids=["a node ahead", "a client behind"]

@@ -1,8 +1,9 @@
 """`python -m tests.soak [JOB ...]`: the same claims as in CI, tried as hard as they deserve.
 
 Each job is a pytest run with full figures (tests/support/scale.py) or thorough search, or random
-plans of the simulator on all processors, each under a seed of its own. A job that fails prints its
-output with its seed, and the exit status is 1.
+plans of the simulator on all processors, each under a fresh seed, which also decides the order of
+the tests. KVNODE_SEED gives the first seed instead. A job that fails prints its output with its
+seed, and the exit status is 1.
 What tests measured (tests/support/figures.py) is printed too, also if they fail. The last lines are
 a table of all. Its test file is tests/unit/test_soak.py.
 """
@@ -53,7 +54,7 @@ MUTANTS = "tests/sim/test_mutants.py"
 RETURNING = "tests/cluster/test_returning.py"
 ROLLING = "test_faults_in_turn_cost_no_operation_and_no_data"
 JOBS = (
-    Job("main job", ("tests/cluster/test_main_job.py",)),
+    Job("main job", ("tests/cluster/test_main_job.py", "tests/cluster/test_readme.py")),
     Job("readiness", (f"{COMMAND}::test_five_nodes_get_ready_and_up_tells_after_how_long",)),
     Job("model", ("tests/cluster/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
     Job("crashes and power cuts", ("tests/cluster/test_crash.py",)),
@@ -69,6 +70,10 @@ JOBS = (
     _rolling("rolling ring", "ring"),
     _rolling("rolling one-way cut", "cut"),
     Job("changes", ("tests/cluster/test_growing.py",)),
+    Job("time bounds", (
+        "tests/cluster/test_dead_node.py", "tests/cluster/test_direct.py",
+        "tests/cluster/test_liveness.py", "tests/unit/client/test_closing.py",
+    )),
     Job("one-way cut", ("tests/cluster/test_cut_off.py",)),
     Job("listing", ("tests/cluster/test_reading_all.py",)),
     Job("large collection", ("tests/cluster/test_thresholds.py",)),
@@ -86,6 +91,7 @@ JOBS = (
     Job("absence", (f"{RETURNING}::test_after_an_absence_all_owners_are_equal_again",)),
     # The short forms, as in CI: what takes long there has a job of its own.
     Job("every test on real processes", ("tests/cluster",), runs=3, settings={VARIABLE: "0"}),
+    Job("unit tests", ("tests/unit",), runs=3, settings={VARIABLE: "0"}),
     Job("simulated clusters", ("tests/sim",), runs=5),
     Job("simulated hours", hours=50),
     Job("mutants", (f"{MUTANTS}::test_the_mutant_is_found",), settings={"KVNODE_MUTANTS": "all"}),
@@ -148,7 +154,7 @@ def _command(job: Job, data: Path, seed: int) -> list[str]:
     tests = (f"--timeout={TIMEOUT_S}", *job.tests)
     if job.is_measured:
         return branches.command(tests, data)
-    return [sys.executable, "-m", "pytest", "-q", *tests]
+    return [sys.executable, "-m", "pytest", "-q", "--shuffle", *tests]
 
 
 def main(words: Sequence[str] | None = None) -> int:

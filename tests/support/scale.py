@@ -7,6 +7,7 @@ long, for a machine that is not free for so long. Its test file is tests/unit/te
 
 from __future__ import annotations
 
+import math
 import os
 
 VARIABLE = "KVNODE_SOAK"
@@ -28,3 +29,23 @@ def lasting(ci_s: int, *, soak_s: int) -> int:
     """Return for how many seconds to try: as `scaled`, or that share of the full figure."""
     full_s = scaled(ci_s, soak=soak_s)
     return max(ci_s, round(full_s * float(os.environ.get(SHARE, "1"))))
+
+
+def soak_bound(
+    what: str, measured: float, *, at_least: float = -math.inf, at_most: float = math.inf
+) -> None:
+    """Assert a bound that depends on the speed of the machine, but only in a soak.
+
+    Use it for every latency, duration and rate. CI may run on a busy machine, where such a bound
+    would fail by chance; the soak expects an idle one. A test that calls this must belong to a job
+    in tests/soak/__main__.py.
+
+    Args:
+        what: the measured quantity and its unit, for the failure message.
+        measured: its value.
+        at_least: the lowest acceptable value.
+        at_most: the highest acceptable value.
+    """
+    if is_soak():
+        assert measured >= at_least, f"{what}: {measured:g} is below {at_least:g}"
+        assert measured <= at_most, f"{what}: {measured:g} is above {at_most:g}"

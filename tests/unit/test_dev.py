@@ -159,29 +159,60 @@ def ending(clone: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None
     return give
 
 
+def run_test_verb(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], *args: str
+) -> tuple[object, list[str]]:
+    """Run `dev.py test ARGS` with fake tools; return its exit code and the commands it ran."""
+    monkeypatch.setattr(dev, "setup", lambda kind: None)
+    monkeypatch.chdir(ROOT)  # restored afterwards, like the variable below
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    with pytest.raises(SystemExit) as over:
+        dev.test(list(args))
+    lines = capfd.readouterr().out.splitlines()
+    return over.value.code, [line for line in lines if not line.startswith("-- ")]
+
+
+@pytest.mark.parametrize(
+    ("args", "has_checks", "selection"),
+    [
+        ((), True, "-m not slow "),
+        (("--slow",), False, "-m slow "),
+        (("--all",), True, ""),
+        (("--quick", "--shuffle"), True, "-m not slow --shuffle "),
+    ],
+)
+def test_a_tier_runs_its_cluster_tests_alone_and_then_all_its_other_tests(
+    ending, monkeypatch, capfd, args: tuple[str, ...], has_checks: bool, selection: str
+) -> None:
+    ending("")
+    status, (*checks, clusters, others) = run_test_verb(monkeypatch, capfd, *args)
+    assert status == 0
+    assert checks == [f"{tool} {' '.join(rest)}" for _, tool, *rest in dev.CHECKS if has_checks]
+    assert clusters == f"python -m pytest {selection}tests/cluster"
+    assert others == f"python -m pytest {selection}{' '.join(dev.PARALLEL)} --ignore=tests/cluster"
+
+
 @pytest.mark.parametrize(
     ("how", "status"),
     [
-        ("", 0),
-        ("*--ignore*) exit 3;;", 3),
-        ("*2?tests/cluster) exit 3;;", "dev.py: tests of clusters failed, with status 3"),
+        ("*--ignore*) exit 1;;", "dev.py: other tests failed; see above"),
+        ("*slow?tests/cluster) exit 1;;", "dev.py: tests of real clusters failed; see above"),
+        ("*--ignore*) exit 5;;", 0),
+        ("*pytest*) exit 5;;", "dev.py: no test was selected"),
     ],
 )
-def test_every_test_runs_once_and_a_failure_anywhere_is_one(
-    ending: Callable[[str], None], capfd: pytest.CaptureFixture[str], how: str, status: int | str
+def test_both_parts_run_and_a_failure_in_either_fails_the_run(
+    ending, monkeypatch, capfd, how: str, status: int | str
 ) -> None:
     ending(how)
-    assert dev.test_all() == status
-    said = [line for line in capfd.readouterr().out.splitlines() if "pytest" in line]
-    assert [line.rpartition(" ")[2] for line in said] == [dev.CLUSTERS, f"--ignore={dev.CLUSTERS}"]
-    assert (ROOT / dev.CLUSTERS).is_dir()
+    code, commands = run_test_verb(monkeypatch, capfd)
+    assert code == status
+    assert sum("pytest" in command for command in commands) == 2
 
 
-def test_when_a_check_fails_no_test_goes_on(ending: Callable[[str], None]) -> None:
-    ending("*pytest*) exec sleep 60;; check*) exit 3;;")
-    with pytest.raises(SystemExit) as over:
-        dev.test_all()
-    assert over.value.code == 3
+def test_no_test_runs_after_a_check_has_failed(ending, monkeypatch, capfd) -> None:
+    ending("check*) exit 3;;")
+    assert run_test_verb(monkeypatch, capfd) == (3, ["ruff check ."])
 
 
 def test_nodes_that_tests_start_may_keep_their_bytecode(ran: list[tuple[str, ...]]) -> None:

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.needs import VARIABLE, is_promised
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 CONFTEST = """
 import os

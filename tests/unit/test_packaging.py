@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {"kvnode": "kvnode", "kvclient": "client/kvclient", "kvproto": "proto/kvproto"}
 

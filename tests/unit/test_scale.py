@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.scale import SHARE, VARIABLE, lasting, scaled
+from tests.support.scale import SHARE, VARIABLE, lasting, scaled, soak_bound
 
 
 @pytest.mark.parametrize(("setting", "times"), [(None, 2), ("", 2), ("0", 2), ("1", 9)])
@@ -27,3 +27,15 @@ def test_a_share_shortens_a_soak_and_never_below_what_ci_does(
     monkeypatch.setenv(VARIABLE, setting)
     monkeypatch.setenv(SHARE, share)
     assert lasting(6, soak_s=600) == seconds
+
+
+@pytest.mark.parametrize(("measured", "error"), [(0.5, "0.5 is below 1"), (3, "3 is above 2")])
+def test_a_time_bound_is_enforced_only_in_a_soak(
+    monkeypatch: pytest.MonkeyPatch, measured: float, error: str
+) -> None:
+    monkeypatch.setenv(VARIABLE, "0")
+    soak_bound("seconds", measured, at_least=1, at_most=2)
+    monkeypatch.setenv(VARIABLE, "1")
+    soak_bound("seconds", 1.5, at_least=1, at_most=2)
+    with pytest.raises(AssertionError, match=f"seconds: {error}"):
+        soak_bound("seconds", measured, at_least=1, at_most=2)

@@ -59,10 +59,32 @@ def drawn(output: str) -> list[str]:
     return [line for line in output.splitlines() if line.startswith("E       assert (")]
 
 
+@pytest.mark.slow
 def test_the_seed_decides_what_hypothesis_draws_and_a_failure_prints_it(tmp_path: Path) -> None:
     first, again, other = (probe(tmp_path, seed=seed) for seed in (7, 7, 8))
     assert drawn(first) == drawn(again) != drawn(other)
     assert "KVNODE_SEED=7 pytest 'test_probe.py::test_fails'" in first
+
+
+@pytest.mark.slow
+def test_shuffling_follows_the_seed_and_keeps_the_tests_of_a_file_together(tmp_path: Path) -> None:
+    for file in "ab":
+        text = "".join(f"def test_{number}(): ...\n" for number in range(10))
+        (tmp_path / f"test_{file}.py").write_text(text)
+
+    def order(seed: int, *paths: str) -> list[str]:
+        here = (*ALONE, "-c", "/dev/null", "--rootdir", str(tmp_path))
+        done = subprocess.run(
+            [sys.executable, "-m", "pytest", *here, "--shuffle", "--collect-only", "-q", *paths],
+            cwd=tmp_path, capture_output=True, text=True, check=True,
+            env=os.environ | {"KVNODE_SEED": str(seed), "PYTHONPATH": str(seeds.ROOT)},
+        )  # fmt: skip
+        return [line for line in done.stdout.splitlines() if "::" in line]
+
+    first, other = order(7, "."), order(8, ".")
+    assert first != other
+    assert sorted(first) == sorted(other)
+    assert order(7, "test_a.py") in (first[:10], first[10:])
 
 
 HEARS = """
@@ -74,6 +96,7 @@ def test_what_tests_start_hears_every_signal():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spread", [(), ("-p", "xdist", "-n1")])
 def test_under_nohup_and_in_the_background_what_tests_start_hears_signals(
     tmp_path: Path, spread: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""The second tier runs what it names, and says so when it fails."""
+"""The soak runs what it names, and says so when it fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ import pytest
 
 from tests.soak import __main__ as soak
 from tests.soak import branches
-from tests.support.scale import SHARE
+from tests.support import seeds
+from tests.support.scale import SHARE, VARIABLE
+
+pytestmark = pytest.mark.slow
 
 GOOD = """
 import os
@@ -30,8 +33,9 @@ def test_it() -> None:
 
 @pytest.fixture(autouse=True)
 def _lean(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Spare planted tests the plugins that they have no use for: their imports take longest."""
-    monkeypatch.setenv("PYTEST_ADDOPTS", "--disable-plugin-autoload -p timeout")
+    """Give planted tests this project's options, and only the plugins that those need."""
+    plugins = "-p timeout -p hypothesispytest -p tests.conftest"
+    monkeypatch.setenv("PYTEST_ADDOPTS", f"--disable-plugin-autoload {plugins}")
 
 
 def job(tmp_path: Path, text: str) -> soak.Job:
@@ -83,6 +87,32 @@ def test_every_job_names_tests_that_exist() -> None:
         assert (soak.ROOT / path).exists(), test
         if name:
             assert f"def {name.partition('[')[0]}(" in (soak.ROOT / path).read_text(), test
+
+
+def test_every_file_with_a_time_bound_is_in_a_job_that_enforces_it() -> None:
+    enforcing = [one for one in soak.JOBS if one.settings.get(VARIABLE) != "0"]
+    named = tuple(test.partition("::")[0] for one in enforcing for test in one.tests)
+    bounded = {
+        str(path.relative_to(soak.ROOT))
+        for path in (soak.ROOT / "tests").rglob("test_*.py")
+        if "soak_bound(" in path.read_text()
+    } - {"tests/unit/test_scale.py", "tests/unit/test_soak.py"}
+    assert bounded
+    assert [path for path in sorted(bounded) if not path.startswith(named)] == []
+
+
+def test_each_soak_explores_with_a_fresh_seed_unless_one_is_given(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    used: list[int] = []
+    monkeypatch.setenv(SHARE, "1")  # restored afterwards
+    monkeypatch.setattr(soak, "run", lambda _, seed: used.append(seed) or soak.Result("", 0, ()))
+    monkeypatch.setattr(seeds, "fresh", lambda: 500)
+    monkeypatch.delenv(seeds.VARIABLE, raising=False)
+    soak.main(["laws", "--runs", "2"])
+    monkeypatch.setenv(seeds.VARIABLE, "7")
+    soak.main(["laws", "--runs", "2"])
+    assert used == [500, 501, 7, 8]
 
 
 # ---- branches -----------------------------------------------------------------------------------

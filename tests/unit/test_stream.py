@@ -314,7 +314,7 @@ def test_a_question_that_is_not_answered_is_given_up(run: Callable[[Act], None])
     async def act() -> None:
         async with parrot(SETTINGS) as (address, _):
             with pytest.raises(Unanswered) as caught:
-                await ask(address, "/test/Answer", b"ab", timeout_s=0.05)
+                await ask(address, "/test/Answer", b"ab", timeout_s=1)
             assert caught.value.status.code == Code.DEADLINE_EXCEEDED
         async with served(take) as (address, _):
             with pytest.raises(StreamEnded, match="without an answer"):

@@ -1,6 +1,6 @@
 """What a node tells clients: plain tuples, which the codec makes columns of.
 
-Tests: tests/unit/core/clients/test_results.py. Left out: what clients ask, and all that nodes say
+Left out: what clients ask, and all that nodes say
 to one another (kvnode.core.messages).
 """
 

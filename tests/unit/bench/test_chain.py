@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from bench.target import Wanted, starter
 from kvnode.bench import workers
 from kvnode.bench.workers import Generator
 from tests.unit.bench.builders import a_job
+
+pytestmark = pytest.mark.slow
 
 
 def test_two_processes_pass_on_what_is_put_and_asked_for_and_go(tmp_path: Path) -> None:

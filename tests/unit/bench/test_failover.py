@@ -18,6 +18,8 @@ from kvnode.bench.workers import Figures
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
 
+pytestmark = pytest.mark.slow
+
 PLAN = Plan(rate=100.0, seconds=30.0, kill_after_s=0.01, in_flight=64, keys=50, seed=1)
 
 

@@ -17,6 +17,8 @@ from bench.peers.own_redis import RedisBenchmark
 from bench.target import BenchError, Target
 from tests.unit.bench.builders import a_job
 
+pytestmark = pytest.mark.slow
+
 
 class Noted:
     """A program that says what it is told to; it does 500 operations a second."""

@@ -14,6 +14,8 @@ import kvclient
 from bench import starting
 from bench.target import BenchError
 
+pytestmark = pytest.mark.slow
+
 FIGURES = {"nodes": 5, "first_put_s": 1.5, "up_s": 1.25, "idle_mib": 60.0}
 
 

@@ -15,6 +15,8 @@ from kvnode.bench.workers import Generator, WorkerDied
 from tests.unit.bench.builders import a_job
 from tests.unit.bench.memory import Memory
 
+pytestmark = pytest.mark.slow
+
 IN_MEMORY = "tests.unit.bench.memory:connect"
 
 

@@ -35,6 +35,7 @@ def loaded(job: Job) -> list[Step]:
     return first(Job(**(job.to_json() | {"is_load": True})), 10**9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_the_same_seed_gives_the_same_operations_byte_for_byte(name: str) -> None:
     assert first(a_job(name)) == first(a_job(name))

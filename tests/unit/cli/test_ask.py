@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 from kvnode.cli import ask
@@ -12,18 +12,26 @@ from tests.support.nodes import free_base
 from tests.unit.cli.fakes import FakeNode
 
 
-def test_those_that_live_answer_and_the_others_cost_one_time_out() -> None:
+def test_live_nodes_answer_beside_dead_and_silent_ones() -> None:
     status = kv_pb2.Status(node="n1", pid=7)
-    with FakeNode(status) as node, ExitStack() as open_:
-        deaf = [open_.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
+    with FakeNode(status) as node, socket.create_server(("127.0.0.1", 0)) as deaf:
+        silent, dead = f"127.0.0.1:{deaf.getsockname()[1]}", f"127.0.0.1:{free_base(1)}"
+        answers = ask.statuses([node.address, silent, dead])
+    assert answers[node.address] == status
+    assert answers[dead] == ask.REFUSED
+    assert answers[silent] in (ask.SILENT, ask.REFUSED)
+
+
+def test_all_nodes_are_asked_at_once_so_silent_ones_cost_one_timeout() -> None:
+    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
+        deaf = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
         silent = [f"127.0.0.1:{each.getsockname()[1]}" for each in deaf]
-        dead = f"127.0.0.1:{free_base(1)}"
-        began = time.monotonic()
-        answers = ask.statuses([node.address, *silent, dead])
-        assert time.monotonic() - began < len(silent) * ask.ANSWER_S
-        assert answers[node.address] == status
-        assert answers[dead] == ask.REFUSED
-        assert {answers[each] for each in silent} <= {ask.SILENT, ask.REFUSED}
+        request, parse = kv_pb2.GetStatusRequest(), kv_pb2.Status.FromString
+        asking = thread.submit(ask.ask_all, silent, "GetStatus", request, parse, timeout_s=3_600)
+        for each in deaf:  # every node is called before any has answered or timed out
+            each.settimeout(60)
+            stack.enter_context(each.accept()[0])
+    assert list(asking.result()) == silent
 
 
 def test_the_newest_topology_wins() -> None:

@@ -179,7 +179,7 @@ def test_every_operation_of_a_batch_ends_by_the_deadline(cluster: FakeCluster) -
     async def body(db: kvclient.AsyncClient) -> None:
         pairs = [(f"k{number}", b"v") for number in range(100)]
         with pytest.raises(kvclient.PartialFailure) as caught:
-            await db.put_many(pairs, timeout=0.2)
+            await db.put_many(pairs, timeout=1.0)
         outcomes = {error.outcome for error in caught.value.errors.values()}
         assert len(caught.value.errors) == 100
         assert outcomes == {"uncertain", "not applied"}
@@ -272,6 +272,7 @@ loop.run_until_complete(db.close())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values", [[], [b"child's"]], ids=["ends", "connects anew"])
 def test_a_forked_child_leaves_the_connection_to_its_parent(values: list[bytes]) -> None:
     with closing(FakeCluster(1)) as cluster:

@@ -79,13 +79,13 @@ def test_batches_return_results_in_order(db: kvclient.Client) -> None:
 
 
 def test_a_batch_may_take_longer_than_any_of_its_keys(cluster: FakeCluster) -> None:
-    cluster.script(lambda row: time.sleep(0.01))
+    cluster.script(lambda row: time.sleep(0.04))
     keys = [f"k{number}" for number in range(60)]
-    with kvclient.Client(cluster.seeds, timeout=0.4, bounds=Bounds(batch_in_flight=2)) as db:
+    with kvclient.Client(cluster.seeds, timeout=1.6, bounds=Bounds(batch_in_flight=2)) as db:
         began = time.monotonic()
         db.put_many((key, key.encode()) for key in keys)
         assert db.get_many(iter(keys)) == [key.encode() for key in keys]
-        assert time.monotonic() - began > 2 * 0.4
+        assert time.monotonic() - began > 2 * 1.6
         with pytest.raises(kvclient.PartialFailure):
             db.put_many([(key, b"") for key in keys], timeout=0.1)
 

@@ -19,6 +19,7 @@ import kvclient
 from kvclient import _thread
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
+from tests.support.scale import soak_bound
 from tests.unit.client.fakes import (
     FakeCluster,
     Hold,
@@ -94,7 +95,7 @@ def test_a_batch_under_way_ends_when_another_thread_closes(cluster: FakeCluster)
         cluster.wait_for(lambda: len(cluster.received) == 10)
         client.close()
         with pytest.raises(kvclient.PartialFailure, match=r"50 of 50 keys.*closed"):
-            getting.result(3)
+            getting.result(60)
 
 
 def test_what_a_batch_has_yet_to_begin_when_its_client_is_closed_ends_too(
@@ -296,7 +297,8 @@ def test_what_a_program_saves_at_its_very_end_is_saved(cluster: FakeCluster, clo
 def test_what_comes_after_the_end_is_refused_and_not_waited_for(cluster: FakeCluster) -> None:
     began = time.monotonic()
     assert run_program(DELETED.format(seeds=cluster.seeds)) == (0, "too late: True\n", "")
-    assert time.monotonic() - began < kvclient.aio.DEFAULT_TIMEOUT_S + _thread.GRACE_S
+    a_timeout_s = kvclient.aio.DEFAULT_TIMEOUT_S + _thread.GRACE_S
+    soak_bound("seconds until the program ends", time.monotonic() - began, at_most=a_timeout_s)
 
 
 CONNECTING = """

@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from kvclient import _thread, asking
+from tests.support.nodes import free_base
 from tests.unit.client.fakes import (
     EPOCH_HLC,
     FakeCluster,
@@ -56,8 +57,15 @@ def test_without_a_node_that_trusts_its_clock_there_is_no_client(cluster: FakeCl
         kvclient.Client(cluster.seeds, timeout=3.0)  # each has answered by then
 
 
-def test_no_seed_that_answers_is_unavailable_and_says_what_was_tried() -> None:
-    seeds = ["127.0.0.1:1", "127.0.0.1:2", "no.host.is.named.so.invalid:3"]
+def test_no_seed_that_answers_is_unavailable_and_says_what_was_tried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def unknown(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)  # a real resolver may take seconds
+    port = free_base(2)
+    seeds = [f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", "no.host.is.named.so.invalid:3"]
     with pytest.raises(kvclient.Unavailable) as caught:
         kvclient.Client(seeds, timeout=1.0)
     assert [reply.node for reply in caught.value.replies] == seeds

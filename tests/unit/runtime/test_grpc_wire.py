@@ -112,6 +112,7 @@ def test_handlers_take_and_give_bare_bytes() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
     """From 1,000 on gRPC cancelled some at random, and all past 3,000."""
 

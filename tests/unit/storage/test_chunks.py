@@ -253,6 +253,7 @@ def cut(path: Path) -> tuple[Path, int, int]:
     return log, synced, log.stat().st_size
 
 
+@pytest.mark.slow
 def test_wherever_a_crash_cuts_the_log_a_record_is_the_old_one_or_the_new(
     cut: tuple[Path, int, int], tmp_path: Path
 ) -> None:
@@ -272,6 +273,7 @@ def test_wherever_a_crash_cuts_the_log_a_record_is_the_old_one_or_the_new(
     assert seen == [{b"a": LARGE}, {b"a": OTHER}, {b"a": OTHER, b"b": b"behind"}]
 
 
+@pytest.mark.slow
 def test_replaced_chunks_give_their_room_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

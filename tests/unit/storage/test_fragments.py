@@ -42,6 +42,7 @@ def headers(file: Path) -> Iterator[int]:
         at += HEADER_BYTES + int.from_bytes(content[at : at + 2], "little")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
 def test_an_opening_comes_back_and_tells_whichever_header_is_wrong(
     store: Path, pattern: str

@@ -226,6 +226,7 @@ def test_on_another_disk_it_is_rebuilt_again_as_the_refusal_says(path: Path) -> 
     assert held(other / path.name) == pairs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", range(6))
 def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     path: Path, monkeypatch: pytest.MonkeyPatch, step: int
@@ -339,6 +340,7 @@ def spoil(folder: Path, chance: random.Random) -> str:
     return f"{file.name} flipped at {at}"
 
 
+@pytest.mark.slow
 def test_no_single_damage_yields_a_wrong_byte_or_an_absence_that_is_not_told(
     tmp_path: Path, rng: random.Random
 ) -> None:

@@ -57,7 +57,7 @@ def test_stopping_is_graceful_and_kills_only_those_that_do_not_obey(cluster: Loc
     cluster.start(cluster.nodes)
     assert ready(cluster) == {}
     pids = cluster.pids()
-    assert cluster.stop(timeout_s=1) == 1
+    assert cluster.stop(timeout_s=5) == 1
     assert cluster.running() == ()
     assert [cluster.exit_status(pid) for pid in pids.values() if pid] == [0, 0, -signal.SIGKILL]
 

@@ -59,7 +59,7 @@ def test_a_zombie_is_dead() -> None:
     assert seen is not None
     assert seen.is_alive()
     assert seen.send(signal.SIGKILL)
-    assert seen.wait(5)  # not reaped yet: that comes below
+    assert seen.wait(60)  # not reaped yet: that comes below
     child.communicate()
     assert not seen.send(signal.SIGTERM)
 
@@ -118,5 +118,7 @@ def test_a_missing_or_senseless_file_names_no_process(tmp_path: Path) -> None:
 def test_ps_tells_a_life_from_another_where_there_is_no_proc() -> None:
     mine = process._seen_by_ps(os.getpid())
     assert mine is not None
-    assert mine == process._seen_by_ps(os.getpid())
+    again = process._seen_by_ps(os.getpid())
+    assert again is not None
+    assert again.born == mine.born  # the state alternates between running and sleeping
     assert process._seen_by_ps(2**22 + 1) is None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -30,11 +29,9 @@ def test_seeds_win_over_the_folder(cluster: LocalCluster) -> None:
 def test_no_server_is_told_at_once_with_how_to_start_one(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(target, "_PROBE_S", 60.0)
-    began = time.monotonic()
+    monkeypatch.setattr(target, "_PROBE_S", 3_600.0)  # waiting for an answer times the test out
     with pytest.raises(CommandError) as caught:
         target.reachable(arguments("--data", cluster.directory))
-    assert time.monotonic() - began < 30, "it has waited for an answer"
     first = cluster.addresses[0]
     assert str(caught.value).startswith(f"no node answers at {first}, ")
     assert str(caught.value).endswith(f"`kvnode up --data {cluster.directory}` starts the cluster")
@@ -44,7 +41,7 @@ def test_one_listening_seed_is_enough() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         live = f"127.0.0.1:{server.getsockname()[1]}"
         dead = f"127.0.0.1:{free_base(1)}"
-        assert target.is_anyone_there([dead, "no.such.host.invalid:1", live], timeout_s=5)
+        assert target.is_anyone_there([dead, "no..such.host:1", live], timeout_s=5)
         assert not target.is_anyone_there([dead], timeout_s=5)
 
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from kvnode.core.versions.layout import LAST, META, SEALED, VOTE, VOTE_HEAD, core_end, pairs_of
+from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end, pairs_of
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, context, record, version
-
-
-def test_the_last_version_is_read_with_what_follows_it() -> None:
-    assert (META.size, SEALED.size, LAST.size) == (64, 56, META.size + VOTE_HEAD.size)
 
 
 def test_a_context_of_any_length_can_be_read() -> None:

@@ -43,7 +43,7 @@ def test_an_empty_folder_means_no_fault(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert faults is not None
     faults.look()
     assert faults.sync_delay_s == 0
-    assert abs(wall_ms() - time.time_ns() // 1_000_000) < 1_000
+    assert time.time_ns() // 1_000_000 <= wall_ms() <= time.time_ns() // 1_000_000
 
 
 def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -> None:
@@ -51,12 +51,12 @@ def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -
     (tmp_path / "clock_offset_ms").write_text("300000\n")
     (tmp_path / "sync_delay_ms").write_text("20")
     faults.look()
-    assert wall_ms() > time.time_ns() // 1_000_000 + 299_000
+    assert time.time_ns() // 1_000_000 + 300_000 <= wall_ms()
     assert faults.sync_delay_s == 0.02
     (tmp_path / "clock_offset_ms").write_text("0")
     (tmp_path / "sync_delay_ms").unlink()
     faults.look()
-    assert abs(wall_ms() - time.time_ns() // 1_000_000) < 1_000
+    assert time.time_ns() // 1_000_000 <= wall_ms() <= time.time_ns() // 1_000_000
     assert faults.sync_delay_s == 0
 
 
