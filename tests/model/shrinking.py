@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from tests.model.steps.base import Step
+from tests.model.steps.keyspaces import CreateKeyspace
+from tests.model.values import LARGE_COLLECTION as LARGE
 
 Reproduce = Callable[[list[Step]], list[Step] | None]
 """Runs steps. If they fail in the same way, returns those that ran; otherwise None."""
@@ -45,8 +47,12 @@ def shrink(
 
 
 def _guesses() -> Iterator[Callable[[list[Step]], list[Step]]]:
-    """Yield filters that often keep a failure: the last steps, one key's steps, and all writes."""
-    yield lambda steps: steps[-8:]
+    """Yield filters that often keep a failure.
+
+    They keep the last steps, the steps on the large collection, one key's steps, and all writes.
+    """
+    yield lambda steps: [s for s in steps[:-8] if isinstance(s, CreateKeyspace)] + steps[-8:]
+    yield lambda steps: [s for s in steps if getattr(s, "collection", LARGE) == LARGE]
     for name in ("keyspace", "collection", "key"):
         yield lambda steps, name=name: _sharing(steps, name)
     yield lambda steps: [step for step in steps[:-1] if not step.is_read] + steps[-1:]

@@ -189,6 +189,12 @@ def export_while_steps_run(rng, layout):
 
 
 @scenario()
+def load_while_steps_run(rng, layout):
+    sizes = rng.sample(_FILE_SIZES, 4)
+    return Load(keyspace=draw_keyspace(rng, layout), tag=values.draw_tag(rng), sizes=sizes)
+
+
+@scenario()
 def load_and_save(rng, layout):
     keyspace = draw_keyspace(rng, layout)
     load = Load(keyspace=keyspace, tag=values.draw_tag(rng), sizes=rng.sample(_FILE_SIZES, 4))
@@ -197,8 +203,6 @@ def load_and_save(rng, layout):
     layout.recent_keys += [
         {"client": "a", "keyspace": keyspace, "collection": "", "key": key} for key in values.FILES
     ]
-    if rng.random() < 0.3:
-        return load
     return [load, *draw_ending(rng, may_continue=False), Save(keyspace=keyspace), *draw_ending(rng)]
 
 

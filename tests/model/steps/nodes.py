@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import time
 
+from kvclient.testing.process import until
 from tests.model import values
 from tests.model.audit import audit
 from tests.model.reference.layout import FOUNDERS, NODES
@@ -13,6 +14,7 @@ from tests.model.steps.collections import Range
 from tests.model.steps.counters import Increment
 from tests.model.steps.jobs import FinishCommand
 from tests.model.steps.keys import Delete, Get, Put, PutMany, Touch, Update
+from tests.model.world import WAIT_S
 
 _CHANGE_S = 3_600.0
 """A change waits while nodes are away. Converge limits the time after they are back."""
@@ -26,6 +28,14 @@ def _can_fail(layout, node):
         and len(layout.impaired | {node}) <= 2
         and layout.command_survives(node)
     )
+
+
+def _expect_empty_store(world, node):
+    """Accept the errors that a node causes when it starts without the data that it once had."""
+    world.health.expect(node, "store_is_new ", "store_is_older ")
+    for newer in set(NODES) - set(FOUNDERS):
+        # The node knows only its cluster.toml until it has heard from a member.
+        world.health.expect(newer, f"peer_refused peer={node} why={newer!r} is no member")
 
 
 @step()
@@ -97,7 +107,7 @@ class Wipe(Step):
 
     def run(self, world):
         world.model.disturb()
-        world.health.expect(self.node, "store_is_new ", "store_is_older ")
+        _expect_empty_store(world, self.node)
         world.cluster.wipe(self.node)
         world.cluster.start(self.node)
 
@@ -154,10 +164,11 @@ class ChangeMembers(Step):
         if self.is_lost:
             world.cluster.kill(self.leaving)
         if self.joining:
+            _expect_empty_store(world, self.joining)  # It may have been a member before.
             # The node starts before it is added, and the log asks the operator to add it.
             waits = f"why={self.joining} is no member of cluster"
             world.health.expect(self.joining, f"alarm apart {waits}")
-            for member in world.layout.members:
+            for member in NODES:
                 world.health.expect(member, f"peer_refused peer={self.joining} {waits}")
                 refused = f"peer_refused peer={member} why={self.joining!r} is no member"
                 world.health.expect(self.joining, refused)
@@ -165,6 +176,11 @@ class ChangeMembers(Step):
         words = [verb, self.leaving, self.joining, "--lost" if self.is_lost else None]
         change = world.cluster.async_change(" ".join(filter(None, words)), _CHANGE_S)
         world.change = world.loop.submit(change)
+        if self.joining:
+            # Until the kit has started it, the end of its earlier process would look like a crash.
+            until(
+                lambda: world.cluster.pid(self.joining), WAIT_S, f"{self.joining} has not started"
+            )
 
     def update_layout(self, layout):
         layout.joining, layout.leaving = self.joining, self.leaving
@@ -232,14 +248,15 @@ def quorum_is_lost(rng, layout):
 def large_collection_misses_writes(rng, layout):
     """A node misses a few writes to a large collection, which anti-entropy must then find."""
     keyspace = draw_keyspace(rng, layout)
-    if not layout.is_writable(keyspace) or layout.keyspaces[keyspace].tolerance < 1:
+    settings = layout.keyspaces[keyspace]
+    if settings.tolerance < 1 or settings.ttl == values.SHORT_TTL_S:
         return None
     place = {"keyspace": keyspace, "collection": values.LARGE_COLLECTION}
     layout.recent_keys.append({**place, "client": "a", "key": "k0"})
     count = min(layout.collection_max, rng.choice((5_000, 5_000, 5_000, 12_000, 30_000)))
     node = rng.choice(layout.members)
     return [
-        *([Converge()] if layout.impaired or layout.is_moving else []),
+        *([Converge()] if layout.impaired or layout.is_moving or layout.claim else []),
         PutMany(**place, count=count, tag=values.draw_tag(rng)),
         Kill(node=node),
         PutMany(**place, first=count // 2, count=50, stride=count // 90, tag=values.draw_tag(rng)),

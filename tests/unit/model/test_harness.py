@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter
 from pathlib import Path
@@ -35,6 +36,12 @@ def test_a_seed_determines_its_steps():
 def test_a_few_seeds_use_every_type_of_step():
     used = {type(step).__name__ for seed in range(5) for step in Runner().steps_of(seed)}
     assert used == set(STEP_TYPES)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_in_every_round_a_node_misses_writes_to_a_large_collection(seed):
+    pairs = itertools.pairwise(Runner().steps_of(seed))
+    assert any(getattr(put, "count", 0) >= 5_000 and isinstance(kill, Kill) for put, kill in pairs)
 
 
 @pytest.mark.parametrize("included", [frozenset(), frozenset(KNOWN_FAULTS)], ids=["none", "all"])
