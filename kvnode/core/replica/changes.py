@@ -17,6 +17,7 @@ from collections.abc import Container, Iterable, Mapping, Set
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog
+from kvnode.core.replica.dropped import dropped_in
 from kvnode.core.replica.fetched import Fetched
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import LEAVES, Trees
@@ -92,7 +93,7 @@ class Changes(Fetched):
         """Decide under this topology from here on."""
         periodic = [k.stored for k in topology.keyspaces if k.durability is Durability.PERIODIC]
         self._periodic = frozenset(periodic)
-        self._dropped = frozenset(each.stored for each in topology.dropped)
+        self._dropped = dropped_in(topology)
         self.trees.follow(topology)
         self.proving.follow(topology)
         began = [

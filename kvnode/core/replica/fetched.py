@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Set
 
 from kvnode.core.ahead import Ahead
 from kvnode.core.keys import StorageKey, keyspace_of
+from kvnode.core.replica.dropped import DroppedKeyspaces
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import (
     DamagedRecord,
@@ -44,7 +45,7 @@ class Fetched:
         self.ahead = Ahead()
         self._records: dict[StorageKey, bytes | None] = {}
         self._unreadable: Set[bytes] = frozenset()
-        self._dropped: frozenset[str] = frozenset()
+        self._dropped: DroppedKeyspaces | None = None
         """What records of keyspaces are stored under that are no more."""
 
     def begin_records(
@@ -59,7 +60,7 @@ class Fetched:
 
     def is_dropped(self, key: StorageKey) -> bool:
         """Say whether the key's keyspace is no more. Costs next to nothing if none ever went."""
-        return bool(self._dropped) and keyspace_of(key) in self._dropped
+        return self._dropped is not None and keyspace_of(key) in self._dropped
 
     def has_fetched(self, key: StorageKey) -> bool:
         """Say whether this turn sees the key's record, or that it cannot be read."""

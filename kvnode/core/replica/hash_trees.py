@@ -35,6 +35,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import TREE_RING, TREE_STEP
 from kvnode.core.keys import LIFE_MARK, Partition, StorageKey, keyspace_of
+from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.leaves import LEAF_BITS, Observer, no_leaves, pack, unpack, xor_of
 from kvnode.core.replica.leaves import LEAVES as LEAVES
 from kvnode.core.replica.leaves import fingerprint as fingerprint
@@ -90,7 +91,7 @@ class Trees:
         self._shift = 64 - partition_bits - LEAF_BITS
         self._ns: tuple[int, ...] = ()
         """Of all trees that there may be, in order."""
-        self._dropped: frozenset[str] = frozenset()
+        self._dropped: DroppedKeyspaces | None = None
         self._take_sizes(n_of)
         self._leaves: dict[int, array[int]] = {}
         """By partition << 16 | n."""
@@ -117,7 +118,6 @@ class Trees:
         """Keyspaces have come or gone, or have another n: then all trees are rebuilt, else those of
         partitions that hold what came before its keyspace. Records of those that are no more stay
         in the trees for as long as the store holds them, and are compared with nobody's."""
-        self._dropped = frozenset(each.stored for each in topology.dropped)
         sizes, since = sizes_of(topology), max(keyspace.since for keyspace in topology.keyspaces)
         if topology.dropped:  # it may have had another n last than this node has heard of
             since = max(since, topology.dropped[-1].epoch)
@@ -127,12 +127,17 @@ class Trees:
             self._sorted_at = since
             self._unwritten.append((_SORTED, since.to_bytes(8, "little")))
         self._is_loaded = False
+        self._dropped = dropped_in(topology)
         self._take_sizes(sizes)
 
     def _misplaced(self, sizes: Mapping[str, int], since: int) -> Iterable[Partition]:
         """Return where records may be that belong into other trees by these sizes."""
         before, is_loaded = self._n_of, self._is_loaded  # perhaps from before the store's topology
         is_changed = is_loaded or any(before.get(name, n) != n for name, n in sizes.items())
+        # A keyspace that this node never saw as dropped has vanished, and its n with it.
+        is_changed |= any(
+            name not in (self._dropped or ()) for name in before.keys() - sizes.keys()
+        )
         is_other = since > self._sorted_at and is_changed
         if not (is_other or is_loaded or sizes.keys() - before.keys()):
             return ()

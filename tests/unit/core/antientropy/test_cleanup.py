@@ -8,8 +8,8 @@ import pytest
 
 from kvnode.core.antientropy.cleanup import CLEANED, Cleanup, Progress
 from kvnode.core.batch import Family
-from kvnode.core.bounds import REST_TIMES
-from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of
+from kvnode.core.bounds import DROPPED_MAX, REST_TIMES
+from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of, stored_name
 from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.replica.floors import Floors
@@ -364,3 +364,20 @@ def test_who_owns_a_partition_again_keeps_nothing_that_it_owned_only_before() ->
     store.clean()
     assert store.names(Family.RECORDS) == owned
     store.check()
+
+
+def test_a_keyspace_is_cleaned_although_later_drops_pushed_it_out_of_the_topology() -> None:
+    store = filled()
+    [carts] = DROPPED.dropped
+    later = [
+        carts._replace(stored=stored_name("other", carts.epoch + at), epoch=carts.epoch + at)
+        for at in range(1, DROPPED_MAX + 1)
+    ]
+    store.replica.follow(replace(DROPPED, dropped=tuple(later), epoch=later[-1].epoch))
+    assert store.replica.trees.is_incomplete, "its records are in the trees of an n that is gone"
+    store.clean()
+    assert [keyspace_of(StorageKey(name)) for name in store.names(Family.RECORDS)] == 2 * [
+        "default"
+    ]
+    # A keyspace that a newer topology creates is unknown here too, but it is not dropped.
+    assert not store.replica.is_dropped(encode_key("new", b"key", life=later[-1].epoch + 1))

@@ -1,0 +1,39 @@
+"""Recognises the records of dropped keyspaces by the name that they are stored under.
+
+A topology names only the latest `DROPPED_MAX` dropped keyspaces. A node that was down during more
+drops than that holds records of a keyspace that no topology names any more. It must remove them
+too. Anti-entropy would do that only where another replica knows them to be superseded.
+"""
+
+from __future__ import annotations
+
+from kvnode.core.bounds import DROPPED_MAX
+from kvnode.core.keys import split_stored
+from kvnode.core.ring.topology import Topology
+
+
+class DroppedKeyspaces:
+    """The stored names of all dropped keyspaces."""
+
+    __slots__ = ("_current", "_forgotten_before", "_named")
+
+    def __init__(self, topology: Topology) -> None:
+        self._named = frozenset(each.stored for each in topology.dropped)
+        self._current = frozenset(each.stored for each in topology.keyspaces)
+        is_full = len(topology.dropped) >= DROPPED_MAX
+        self._forgotten_before = topology.dropped[0].epoch if is_full else 0
+        """Drops before this epoch may be missing from the topology."""
+
+    def __contains__(self, stored: object) -> bool:
+        if stored in self._named:
+            return True
+        if not self._forgotten_before or stored in self._current:
+            return False
+        # A stored name ends with the epoch that created the keyspace. An unknown keyspace with a
+        # later epoch may come from a topology that this node has not received yet.
+        return split_stored(str(stored))[1] < self._forgotten_before
+
+
+def dropped_in(topology: Topology) -> DroppedKeyspaces | None:
+    """Return the dropped keyspaces, or None if there are none, which hot paths test quickly."""
+    return DroppedKeyspaces(topology) if topology.dropped else None
