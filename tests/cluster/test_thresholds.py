@@ -39,7 +39,12 @@ def test_a_restarted_node_catches_up_on_a_large_collection(
             f"{ENTRIES:,} entries, {recovery.value}",
             converged_after=f"{rig.converged_after_s:.1f} s",
         )
+        if recovery is Recovery.WIPE:
+            rig.check_recovered_by_its_mechanism(ENTRIES)
+            # Streaming compares no digests. The next repair does, on the streamed records.
+            rig.recovery = Recovery.ANTI_ENTROPY
+            with rig.outage():
+                rig.put(entries(range(ENTRIES + MISSED, ENTRIES + 2 * MISSED)), collection=b"room")
         rig.check_recovered_by_its_mechanism(MISSED)
-        if recovery is Recovery.ANTI_ENTROPY:
-            rig.wait_total("exchange_digest_comparisons", 1)
+        rig.wait_total("exchange_digest_comparisons", 1)
         rig.stop_and_check_replicas()

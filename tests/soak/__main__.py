@@ -77,6 +77,9 @@ JOBS = (
     Job("one-way cut", ("tests/cluster/test_cut_off.py",)),
     Job("listing", ("tests/cluster/test_reading_all.py",)),
     Job("large collection", ("tests/cluster/test_thresholds.py",)),
+    Job("size thresholds", (
+        "tests/cluster/test_thresholds_values.py", "tests/cluster/test_thresholds_versions.py",
+    )),
     Job("slow disk", (f"{SLOW}::test_nobody_waits_for_one_slow_disk",)),
     Job("halted nodes", (
         f"{SLOW}::test_a_strict_history_around_a_halted_node_is_fresh_and_in_time",

@@ -187,7 +187,8 @@ class Rig:
                 assert self.total("hints_delivered") == 0
             case Recovery.WIPE:
                 assert any(event in self.cluster.log(VICTIM) for event in _LOST_STORE)
-                assert self.total("exchange_keys_mended") < missed, "the records were not streamed"
+                repaired = self.metric(VICTIM, "exchange_keys_mended")
+                assert repaired < missed, "the records were repaired one by one, not streamed"
 
     def check_health(self) -> None:
         """Assert that no node has exited by itself or has logged a traceback or an error."""

@@ -1,0 +1,297 @@
+"""Records at their limits of siblings, writers and actors survive the loss of a node.
+
+docs/thresholds.md lists the thresholds that each test crosses.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import grpc
+import pytest
+
+import kvclient
+from kvclient import asking, counting
+from kvnode.core import bounds
+from kvnode.core.batch import Family
+from kvnode.core.conflicts import settling
+from kvnode.core.keys import encode_key
+from kvnode.core.limits import Limits
+from kvnode.core.versions import duplicates, record
+from kvnode.core.versions.counted import count_of
+from kvnode.core.versions.counter import born_at
+from kvnode.core.versions.dvvset import Record
+from kvproto import kv_pb2
+from tests.support import wire
+from tests.support.nodes import until
+from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
+from tests.support.scale import scaled
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+LIMITS = Limits()
+EACH_RECOVERY = pytest.mark.parametrize("recovery", Recovery, ids=lambda recovery: recovery.value)
+KEPT = '[keyspace.kept]\nresolve = "siblings"\n'
+HOUR_MS = 3_600_000
+
+
+def stored_record(rig: Rig, node: str, name: bytes) -> Record:
+    key = encode_key("default", name)
+    return record.decode(key, dict(rig.stored(node, Family.RECORDS))[key])
+
+
+def channel_to(rig: Rig, node: str) -> grpc.Channel:
+    return grpc.insecure_channel(rig.cluster.node(node).address, [("grpc.enable_http_proxy", 0)])
+
+
+def put_siblings(rig: Rig, key: bytes, values: list[bytes], keyspace: str = "default") -> None:
+    """Write values with an empty context, so that none of them supersedes another."""
+    for value in values:
+        rig.db.keyspace(keyspace).put(key, value, context=b"")
+
+
+def logged_losers(rig: Rig) -> dict[bytes, set[bytes | None]]:
+    losers: dict[bytes, set[bytes | None]] = {}
+    for conflict in rig.db.conflicts(state="settled"):
+        losers.setdefault(conflict.key, set()).update(each.value for each in conflict.siblings)
+    return losers
+
+
+@EACH_RECOVERY
+def test_records_with_the_most_siblings_reach_a_restarted_node(
+    tmp_path: Path, recovery: Recovery
+) -> None:
+    record_bytes = scaled(bounds.RECORD_BYTES_MAX // 8, soak=bounds.RECORD_BYTES_MAX)
+    kept_bytes = scaled(bounds.SIBLINGS_KEPT_BYTES // 8, soak=bounds.SIBLINGS_KEPT_BYTES)
+    lowered = {
+        "kvnode.core.bounds.RECORD_BYTES_MAX": record_bytes,
+        "kvnode.core.bounds.SIBLINGS_KEPT_BYTES": kept_bytes,
+    }
+    value_bytes = record_bytes // 4
+    limits = BRISK | {"value_bytes": value_bytes, "settle_after_ms": HOUR_MS}
+    many = [b"sibling %d" % number for number in range(bounds.SIBLINGS_MAX)]
+    huge = [bytes([number]) * value_bytes for number in range(4)]
+    few = many[: bounds.SIBLINGS_KEPT + 3]
+    heavy = huge[: kept_bytes // value_bytes + 1]
+    with rig_for(tmp_path, recovery, limits=limits, keyspaces=KEPT, lowered=lowered) as rig:
+        kept = rig.db.keyspace("kept")
+        by_count, by_bytes, chained = rig.names("full ", 3, "kept")
+        crowded, weighty = rig.names("crowded ", 2)
+        put_siblings(rig, by_count, many[:3], "kept")
+        put_siblings(rig, crowded, few[:3])
+        with rig.outage():
+            # Where clients merge siblings, a full record refuses one more.
+            put_siblings(rig, by_count, many[3:], "kept")
+            put_siblings(rig, by_bytes, huge, "kept")
+            for key in (by_count, by_bytes):
+                with pytest.raises(kvclient.KVError) as refused:
+                    kept.put(key, b"one too many", context=b"")
+                assert refused.value.outcome == "not applied"
+            # Where the store decides, the oldest siblings move to the conflict log.
+            put_siblings(rig, crowded, few[3:])
+            put_siblings(rig, weighty, heavy)
+            # A writer beside a sibling replaces its own value again and again.
+            put_siblings(rig, chained, [b"other"], "kept")
+            contexts = [b""]
+            for number in range(bounds.WRITER_DOTS_MAX + 2):
+                contexts.append(kept.put(chained, b"%d" % number, context=contexts[-1]).context)
+            assert len(contexts[1]) < len(contexts[-2]) == len(contexts[-1])
+        rig.check_recovered_by_its_mechanism(5)
+        rig.expect(chained, b"other", b"%d" % (bounds.WRITER_DOTS_MAX + 1), keyspace="kept")
+        rig.expect(by_count, *many, keyspace="kept")
+        rig.expect(by_bytes, *huge, keyspace="kept")
+        rig.expect(crowded, *few[3:])
+        rig.expect(weighty, *heavy[1:])
+        assert logged_losers(rig)[crowded] == set(few[:3])
+        with pytest.raises(kvclient.MultipleValues) as several:
+            kept.get(by_bytes, r=3)
+        assert sorted(several.value.values) == huge
+        assert record_bytes > LIMITS.explain_bytes
+        assert rig.db.get(weighty, r=3) == heavy[-1]
+        rig.stop_and_check_replicas()
+
+
+def test_replicas_whose_siblings_exceed_the_limit_together_converge_once_a_client_merges(
+    tmp_path: Path,
+) -> None:
+    half = bounds.SIBLINGS_MAX // 2 + 1
+    values = [b"sibling %03d" % number for number in range(2 * half)]
+    with rig_for(tmp_path, Recovery.ANTI_ENTROPY, keyspaces=KEPT) as rig:
+        rig.allowed_errors += ("refused a record of another node",)
+        kept = rig.db.keyspace("kept")
+        rig.cluster.kill("n1", "n2")
+        for value in values[:half]:
+            kept.put(b"key", value, context=b"", w=1)
+        rig.cluster.kill(VICTIM)
+        rig.cluster.start("n1", "n2")
+        put_siblings(rig, b"key", values[half:], "kept")
+        rig.cluster.start(VICTIM)
+        rig.cluster.wait_linked()
+
+        # No replica can store the union, but a read of all replicas returns it.
+        rig.wait_total("alarms", 1)
+        assert not rig.db.convergence().is_reached
+        with pytest.raises(kvclient.MultipleValues) as several:
+            kept.get(b"key", r=3)
+        assert sorted(several.value.values) == values
+        kept.put(b"key", b"merged", context=several.value.context)
+        rig.expect(b"key", b"merged", keyspace="kept")
+        rig.stop_and_check_replicas()
+
+
+def send_puts(
+    rig: Rig, node: str, keys: list[bytes], value: bytes, *, flag: int = 0, write_ids=None
+) -> list[kv_pb2.Failure]:
+    """Send one frame of puts to one coordinator, without retries. Return the failures."""
+    frame = kv_pb2.PipelineRequest(format=1)
+    frame.puts.MergeFrom(
+        kv_pb2.Puts(
+            id=range(1, len(keys) + 1),
+            key=keys,
+            value=[value] * len(keys),
+            write_id=write_ids or [os.urandom(bounds.WRITE_ID_BYTES) for _ in keys],
+            timestamp=[wire.hlc()] * len(keys),
+            timeout_ms=[int(1_000 * 2 * wire.TIMEOUT_S)] * len(keys),
+            flags=[flag] * len(keys),
+        )
+    )
+    with channel_to(rig, node) as channel, wire.Stream(channel, "KV/Pipeline") as stream:
+        return list(stream.ask(frame, answers=len(keys)).failures)
+
+
+def increment(rig: Rig, node: str, key: bytes, writers: list[int], *, number: int = 1) -> int:
+    """Set each writer's total to `number`, through one node. Return how many were refused."""
+    ids = [writer.to_bytes(8) + number.to_bytes(8) for writer in writers]
+    failures = send_puts(
+        rig, node, [key] * len(ids), b"%d" % number, flag=kv_pb2.PUT_INCREMENT, write_ids=ids
+    )
+    assert all("writers" in str(failure) for failure in failures), failures
+    return len(failures)
+
+
+@EACH_RECOVERY
+def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
+    tmp_path: Path, recovery: Recovery
+) -> None:
+    most, gone = bounds.COUNTER_WRITERS_KEPT + 20, 100
+    lowered = {
+        "kvnode.core.bounds.COUNTER_WRITERS_MAX": most,
+        "kvnode.core.bounds.COUNTER_GONE_MS": HOUR_MS,
+    }
+    minute = int(time.time()) // 60
+    old = [born_at(minute - 120) + number for number in range(gone)]
+    *young, late = [born_at(minute) + number for number in range(most - gone + 1)]
+    with rig_for(tmp_path, recovery, lowered=lowered) as rig:
+        [key] = rig.names("visits ", 1)
+        survivor = next(node for node in rig.replicas(key) if node != VICTIM)
+        assert increment(rig, VICTIM, key, old) == 0
+        with rig.outage():
+            assert increment(rig, survivor, key, young) == 0
+            assert increment(rig, survivor, key, [late]) == 1
+        rig.check_recovered_by_its_mechanism(1)
+        assert rig.db.get_count(key, r=3) == most
+
+        # All replicas are up, so the next increment folds the old writers and makes room.
+        rig.cluster.wait_linked()
+        assert increment(rig, VICTIM, key, young[:1], number=2) == 0
+        until(lambda: increment(rig, VICTIM, key, [late]) == 0, what="folding the old writers")
+        rig.expect(key, b"%d" % (most + 2))
+        rig.stop_and_check_replicas()
+        assert set(count_of(stored_record(rig, VICTIM, key)).totals.of) == {*young, late}
+
+
+def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
+    tmp_path: Path,
+) -> None:
+    actors = 3
+    lowered = {"kvnode.core.bounds.CONTEXT_ENTRIES_MAX": actors}
+    with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered) as rig:
+
+        def put_through_each_node(value: bytes) -> None:
+            """Each run of a node is an actor, and each frame here comes from a new client."""
+            for node in rig.cluster.running:
+                assert send_puts(rig, node, [b"key"], value + node.encode()) == []
+                rig.expect(b"key", value + node.encode())
+
+        put_through_each_node(b"first ")
+        for turn in range(2):
+            with rig.outage():
+                put_through_each_node(b"during %d " % turn)
+            rig.cluster.wait_linked()
+            put_through_each_node(b"after %d " % turn)
+        rig.stop_and_check_replicas()
+        stored = stored_record(rig, VICTIM, b"key")
+        assert len(stored.context.vector) + len(stored.context.dots) == actors
+        [version] = stored.versions
+        assert len(version.extension) // bounds.WRITE_ID_BYTES == duplicates.CLIENTS_MAX
+
+
+def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
+    tmp_path: Path,
+) -> None:
+    watched = 2 * settling._SLICE
+    count = max(asking.CONFLICTS_A_PAGE, 2 * watched, bounds.LOG_HANDOFF_ENTRIES) + 20
+    lowered = {
+        "kvnode.core.bounds.SETTLING_KEYS_MAX": watched,
+        "kvnode.core.bounds.LOGGED_NAMES_MAX": watched,
+    }
+    limits = BRISK | {"settle_after_ms": 300}
+    with rig_for(tmp_path, Recovery.HINTS, limits=limits, lowered=lowered) as rig:
+        keys = rig.names_in_one_partition("torn ", count)
+        with rig.outage():
+            survivor = next(node for node in rig.replicas(keys[0]) if node != VICTIM)
+            for value in (b"loser", b"winner"):
+                assert send_puts(rig, survivor, keys, value, flag=kv_pb2.PUT_EXPLICIT) == []
+            for key in keys:
+                rig.expect(key, b"winner")
+            assert len(rig.db.conflicts(state="open")) == count
+        rig.wait_total("conflicts_settled", count)
+        until(lambda: rig.total("conflicts_open") == 0, what="settling at every replica")
+        assert logged_losers(rig) == {key: {b"loser"} for key in keys}
+
+        # The node that was restarted leaves, and hands its conflict log over.
+        [heir] = set(rig.cluster.ids) - set(rig.replicas(keys[0]))
+        assert rig.metric(VICTIM, "conflict_log_entries") == count
+        rig.cluster.change(f"remove {VICTIM}")
+        until(lambda: len(rig.db.convergence().epochs) == 0, what="the client seeing the change")
+        assert rig.metric(heir, "conflict_log_entries") == count
+        assert logged_losers(rig) == {key: {b"loser"} for key in keys}
+        rig.stop_and_check_replicas()
+
+
+def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflowed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remembered = 2
+    monkeypatch.setattr(counting, "TALLIES", remembered)
+    lowered = {
+        "kvnode.core.bounds.DROPPED_MAX": remembered,
+        "kvnode.core.bounds.CHANGES_KNOWN": remembered,
+    }
+    limits = BRISK | {"conflict_log_bytes": 1_000}
+    keyspaces = [f"doomed{number}" for number in range(remembered + 2)]
+    counters = [b"counter %d" % number for number in range(remembered + 2)]
+    siblings = [bytes([number]) * 1_000 for number in range(bounds.SIBLINGS_KEPT + 2)]
+    with rig_for(tmp_path, Recovery.ANTI_ENTROPY, limits=limits, lowered=lowered) as rig:
+        for name in keyspaces:
+            # The first keyspace has no other replica from which the victim could learn of its end.
+            n = 1 if name == keyspaces[0] else 3
+            rig.db.create_keyspace(name, n=n, r=n, w=n)
+            rig.db.keyspace(name).put(rig.names("key ", 1, name)[0], b"value")
+        for key in counters:
+            rig.db.incr(key)
+        with rig.outage():
+            # The topology that the victim receives no longer names the first of these keyspaces.
+            for name in keyspaces:
+                rig.db.drop_keyspace(name)
+            for key in counters:
+                assert rig.db.incr(key) == 2
+                rig.expect(key, b"2")
+            # No loser fits into the conflict log, so all siblings stay.
+            put_siblings(rig, b"torn", siblings)
+            rig.expect(b"torn", *siblings)
+        until(lambda: rig.total("records") == 3 * len(rig.expected), what="cleanup")
+        rig.stop_and_check_replicas()
+        assert len(count_of(stored_record(rig, VICTIM, counters[0])).totals.of) == 2
