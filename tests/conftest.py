@@ -10,6 +10,7 @@ import gc
 import os
 import random
 import signal
+from collections import Counter
 from collections.abc import Generator, Iterable
 from pathlib import Path
 
@@ -125,6 +126,18 @@ def pytest_runtest_makereport(
         what = f"--shuffle {file}" if item.config.option.shuffle else f"'{item.nodeid}'"
         report.sections.append(("seed", f"KVNODE_SEED={seeds.run_seed()} pytest {what}"))
     return report
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Print how often the simulator's random plans needed each excuse of the checker."""
+    used: Counter[str] = Counter()
+    for outcome in ("passed", "failed"):
+        for report in terminalreporter.stats.get(outcome, ()):
+            used.update(dict(getattr(report, "user_properties", ())).get("excuses", {}))
+    if used:
+        terminalreporter.section("excuses used by the random plans (docs/guarantees.md)")
+        for name, count in used.items():
+            terminalreporter.line(f"{count:>7,}  {name}")
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from tests.sim import knobs
+from tests.sim.excuses import format_counts
 from tests.sim.generate import generate
 from tests.sim.many import Sum, verdicts
 from tests.sim.plan import Plan
@@ -104,6 +105,7 @@ def _run_one(parser: _Parser, asked: argparse.Namespace) -> int:
         _write(parser, asked.write, plan)
     verdict = run(plan)
     print(_line(verdict))
+    print(format_counts(verdict.excuses))
     if verdict.violation is not None:
         print(f"\n{verdict.violation.invariant}: {verdict.violation.message}\n")
         if asked.shrink:

@@ -9,17 +9,13 @@ What it decides: which answer is a violation.
     5-read-is-current       the read returns a write acknowledged before, or its heir or rival
     5-read-covers           its context covers all that was acknowledged before
     5-read-is-durable       what is shown is synced somewhere
-    5-session-reads-its-own a session is not given what its own later plain put replaced, unless it
-                            had to forget that
+    5-session-reads-its-own a session is not given what its own later plain put replaced
     5-expired-is-gone       nothing is read long after it has expired
     6-not-applied-unseen    what was called not applied is never read
 
-Where quorums do not meet (sloppy keyspaces until all is healed, r + w <= n, plain puts with
-2w <= n) only what holds all the same is asked. A plain put does not meet what an owner that
-acknowledges it has lost with its disk, and may then lose to what was acknowledged before it. With
-sloppy quorums a put by a clock that lags may turn out older than one acknowledged before it began,
-of which stand-ins could not tell it; and one that an explicit put superseded at its stand-ins never
-meets what its owners hold.
+The rules for reads are stated as for a keyspace with strict, overlapping quorums on healthy disks.
+Every deviation needs one of the excuses in tests/sim/excuses.py, whose conditions are here and in
+tests/sim/checks.py.
 
 Laws: a judgement never changes later, since it needs nothing that comes later.
 Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
@@ -28,14 +24,16 @@ Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import GetResult, NodeNumber, PutResult
-from kvnode.core.ring.topology import Durability, Keyspace
-from kvnode.core.versions.duplicates import Named
+from kvnode.core.ring.topology import Resolve
+from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, Named
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers
-from tests.sim.history import NOT_APPLIED, KeyHistory, Read, Write
+from tests.sim.excuses import Excuse, Finding, Granted
+from tests.sim.history import NOT_APPLIED, OK, Acknowledged, KeyHistory, Read, Write, is_seen_by
 from tests.sim.stores import Fates, Stores, one_dot
 from tests.sim.story import brief_context, brief_dot, brief_value, brief_values
 
@@ -77,10 +75,12 @@ class Answers:
                 told = f"{brief_value(write.value)} is acknowledged with w={w} by {result.acked}"
                 text = f"{told}, who fill {filled(row)} slots"
                 self._watch.fail("1-a-slot-counts-once", key, text)
-        history = self._watch.of(key)
-        if history.is_lossy or keyspace.durability is not Durability.FSYNC:
-            return
-        if not dots and history.has_successor(write, dots):
+        write.used_fallback |= keyspace.sloppy and not all(
+            sum(self._stores.has_durable(each, key, dots) for each in row if each in result.acked)
+            >= w
+            for row, w in needs
+        )
+        if not dots and self._watch.has_successor(write):
             return  # another write of the turn has superseded it before anybody saw it
         dots += self._fates.ahead_of(key, Named(write_id, write.is_explicit))
         for row, w in needs:
@@ -94,6 +94,7 @@ class Answers:
         """A client is told that its write is ok: as which version, if there are several."""
         context = self._stores.context(write.key, result.context)
         acked = [dot for dot in self._fates.dots.get(write_id, ()) if covers(context, dot)]
+        write.acked_context = context
         write.acked_dot = acked[0] if len(acked) == 1 else None
 
     def on_get_result(self, node: NodeNumber, read: Read, result: GetResult) -> None:
@@ -110,8 +111,6 @@ class Answers:
             self._check_shown(node, read.key, result.value)
 
     def _check_shown(self, node: NodeNumber, key: StorageKey, value: bytes) -> None:
-        if self._cluster.keyspace_of(key).durability is not Durability.FSYNC:
-            return
         writes = self._watch.of(key).of_value.get(value, ())
         dots = [dot for write in writes for dot in self._watch.dots_of(write)]
         owners = self._cluster.holders(key, node)
@@ -131,7 +130,7 @@ class Answers:
         # What had left before it came there again, as a late attempt does, is stored no more.
         reaped = self._watch.steps.reaped.get(key, NOTHING_SEEN)
         return any(
-            covers(reaped, dot) and self._watch.steps.has_floor_seen(owner, key, one_dot(dot))
+            covers(reaped, dot) and self._watch.steps.could_have_reported(owner, key, one_dot(dot))
             for dot in dots
         )
 
@@ -145,74 +144,173 @@ class Answers:
 
     def on_read(self, read: Read) -> None:
         """A client has an answer."""
-        history = self._watch.of(read.key)
-        keyspace = self._cluster.keyspace_of(read.key)
-        count = history.count_before(read.began_us)
-        is_strong = self._is_strong(keyspace, history, read)
-        is_bound = is_strong or self._is_healed(history, read)
-        if read.value is None and not (is_bound and count):
-            return
-        known_by_us = read.began_us if is_strong and not history.losses_us else 0
-        candidates = self._candidates(history, read, known_by_us)
-        if not candidates and read.value is not None:
+        written = self._watch.of(read.key).of_value.get(read.value, ())
+        if read.value is not None and not written:
             told = f"{brief_value(read.value)} is read, which nobody wrote"
             self._watch.fail("5-read-was-written", read.key, told)
-        if candidates and all(write.outcome == NOT_APPLIED for write in candidates):
+        if read.value is not None and all(write.outcome == NOT_APPLIED for write in written):
             told = f"{brief_value(read.value)} is read, and was called not applied"
             self._watch.fail("6-not-applied-unseen", read.key, told)
-        self._check_own(history, read, candidates)
-        self._check_expiry(read, candidates, known_by_us)
-        if not is_bound:
-            return
-        out = [self._is_out(history, write, count, is_strong=is_strong) for write in candidates]
-        if all(out):
-            self._fail_current(history, read, candidates, count)
-        if is_strong:
-            self._check_covers(history, read, count)
-            if read.values:
-                self._check_told(history, read, count)
+        self._watch.require(read.key, partial(self._find_anomaly, read))
 
-    def _check_own(self, history: KeyHistory, read: Read, candidates: list[Write]) -> None:
-        """A session is not given what it has replaced itself, by whichever attempt."""
-        if read.client is None or read.value is None or read.is_free:
-            return
-        if history.is_lossy or self._watch.is_unsafe:
-            return
-        heirs = [
-            next((each for each in history.writes if self._replaced(each, w, read)), None)
-            for w in candidates
-            if w.client == read.client
-        ]
-        if len(heirs) == len(candidates) and all(heirs):
-            names = brief_values([each.value for each in heirs if each is not None])
-            told = f"{brief_value(read.value)} is read by who had replaced it by {names}"
-            self._watch.fail("5-session-reads-its-own", read.key, told)
+    def _find_anomaly(self, read: Read, granted: Granted) -> Finding | None:
+        history = self._watch.of(read.key)
+        known_by_us = read.began_us if self._must_know_touches(history, read, granted) else 0
+        candidates = self._candidates(history, read, known_by_us, granted)
+        finding = self._check_own(history, read, candidates, granted)
+        finding = finding or self._check_expiry(read, candidates, known_by_us, granted)
+        if finding is not None or self._may_be_stale(history, read, granted):
+            return finding
+        is_exempt = partial(self._may_be_missed, read, granted) if granted else None
+        writes, required = history.before(read.began_us, is_exempt)
+        if not writes:
+            return None
+        if all(self._is_replaced(each, writes, required, granted) for each in candidates):
+            return self._stale(read, candidates, writes)
+        return self._check_covers(read, required) or self._check_siblings(
+            history, read, writes, granted
+        )
 
-    def _replaced(self, later: Write, write: Write, read: Read) -> bool:
-        """Whether a session's plain put has replaced an earlier write of its own. An explicit one
-        that it did not name it has to meet, which it never does if superseded at its stand-ins."""
-        if not write.is_replaced_by(later, read.began_us):
-            return False
-        if not write.is_explicit or not self._cluster.keyspace_of(read.key).sloppy:
-            return True
-        is_named = any(covers(later.seen, dot) for dot in self._watch.dots_of(write))
-        return is_named or not self._watch.of(read.key).is_seen(self._watch.last_dots_of(later))
+    # ---- the conditions of excuses -----------------------------------------------------------
 
-    def _is_strong(self, keyspace: Keyspace, history: KeyHistory, read: Read) -> bool:
-        """Whether every acknowledged write must be known to this read."""
-        if keyspace.sloppy or history.is_lossy or self._watch.is_unsafe:
-            return False
-        # By whichever numbers it was read and written while those were changed.
-        return all((read.r or r) + w > n for n, r, w in self._cluster.numbers_of(read.key))
+    def _may_be_stale(self, history: KeyHistory, read: Read, granted: Granted) -> bool:
+        """Return whether a read may miss any write, because of the nodes that answered it."""
+        if Excuse.SMALL_QUORUMS in granted:
+            # By whichever numbers it was read and written while those were changed.
+            numbers = self._cluster.numbers_of(read.key)
+            if any((read.r or r) + w <= n for n, r, w in numbers):
+                return True
+        # A fallback node counts towards r only if it holds a hint for the key.
+        return (
+            Excuse.SLOPPY_STALE_READ in granted
+            and read.key in self._watch.hinted
+            and history.fallback_read_us >= read.began_us
+        )
 
-    def _is_healed(self, history: KeyHistory, read: Read) -> bool:
-        """Whether stand-ins have handed over all that they took before this read."""
+    def _may_be_missed(self, read: Read, granted: Granted, write: Write) -> bool:
+        """Return whether a read may miss an acknowledged write, because of where that is stored."""
+        return (
+            (Excuse.SMALL_QUORUMS in granted and write.is_weak)
+            or (Excuse.SLOPPY_STALE_READ in granted and self._may_be_a_hint(write, read.began_us))
+            or self._watch.may_be_lost(write, granted)
+        )
+
+    def _may_be_a_hint(self, write: Write, at_us: int) -> bool:
+        """Return whether a write may still have been waiting on a fallback node at an instant."""
         healed_us = self._watch.healed_us
-        if history.is_lossy or self._watch.is_unsafe or healed_us is None:
-            return False
-        return read.began_us >= healed_us and self._cluster.keyspace_of(read.key).sloppy
+        is_delivered = healed_us is not None and (write.ended_us or 0) <= healed_us <= at_us
+        return write.used_fallback and not is_delivered
 
-    def _candidates(self, history: KeyHistory, read: Read, known_by_us: int) -> list[Write]:
+    def _may_survive(self, write: Write, later: Write, granted: Granted) -> bool:
+        """Return whether a write may survive a plain put that began after it was acknowledged."""
+        key = write.key
+        if Excuse.SMALL_QUORUMS in granted and (
+            write.is_weak or any(2 * w <= n for n, _, w in self._cluster.numbers_of(key))
+        ):
+            return True
+        if Excuse.EMPTY_REPLICA_ACK in granted and self._watch.of(key).has_lost_disk_between(
+            write, later
+        ):
+            return True
+        if Excuse.LATE_DUPLICATE in granted and self._has_forgotten_duplicate(write, later):
+            return True
+        used_fallback = write.used_fallback or later.used_fallback
+        if Excuse.SLOW_CLIENT_CLOCK in granted and _is_stamped_behind(later, write):
+            return later.may_lose or used_fallback
+        return (
+            Excuse.REPLACED_ON_FALLBACKS in granted
+            and used_fallback
+            and self._was_replaced_by_context(later)
+        )
+
+    def _has_forgotten_duplicate(self, write: Write, later: Write) -> bool:
+        """Return whether a retried write has a copy that a later put did not meet, and so many
+        other writes were replaced that no version need remember this one."""
+        dots = self._watch.last_dots_of(write)
+        if len(dots) < 2 or all(covers(later.acked_context, dot) for dot in dots):
+            return False
+        is_voted = self._cluster.keyspace_of(write.key).resolve is Resolve.MAJORITY
+        if not is_voted and not self._watch.has_successor(later):
+            return False  # only votes can prefer the copy to a newer plain put that still exists
+        others = [
+            each
+            for each in self._watch.applied_beside(write)
+            if each.is_explicit == write.is_explicit
+        ]
+        if write.is_explicit:
+            return len(others) >= EXPLICIT_MAX
+        clients = {name[:CLIENT_BYTES] for each in others for name in each.write_ids}
+        return len(clients - {write.write_ids[-1][:CLIENT_BYTES]}) >= CLIENTS_MAX
+
+    def _was_replaced_by_context(self, write: Write) -> bool:
+        others = self._watch.applied_beside(write)
+        return is_seen_by(others, self._watch.last_dots_of(write))
+
+    def _must_know_touches(self, history: KeyHistory, read: Read, granted: Granted) -> bool:
+        """Return whether a read must reflect every touch that ended before it began."""
+        if not history.touches or not granted:
+            return True
+        return not (
+            self._may_be_stale(history, read, granted)
+            or (Excuse.SLOPPY_STALE_READ in granted and read.key in self._watch.hinted)
+            or (Excuse.EMPTY_REPLICA_ACK in granted and history.losses_us)
+            or any(self._watch.may_be_lost(write, granted) for write in history.writes)
+        )
+
+    # ---- sessions ----------------------------------------------------------------------------
+
+    def _check_own(
+        self, history: KeyHistory, read: Read, candidates: list[Write], granted: Granted
+    ) -> Finding | None:
+        """A session is not given what it has replaced itself, by whichever attempt."""
+        if read.client is None or read.value is None:
+            return None
+        if Excuse.SESSION_OVERFLOW in granted and read.has_overflowed:
+            return None
+        heirs = []
+        for write in candidates:
+            if write.client != read.client:
+                return None
+            own = (each for each in history.writes if each.client == read.client)
+            heir = next((each for each in own if self._replaced(each, write, read, granted)), None)
+            if heir is None:
+                return None
+            heirs.append(heir.value)
+        told = f"{brief_value(read.value)} is read by who had replaced it by {brief_values(heirs)}"
+        return Finding("5-session-reads-its-own", told)
+
+    def _replaced(self, later: Write, write: Write, read: Read, granted: Granted) -> bool:
+        """Return whether a session's plain put must hide an earlier write of that session."""
+        ended_us = later.ended_us or 0
+        if not (later.outcome == OK and write.precedes(later) and ended_us < read.began_us):
+            return False
+        if self._watch.may_be_lost(later, granted):
+            return False
+        if Excuse.SESSION_RESET in granted and later.began_us <= read.reset_us:
+            return False
+        if Excuse.LATE_DUPLICATE in granted and self._has_forgotten_duplicate(write, later):
+            return False
+        if (
+            Excuse.SLOW_CLIENT_CLOCK in granted
+            and later.may_lose
+            and _is_stamped_behind(later, write)
+        ):
+            return False
+        # Write ids order the plain puts of a session. An explicit put that the later one did not
+        # name is removed only where the two meet.
+        return not (
+            Excuse.OWN_WRITE_RETURNS in granted
+            and write.is_explicit
+            and (write.used_fallback or later.used_fallback)
+            and not is_seen_by([later], self._watch.dots_of(write))
+            and self._was_replaced_by_context(later)
+        )
+
+    # ---- expiry ------------------------------------------------------------------------------
+
+    def _candidates(
+        self, history: KeyHistory, read: Read, known_by_us: int, granted: Granted
+    ) -> list[Write]:
         """Return the writes whose value this may be, the newest first."""
         found = list(history.of_value.get(read.value, ()))
         if read.value is None:
@@ -220,87 +318,93 @@ class Answers:
             found += [
                 write
                 for write in expiring
-                if write.value is not None and self._may_be_expired(write, known_by_us)
+                if write.value is not None and self._may_be_expired(write, known_by_us, granted)
             ]
         found.sort(key=lambda write: write.began_us, reverse=True)
         return found
 
-    def _expiries(self, write: Write, known_by_us: int) -> set[int]:
+    def _expiries(self, write: Write, known_by_us: int, granted: Granted) -> set[int]:
         own_ms, history = self._watch.expiry_of(write), self._watch.of(write.key)
         if not history.touches or not write.stamps:
             return {own_ms}
-        return history.expiries(write, own_ms, known_by_us=known_by_us)
+        may_miss = Excuse.TOUCH_MISSES_SIBLING in granted
+        return history.expiries(write, own_ms, known_by_us=known_by_us, may_miss=may_miss)
 
-    def _may_be_expired(self, write: Write, known_by_us: int = 0) -> bool:
-        now_ms = self._cluster.wall_ms + self._watch.lead_ms
-        return any(0 < each <= now_ms for each in self._expiries(write, known_by_us))
+    def _may_be_expired(self, write: Write, known_by_us: int, granted: Granted) -> bool:
+        ahead_ms = self._watch.ahead_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0
+        now_ms = self._cluster.wall_ms + ahead_ms
+        return any(0 < each <= now_ms for each in self._expiries(write, known_by_us, granted))
 
-    def _check_expiry(self, read: Read, candidates: list[Write], known_by_us: int) -> None:
-        if read.value is None or not candidates:
-            return
-        expiries = self._expiries(candidates[0], known_by_us)
+    def _check_expiry(
+        self, read: Read, candidates: list[Write], known_by_us: int, granted: Granted
+    ) -> Finding | None:
+        if read.value is None:
+            return None
+        expiries = self._expiries(candidates[0], known_by_us, granted)
         expires_ms = 0 if 0 in expiries else max(expiries)
         began_ms = self._cluster.wall_ms - (self._cluster.now_us - read.began_us) // 1_000
-        if 0 < expires_ms < began_ms - self._watch.lag_ms:
-            told = f"{brief_value(read.value)} expired {began_ms - expires_ms} ms before the read"
-            self._watch.fail("5-expired-is-gone", read.key, told)
+        lag_ms = self._watch.lag_ms if Excuse.EXPIRY_CLOCK_SKEW in granted else 0
+        if not 0 < expires_ms < began_ms - lag_ms:
+            return None
+        told = f"{brief_value(read.value)} expired {began_ms - expires_ms} ms before the read"
+        return Finding("5-expired-is-gone", told)
 
-    def _is_out(self, history: KeyHistory, write: Write, count: int, *, is_strong: bool) -> bool:
-        """Say whether no reader may be given this write any more."""
-        if write.outcome == NOT_APPLIED:
+    # ---- freshness ---------------------------------------------------------------------------
+
+    def _is_replaced(
+        self, write: Write, writes: list[Write], required: Acknowledged, granted: Granted
+    ) -> bool:
+        """Return whether a read that knows of `writes` must not return this write."""
+        if write.outcome == NOT_APPLIED or required.has_replaced(self._watch.dots_of(write)):
             return True
-        if history.is_seen_before(self._watch.dots_of(write), count):
-            return True
-        is_met = all(2 * w > n for n, _, w in self._cluster.numbers_of(write.key))
-        if not is_met or not history.is_followed_before(write, count):
-            return False
-        if is_strong:
-            return True
-        dots = self._watch.dots_of(write)
         return any(
-            min(later.stamps) > max(write.stamps)
-            for later in history.successors(write, dots, count)
-            if not later.is_explicit
-            and (write.ended_us or 0) < later.began_us
-            and not history.is_seen(self._watch.last_dots_of(later))
+            write.precedes(later) and not self._may_survive(write, later, granted)
+            for later in reversed(writes)
         )
 
-    def _fail_current(
-        self, history: KeyHistory, read: Read, candidates: list[Write], count: int
-    ) -> None:
+    def _stale(self, read: Read, candidates: list[Write], writes: list[Write]) -> Finding:
         name = "5-read-is-current"
-        told = [brief_value(write.value) for write in history.acknowledged[:count][-5:]]
         for write in candidates[:1]:
-            later = list(history.successors(write, self._watch.dots_of(write), count))
-            told = [brief_value(each.value) for each in later[-5:]]
-            if write.value is not None and any(each.value is None for each in later):
+            dots = self._watch.dots_of(write)
+            writes = [each for each in writes if write.precedes(each) or is_seen_by([each], dots)]
+            if write.value is not None and any(each.value is None for each in writes):
                 name = "2-deleted-stays-deleted"
+        values = ", ".join(brief_value(each.value) for each in writes[-5:])
         text = f"{brief_value(read.value)} is read, begun at {read.began_us / 1e6:.6f} s after "
-        self._watch.fail(name, read.key, f"{text}{', '.join(told)} had been acknowledged")
+        return Finding(name, f"{text}{values} had been acknowledged")
 
-    def _check_covers(self, history: KeyHistory, read: Read, count: int) -> None:
+    def _check_covers(self, read: Read, required: Acknowledged) -> Finding | None:
         reaped = self._watch.steps.reaped.get(read.key, NOTHING_SEEN)
-        for actor, counter in history.tops_before(count).items():
+        for actor, counter in required.tops.items():
             dot = Dot(actor, counter)
             if not covers(read.context, dot) and not covers(reaped, dot):
                 told = f"the context of a read, {brief_context(read.context)}, lacks"
                 acked = f"{brief_dot(dot)}, acknowledged before it began"
-                self._watch.fail("5-read-covers", read.key, f"{told} {acked}")
+                return Finding("5-read-covers", f"{told} {acked}")
+        return None
 
-    def _check_told(self, history: KeyHistory, read: Read, count: int) -> None:
-        """What has no successor is returned, or told of as a rival; or it has been settled."""
-        late = frozenset(history.acknowledged[count:])
+    def _check_siblings(
+        self, history: KeyHistory, read: Read, writes: list[Write], granted: Granted
+    ) -> Finding | None:
+        """A write without a successor is returned, listed as a sibling, or in the conflict log."""
+        if not read.values:
+            return None
         reaped = self._watch.steps.reaped.get(read.key, NOTHING_SEEN)
-        still = []
-        for write in history.unsettled:
+        for write in [each for each in history.unsettled if each.value not in read.values]:
             dots = self._watch.last_dots_of(write)
-            if history.has_successor(write, dots) or any(covers(reaped, dot) for dot in dots):
-                continue
-            still.append(write)
-            if write in late or write.value in read.values or self._may_be_expired(write):
-                continue
-            if not any((write.key, name) in self._stores.logged for name in write.write_ids):
+            if self._watch.has_successor(write) or any(covers(reaped, dot) for dot in dots):
+                history.unsettled.remove(write)
+            elif (
+                write in writes
+                and not self._may_be_expired(write, 0, granted)
+                and not any((write.key, name) in self._stores.logged for name in write.write_ids)
+            ):
                 told = f"{brief_value(write.value)} was acknowledged, and nothing supersedes it;"
                 text = f"{told} a read tells of {brief_values(sorted(read.values, key=repr))}"
-                self._watch.fail("5-read-is-current", read.key, text)
-        history.unsettled = still
+                return Finding("5-read-is-current", text)
+        return None
+
+
+def _is_stamped_behind(later: Write, write: Write) -> bool:
+    """Return whether a put has a timestamp no newer than a write that it should replace."""
+    return min(later.stamps) <= max(write.stamps)

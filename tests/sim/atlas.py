@@ -41,6 +41,7 @@ class Atlas:
     def on_damage(self, node: NodeNumber, garbled: Spot | None = None) -> None:
         """The disk of a node loses something now, or has something changed."""
         self.damaged = node
+        self._world.watch.on_damage()
         self._behind = set(range(self._world.topology.partitions))
         if garbled is not None:
             (value,) = self._world.hosts[node].disk.multi_get(garbled[0], [garbled[1]])

@@ -20,6 +20,7 @@ from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot, covers, covers_all, join
 from tests.sim.checks import FAILED, OK, Read, Write
+from tests.sim.excuses import Excuse, Finding, Granted
 from tests.sim.keys import is_counted, storage_key
 
 if TYPE_CHECKING:
@@ -125,9 +126,9 @@ class Getting(Call):
         client.answered = result
         self._check_agreed(result)
         read.context, read.shown = self._opened(result.seen), self._opened(result.shown)
-        if not self._goes_on(read.context, result.watermark):
-            told = "a read is older than what its session has seen"
-            client.cluster.fail(read.key, told, name="5-session-goes-on")
+        read.has_overflowed = client.session.may_have_dropped(result.keyspace, result.key)
+        read.reset_us = client.lost_us.get(read.key, -1)
+        client.cluster.watch.require(read.key, partial(self._check_session, result.watermark))
         read.value = result.value
         read.values = frozenset((result.value, *self._told(result)))
         if client.cluster.keyspace_of(read.key).resolve is not Resolve.SIBLINGS:
@@ -135,8 +136,6 @@ class Getting(Call):
         if result.detail is not None and result.detail.HasField("explain"):
             read.repaired = tuple(int(node[1:]) for node in result.detail.explain.repaired)
         client.learn(read.key, read.context)
-        session = client.engine.session
-        read.is_free = read.key in client.lost_us or bool(session and session.forgotten)
         if not is_counted(read.key):  # the rules for puts know no sums
             client.cluster.watch.ended(read)
 
@@ -161,15 +160,22 @@ class Getting(Call):
             claim = f"{alike} alone hold {result.value!r}, which is read with r={r}"
             cluster.fail(key, claim, name="5-direct-is-agreed")
 
+    def _check_session(self, watermark: bytes, granted: Granted) -> Finding | None:
+        read = self._read
+        if (
+            self._goes_on(read.context, watermark)
+            or (Excuse.SESSION_OVERFLOW in granted and read.has_overflowed)
+            or (Excuse.SESSION_RESET in granted and read.reset_us >= read.began_us)
+        ):
+            return None
+        return Finding("5-session-goes-on", "a read is older than what its session has seen")
+
     def _goes_on(self, context: Context, watermark: bytes) -> bool:
         """Say whether an answer covers what the session had seen as it asked."""
-        cluster, key, session = self._client.cluster, self._read.key, self._client.engine.session
-        assert session is not None
+        cluster, key = self._client.cluster, self._read.key
         # What it asked for beside a context the node has shown to be here, if only by its floors.
         shown = join(context, Context(dict(open_watermark(watermark))))
-        if session.forgotten or covers_all(shown, self._seen):
-            return True
-        if self._client.lost_us.get(self._read.key, -1) >= self._read.began_us:
+        if covers_all(shown, self._seen):
             return True
         # What was reaped is in no record any more, and in the floors of all owners that have not
         # lost theirs: one that met damage has to hear the others first.

@@ -10,12 +10,13 @@ what is never caught checks nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import split_hint_key
-from kvnode.core.keys import StorageKey
+from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.messages import (
     ClientGet,
     ClientPut,
@@ -23,13 +24,14 @@ from kvnode.core.messages import (
     NodeNumber,
     PeerMessage,
     PutResult,
+    ReplicaRead,
     ReplicaWrite,
     Result,
 )
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import DamagedEntry, key_of
 from kvnode.core.replica.tombstones import key_in
-from kvnode.core.ring.topology import Durability
+from kvnode.core.ring.topology import Durability, Stage
 from kvnode.core.versions.duplicates import Named
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
@@ -38,6 +40,7 @@ from kvnode.core.versions.dvvset import (
     Record,
     Version,
     Vote,
+    covers,
     covers_all,
     join,
 )
@@ -45,11 +48,13 @@ from kvnode.core.versions.hlc import timestamp
 from kvnode.core.versions.record import core_of
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
 from tests.sim.answers import Answers
+from tests.sim.excuses import Excuse, Excuses, Granted, Rule
+from tests.sim.floor_history import FloorHistory
 from tests.sim.history import FAILED as FAILED
 from tests.sim.history import NOT_APPLIED as NOT_APPLIED
 from tests.sim.history import OK as OK
 from tests.sim.history import UNCERTAIN as UNCERTAIN
-from tests.sim.history import KeyHistory
+from tests.sim.history import KeyHistory, is_seen_by
 from tests.sim.history import Read as Read
 from tests.sim.history import Write as Write
 from tests.sim.slots import Slots
@@ -83,8 +88,14 @@ class Watch:
         """Every copy of a record may be damaged at a time: what is lost is no violation."""
         self.lead_ms = cluster.limits.max_skew_ms
         """How far ahead of true time the cluster's clock may have been, at most."""
-        self.lag_ms = 0
-        """How far behind."""
+        self.ahead_ms = self.lag_ms = 0
+        """How far any node's physical clock has been ahead of true time, and how far behind."""
+        self.started_us = self.damaged_us = -1
+        """When a node last started, and when a fault last damaged or destroyed a disk."""
+        self.hinted: set[StorageKey] = set()
+        """The keys for which a fallback node has ever stored a hint."""
+        self.excuses = Excuses()
+        self.floors = FloorHistory(cluster)
         self.doubted_us: dict[int, int] = {}
         """When an owner of a partition last spoke while it was in doubt there."""
         self.stores = Stores()
@@ -95,6 +106,8 @@ class Watch:
         self.answers = Answers(cluster, self)
         self._cluster = cluster
         self._keys: dict[StorageKey, KeyHistory] = {}
+        self._only_copy_failed_us: dict[str, int] = {}
+        """When a disk last failed while a keyspace had w = 1, by its stored name."""
         self._expiry: dict[bytes, int] = {}
         self._asked: dict[tuple[NodeNumber, int, int], _Asked] = {}
         """Requests that a node has not answered, by (node, session, id)."""
@@ -108,30 +121,59 @@ class Watch:
     def on_clock(self, ahead_ms: int) -> None:
         """A physical clock is so far ahead from now on (behind: negative)."""
         self.lead_ms = max(self.lead_ms, ahead_ms + self._cluster.limits.max_skew_ms)
+        self.ahead_ms = max(self.ahead_ms, ahead_ms)
         self.lag_ms = max(self.lag_ms, -ahead_ms)
 
     def on_start(self, node: NodeNumber) -> None:
         """A life begins: what it has seen, it may have lost with its log."""
+        self.started_us = self._cluster.now_us
         self.steps.on_start(node)
+        self.floors.on_start(node)
         held = self.stores.held
         before = {place[2]: it.record for place, it in held.items() if place[:2] == (node, 0)}
         self.stores.on_start(node, self._cluster.hosts[node].engine)
         for key, seen in self.stores.lost_by(node):
             if not covers_all(self.steps.reaped.get(key, NOTHING_SEEN), seen):
-                self.of(key).losses_us.append(self._cluster.now_us)
+                self._note_loss(key)
         self._find_logged(node)
         for name, record in before.items():
             key = StorageKey(name)
             if self._cluster.keyspace_of(key).durability is Durability.PERIODIC:
                 now = self.stores.held.get((node, Family.RECORDS, name))
-                if now is None or not covers_all(now.record.context, record.context):
-                    self.of(key).is_lossy = True
+                kept = NOTHING_SEEN if now is None else now.record.context
+                self._note_unsynced_loss(key, record.context, kept)
+
+    def _note_unsynced_loss(self, key: StorageKey, before: Context, kept: Context) -> None:
+        """Record which writes a replica had before a crash and no longer has after it."""
+        if covers_all(kept, before):
+            return
+        history = self.of(key)
+        for write in history.writes:
+            dots = self.dots_of(write) or self.dots_ahead_of(write)
+            if any(covers(before, dot) and not covers(kept, dot) for dot in dots):
+                history.unsynced_lost.add(write)
 
     def on_gone(self, node: NodeNumber) -> None:
         """A machine is lost for good, with its disk: who takes its place has yet to hear of all."""
         self.steps.on_gone(node)
         for key in self.stores.kept_by(node):
-            self.of(key).losses_us.append(self._cluster.now_us)
+            self._note_loss(key)
+
+    def on_damage(self) -> None:
+        """A fault damages or destroys a disk."""
+        self.damaged_us = self._cluster.now_us
+        self._note_single_copies()
+
+    def _note_loss(self, key: StorageKey) -> None:
+        """A replica turns out to have lost what it held of a key."""
+        self.of(key).losses_us.append(self._cluster.now_us)
+        self._note_single_copies()
+
+    def _note_single_copies(self) -> None:
+        """A disk fails: record the keyspaces in which it may have held the only copy of a write."""
+        for keyspace in self._cluster.topology.keyspaces:
+            if keyspace.w == 1 and keyspace.stage is not Stage.HANDING_OVER:
+                self._only_copy_failed_us[keyspace.stored] = self._cluster.now_us
 
     def _find_logged(self, node: NodeNumber) -> None:
         """What a store has in its log as a life begins is durable."""
@@ -151,12 +193,17 @@ class Watch:
         floors = {name: data for (family, name), data in last.items() if family is Family.FLOORS}
         if floors:
             self.steps.on_floors(node, floors, engine)  # before records that go in the same turn
+            synced = partial(self.floors.note_synced, node, floors)
+            self.stores.when_durable(node, engine.written + 1, synced)
         for family, start, end in batch.ranges:
             if family is Family.RECORDS:
                 self._on_given_up(node, start, end)
             self.stores.empty(node, family, start, end)
-        passing = [place for place, data in last.items() if self._is_passing(node, *place, data)]
-        for place in passing:
+        self.hinted.update(KEY_IN[family](name) for family, name in last if family is Family.HINTS)
+        unchecked = [
+            place for place, data in last.items() if self._is_unchecked(node, *place, data)
+        ]
+        for place in unchecked:
             del last[place]
         for (family, name), data in last.items():
             if family is Family.CONFLICT_LOG and data is not None:
@@ -181,14 +228,15 @@ class Watch:
         ]
         for key, record in found:
             self._cluster.tell("give up", node, Removed(key))
-            self.steps.on_given_up(node, key, record)
+            if not self._cluster.is_unchecked(key):
+                self.steps.on_given_up(node, key, record)
             self.stores.give_up(node, key)
 
-    def _is_passing(
+    def _is_unchecked(
         self, node: NodeNumber, family: Family, name: bytes, data: bytes | None
     ) -> bool:
-        """Say whether an entry is of a keyspace that was made while the cluster ran."""
-        if family not in KEY_IN or not self._cluster.is_passing(key := KEY_IN[family](name)):
+        """Return whether an entry belongs to a counter or to a dropped keyspace."""
+        if family not in KEY_IN or not self._cluster.is_unchecked(key := KEY_IN[family](name)):
             return False
         if family is Family.RECORDS and data is not None:
             self._cluster.passing.on_stored(node, key)
@@ -201,9 +249,9 @@ class Watch:
     def on_message(self, source: NodeNumber, target: NodeNumber, message: PeerMessage) -> None:
         """A node hears another one, or itself."""
         key = getattr(message, "key", None)
-        if key is not None and self._cluster.is_passing(key):
-            if isinstance(message, ClientPut):
-                self._cluster.passing.on_put(message)
+        if isinstance(message, ClientPut):
+            self._cluster.passing.on_put(message)
+        if key is not None and self._cluster.is_unchecked(key):
             return
         if isinstance(message, ClientPut):
             self.steps.offer(target, message.key, message.write_id)
@@ -225,11 +273,13 @@ class Watch:
         for message in messages:
             if type(message) is ReplicaWrite:
                 self.steps.note_versions(message)  # of all writes of a turn: stores see the last
+            if type(message) is ReplicaRead and message.is_stand_in:
+                self.of(message.key).fallback_read_us = self._cluster.now_us
             if type(message) is not PutResult:
                 continue
             put = self._sent_on.get((target, message.id))
             write = None if put is None else self.writes_by_id.get(put.write_id)
-            if put is not None and write is not None:
+            if put is not None and write is not None and not self._cluster.is_unchecked(put.key):
                 self.answers.on_put_result(source, write, put.write_id, put.w, message)
                 self._judged.add((target, message._replace(id=0)))
 
@@ -242,9 +292,9 @@ class Watch:
     def on_request(self, node: NodeNumber, session: int, request: ClientPut | ClientGet) -> None:
         """A node takes a client's request."""
         read = None
-        if self._cluster.is_passing(request.key):
-            if isinstance(request, ClientPut):
-                self._cluster.passing.on_put(request)
+        if isinstance(request, ClientPut):
+            self._cluster.passing.on_request(request)
+        if self._cluster.is_unchecked(request.key):
             self._asked[node, session, request.id] = (request, None)
             return
         if isinstance(request, ClientPut):
@@ -255,7 +305,6 @@ class Watch:
                 write.seen = join(write.seen, request.seen)
                 if request.expires_ms:
                     self.of(write.key).expiring[write] = None
-                self.of(write.key).on_attempt(write)
         else:
             read = Read(request.key, self._cluster.now_us, r=request.r)
         self._asked[node, session, request.id] = (request, read)
@@ -263,11 +312,13 @@ class Watch:
     def on_answer(self, node: NodeNumber, session: int, result: Result) -> None:
         """A node answers a client."""
         request, read = self._asked.pop((node, session, result.id), (None, None))
-        if request is not None and self._cluster.is_passing(request.key):
-            self._cluster.passing.on_answer(request, result)
+        if request is None:
             return
-        if request is not None:
-            self._note(request.key, "answer", node, session, Answer(request.key, result))
+        if isinstance(request, ClientGet):
+            self._cluster.passing.on_get_result(request, result)
+        if self._cluster.is_unchecked(request.key):
+            return
+        self._note(request.key, "answer", node, session, Answer(request.key, result))
         if isinstance(request, ClientPut) and isinstance(result, PutResult):
             write = self.writes_by_id.get(request.write_id)
             if write is not None:
@@ -278,6 +329,8 @@ class Watch:
             self.answers.on_get_result(node, read, result)
         elif read is not None and isinstance(result, GetResult) and result.value is not None:
             self.answers._check_shown(node, read.key, result.value)  # it is no answer yet
+        if isinstance(request, ClientPut):
+            self._cluster.passing.on_put_result(request, result)
 
     # ---- what clients tell -----------------------------------------------------------------
 
@@ -294,7 +347,6 @@ class Watch:
         """A write has got a write id and a stamp, or another one."""
         for write_id in write.write_ids:
             self.writes_by_id[write_id] = write
-        self.of(write.key).on_attempt(write)
 
     def ended(self, operation: Write | Read) -> None:
         """A caller has been told what came of an operation."""
@@ -305,8 +357,8 @@ class Watch:
             self.check_read(operation)
         elif operation.outcome == OK:
             most = max(numbers.w for numbers in self._cluster.numbers_of(operation.key))
-            is_strong = (operation.w or most) >= most
-            self.of(operation.key).on_acknowledged(operation, is_strong=is_strong)
+            operation.is_weak = 0 < operation.w < most
+            self.of(operation.key).on_acknowledged(operation)
         elif operation.outcome == NOT_APPLIED:
             self.answers.on_not_applied(operation)
 
@@ -330,8 +382,8 @@ class Watch:
         return history
 
     def all_keys(self) -> list[StorageKey]:
-        """Return all keys that were ever written."""
-        return list(self._keys)
+        """Return all keys that were ever written, except counters and dropped keyspaces' keys."""
+        return [key for key in self._keys if not self._cluster.is_unchecked(key)]
 
     def dots_of(self, write: Write) -> list[Dot]:
         """Return the dots of all versions of a write that were seen."""
@@ -349,6 +401,58 @@ class Watch:
             for dot in self.fates.ahead_of(write.key, Named(name, write.is_explicit))
         ]
 
+    def applied_beside(self, write: Write) -> Iterator[Write]:
+        """Yield the other writes of a write's key that some node has applied, newest first."""
+        for other in reversed(self.of(write.key).writes):
+            if other is not write and (other.outcome == OK or self.dots_of(other)):
+                yield other
+
+    def has_successor(self, write: Write) -> bool:
+        """Return whether a write that some node has applied may have superseded this one."""
+        dots = self.last_dots_of(write)
+        return any(
+            is_seen_by([other], dots)
+            or (not other.is_explicit and self._applied_stamp(other) > write.stamps[-1])
+            for other in self.applied_beside(write)
+        )
+
+    def _applied_stamp(self, write: Write) -> int:
+        """Return the newest timestamp under which a node has applied a write."""
+        attempts = zip(write.write_ids, write.stamps, strict=True)
+        applied = (stamp for write_id, stamp in attempts if write_id in self.fates.dots)
+        return max(applied, default=write.stamps[0])
+
+    def may_be_lost(self, write: Write, granted: Granted) -> bool:
+        """Return whether a granted excuse allows the loss of an acknowledged write."""
+        if Excuse.PERIODIC_DURABILITY in granted and write in self.of(write.key).unsynced_lost:
+            return True
+        return self._may_be_destroyed(write.key, write.began_us, granted, w=write.w)
+
+    def may_be_lost_since(self, key: StorageKey, began_us: int, granted: Granted) -> bool:
+        """Return the same for an increment, whose versions the checker cannot name."""
+        is_periodic = self._cluster.keyspace_of(key).durability is Durability.PERIODIC
+        if Excuse.PERIODIC_DURABILITY in granted and is_periodic and began_us <= self.started_us:
+            return True
+        return self._may_be_destroyed(key, began_us, granted, w=0)
+
+    def _may_be_destroyed(
+        self, key: StorageKey, began_us: int, granted: Granted, *, w: int
+    ) -> bool:
+        """Return whether every disk that held a write may have failed since the write began."""
+        if Excuse.ALL_COPIES_LOST not in granted:
+            return False
+        failed_us = max([self.damaged_us, *self.of(key).losses_us])
+        if self.is_unsafe:  # damage to a log, or a restored image, takes effect at the next start
+            return began_us <= max(failed_us, self.started_us)
+        if w != 1:
+            failed_us = self._only_copy_failed_us.get(keyspace_of(key), -1)
+        return began_us <= failed_us
+
+    def require(self, key: StorageKey, rule: Rule) -> None:
+        """Report a violation of a rule for a key, unless excuses explain it."""
+        if (finding := self.excuses.judge(rule)) is not None:
+            self.fail(finding.invariant, key, finding.message)
+
     def note_mistimed(self, node: NodeNumber, version: Version, new: Record) -> None:
         """A plain put supersedes what is stamped further ahead than its coordinator would allow, as
         if it had seen that."""
@@ -359,7 +463,6 @@ class Watch:
             write = self.writes_by_id.get(heir.write_id)
             if write is not None and not heir.is_explicit:
                 write.seen = join(write.seen, Context({}, frozenset((version.dot,))))
-                self.of(write.key).on_attempt(write)
 
     def expiry_of(self, write: Write) -> int:
         """Return when a write expires, ms since 1970; 0: never."""
@@ -396,7 +499,7 @@ class Watch:
             if isinstance(engine.multi_get(Family.RECORDS, (key,))[0], ReadFailure):
                 claim = f"node {node} writes over what it could not read"
                 self._cluster.fail(key, claim, name="1-error-is-not-absence")
-            self.of(key).losses_us.append(self._cluster.now_us)
+            self._note_loss(key)
         if data is None:
             self.stores.keep(node, Family.RECORDS, key, None)
             if old is None or old.versions:

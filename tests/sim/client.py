@@ -21,7 +21,7 @@ from kvclient.engine import Engine
 from kvclient.names import Name
 from kvclient.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Lane, LaneState, Operation
 from kvclient.routing import Topology
-from kvclient.session import Session
+from kvclient.session import Session, _Entry
 from kvclient.topologies import topology_of
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import split_hint_key
@@ -86,8 +86,9 @@ class Client:
 
     def _new_engine(self, lag_ms: int) -> Engine:
         cluster = self.cluster
+        self.session = _Session(self)
         engine = Engine(
-            session=_Session(self),
+            session=self.session,
             rng=random.Random(f"{cluster.seed} attempts of client {self.number}"),
             random_bytes=random.Random(f"{cluster.seed} writes of client {self.number}").randbytes,
             alarm=self._set_alarm,
@@ -365,6 +366,33 @@ class _Session(Session):
     def __init__(self, client: Client) -> None:
         super().__init__(bounds=client.bounds)
         self._client = client
+        self._evicted: set[tuple[str, Name]] = set()
+        """The keys that were folded into a watermark."""
+        self._cut_marks: set[int] = set()
+        """The partitions whose watermark has exceeded its bound."""
+        self._cut_entries: set[int] = set()
+        """The partitions in which the entry of a single key has exceeded its bound."""
+
+    def may_have_dropped(self, keyspace: str, key: Name) -> bool:
+        """Return whether the session's bounds may have made it forget what it saw of a key."""
+        partition = self._client.cluster.partition_of(storage_key(keyspace, key))
+        is_evicted = (keyspace, key) in self._evicted
+        return partition in self._cut_entries or (is_evicted and partition in self._cut_marks)
+
+    def _evict(self) -> None:
+        self._evicted.add(next(iter(self._entries)))
+        super()._evict()
+
+    def _drop_pair(self, partition: int) -> None:
+        self._cut_marks.add(partition)
+        super()._drop_pair(partition)
+
+    def _merged(self, old: _Entry, context: bytes) -> _Entry:
+        forgotten = self.forgotten
+        merged = super()._merged(old, context)
+        if self.forgotten > forgotten:
+            self._cut_entries.add(old.partition)
+        return merged
 
     def renounce(
         self, keyspace: str, key: Name, partition: int, *, unmet: tuple[bytes, bytes], found: bytes

@@ -98,6 +98,8 @@ class Cluster:
         self.epochs: dict[int, Topology] = {}
         """What nodes have followed, by number."""
         self._numbers: dict[str, dict[Numbers, None]] = {}
+        self._keyspaces: dict[str, Keyspace] = {}
+        """Every keyspace that has ever existed, by its stored name."""
         self._note_numbers(self.born)
         self.watch = Watch(self)
         self.passing = Passing(self)
@@ -398,6 +400,7 @@ class Cluster:
 
     def _note_numbers(self, topology: Topology) -> None:
         for keyspace in topology.keyspaces:
+            self._keyspaces.setdefault(keyspace.stored, keyspace)
             known = self._numbers.setdefault(keyspace.stored, {})
             known |= dict.fromkeys(filter(None, (keyspace.numbers, keyspace.other)))
 
@@ -410,14 +413,16 @@ class Cluster:
         return self._keyspace_in(self.topology, key)
 
     def _keyspace_in(self, topology: Topology, key: StorageKey) -> Keyspace:
-        found = topology.stored(keyspace_of(key)) or self.born.stored(keyspace_of(key))
-        assert found is not None
-        return found
+        return topology.stored(keyspace_of(key)) or self._keyspaces[keyspace_of(key)]
 
-    def is_passing(self, key: StorageKey) -> bool:
-        """Say whether the rules for single writes leave a key alone: it is a counter, or of a
-        keyspace that was made while the cluster ran. See tests/sim/counters.py and passing.py."""
-        return is_counted(key) or self.born.stored(keyspace_of(key)) is None
+    def is_dropped(self, key: StorageKey) -> bool:
+        """Return whether a key's keyspace has been dropped in the newest topology."""
+        return self.topology.stored(keyspace_of(key)) is None
+
+    def is_unchecked(self, key: StorageKey) -> bool:
+        """Return whether the rules for single writes skip a key: counters have their own rules
+        (tests/sim/counters.py), and so have dropped keyspaces (tests/sim/passing.py)."""
+        return is_counted(key) or self.is_dropped(key)
 
     def tell(self, what: str, *facts: object) -> None:
         """Add to the trace, and to the story of the key that it is about."""

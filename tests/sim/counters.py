@@ -4,9 +4,8 @@ What it decides: which number is a violation. Each increment of a key adds anoth
 the digits of its number, base four, tell how often each one counts.
 
     1-counted-once      a healed cluster counts every acknowledged increment, and none twice
-    5-counts-are-whole  no answer counts an increment twice; where owners alone answer, more than
-                        half of them, and none that may lack what it had, it has all that were
-                        acknowledged before it began
+    5-counts-are-whole  no answer counts an increment twice, and each answer includes the
+                        increments that were acknowledged before it began
 
 Laws: nothing here is known to the rules for ordinary keys: a counter's versions
 are superseded by what they say (kvnode.core.versions.counted), not by dots and stamps. Its tests
@@ -16,10 +15,11 @@ are tests/sim/test_counters.py.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.ring.topology import Durability
+from tests.sim.excuses import Excuse, Finding, Granted
 from tests.sim.history import NOT_APPLIED, OK
 from tests.sim.keys import storage_key
 
@@ -68,48 +68,54 @@ class Counters:
         if outcome != OK:
             return
         name = storage_key(keyspace, key.encode())
-        is_bound = self._must_meet(name, one.began_us)
-        before = [
-            each
-            for each in known
-            if each is one or (is_bound and each.outcome == OK and each.ended_us < one.began_us)
-        ]
+        self.world.watch.require(name, partial(self._check_answer, name, one, known, number))
+
+    def _check_answer(
+        self, name: StorageKey, one: Added, known: list[Added], number: bytes, granted: Granted
+    ) -> Finding | None:
         for each in known:
             times = int(number) // each.by % _BASE
-            if times > 1 or (not times and each in before):
-                self._fail("5-counts-are-whole", name, each, times, number)
+            is_before = each.outcome == OK and each.ended_us < one.began_us
+            is_due = each is one or (is_before and not self._may_miss(name, one, each, granted))
+            if times > 1 or (is_due and not times):
+                return _miscounted("5-counts-are-whole", each, times, number)
+        return None
 
-    def _must_meet(self, name: StorageKey, began_us: int) -> bool:
-        """Say whether an increment that began then has met all that were acknowledged before."""
-        world = self.world
-        if world.keyspace_of(name).sloppy or self._may_lose(name):
-            return False
-        doubted_us = world.watch.doubted_us.get(world.partition_of(name), -1)
-        return doubted_us < began_us and all(2 * w > n for n, _, w in world.numbers_of(name))
-
-    def _may_lose(self, name: StorageKey) -> bool:
-        """Say whether what was acknowledged may be lost, with a log or with every copy."""
-        is_periodic = self.world.keyspace_of(name).durability is Durability.PERIODIC
-        return is_periodic or self.world.watch.is_unsafe
+    def _may_miss(self, name: StorageKey, one: Added, earlier: Added, granted: Granted) -> bool:
+        """Return whether the answer to an increment may lack one that was acknowledged before."""
+        world, watch = self.world, self.world.watch
+        doubted_us = watch.doubted_us.get(world.partition_of(name), -1)
+        is_small = any(2 * w <= n for n, _, w in world.numbers_of(name))
+        return (
+            (Excuse.SMALL_QUORUMS in granted and is_small)
+            or (Excuse.SLOPPY_STALE_READ in granted and name in watch.hinted)
+            or (Excuse.EMPTY_REPLICA_ACK in granted and doubted_us >= one.began_us)
+            or watch.may_be_lost_since(name, earlier.began_us, granted)
+        )
 
     def check(self, reader: Client) -> None:
         """Assert that each increment counts as its caller was told."""
         for (keyspace, key), known in sorted(self.added.items()):
             name = storage_key(keyspace, key.encode())
-            if self._may_lose(name):
-                continue
             read = reader.get(key.encode(), keyspace=keyspace)
             if read.outcome != OK:
                 self.world.fail(name, "a healed cluster gives no answer", name="8-healed-serves")
-            number = read.value or b"0"
-            for one in known:
-                times = int(number) // one.by % _BASE
-                allowed = (
-                    (1,) if one.outcome == OK else (0,) if one.outcome == NOT_APPLIED else (0, 1)
-                )
-                if times not in allowed:
-                    self._fail("1-counted-once", name, one, times, number)
+            rule = partial(self._check_total, name, known, read.value or b"0")
+            self.world.watch.require(name, rule)
 
-    def _fail(self, rule: str, name: StorageKey, one: Added, times: int, number: bytes) -> None:
-        told = f"an increment that ended {one.outcome} counts {times} times in {number.decode()}"
-        self.world.fail(name, f"{told}: {one}", name=rule)
+    def _check_total(
+        self, name: StorageKey, known: list[Added], number: bytes, granted: Granted
+    ) -> Finding | None:
+        for one in known:
+            times = int(number) // one.by % _BASE
+            may_be_lost = self.world.watch.may_be_lost_since(name, one.began_us, granted)
+            least = 1 if one.outcome == OK and not may_be_lost else 0
+            most = 0 if one.outcome == NOT_APPLIED else 1
+            if not least <= times <= most:
+                return _miscounted("1-counted-once", one, times, number)
+        return None
+
+
+def _miscounted(invariant: str, one: Added, times: int, number: bytes) -> Finding:
+    told = f"an increment that ended {one.outcome} counts {times} times in {number.decode()}"
+    return Finding(invariant, f"{told}: {one}")

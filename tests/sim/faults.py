@@ -488,7 +488,8 @@ class Faults:
         """Have a keyspace come that is not there, else go; and have it used."""
         identity = self._world.hosts[node].identity
         is_there = identity is not None and identity.topology.keyspace(EXTRA) is not None
-        change = DropKeyspace(EXTRA) if is_there else CreateKeyspace(EXTRA, {})
+        settings = {"sloppy": self._world.chance("new keyspaces").random() < 0.5}
+        change = DropKeyspace(EXTRA) if is_there else CreateKeyspace(EXTRA, settings)
         self._world.change(node, change_id, change)
         self._world.passing.use(_USES)
 

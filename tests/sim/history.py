@@ -3,15 +3,16 @@ readers.
 
 What it decides: which write supersedes which, as far as clients can know. A value names its write.
 Laws: nothing here looks into a store, but for the dots that a write was given, which it is told of.
-Cost: a read's questions are answered by a look at the newest writes, not by a walk over all.
 Its tests are tests/sim/test_checks.py.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import reduce
+from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
@@ -46,18 +47,20 @@ class Write:
     """Owners that were to hold it; 0: as many as the keyspace says."""
     acked_dot: Dot | None = None
     """Of its versions the one that was acknowledged, if that is certain."""
+    acked_context: Context = NOTHING_SEEN
+    """The context in its acknowledgement: versions that it is known to have replaced."""
     client: int | None = None
     unseen: frozenset[Dot] = frozenset()
     """Siblings that the read on which it is based had hidden from its caller."""
+    used_fallback: bool = False
+    """An attempt reached its quorum only with the help of a fallback node."""
+    is_weak: bool = False
+    """It was acknowledged with a lower w than its keyspace has, or has ever had."""
 
-    def is_replaced_by(self, later: Write, before_us: int) -> bool:
-        """Say whether its own client had by then replaced it by a later plain put."""
+    def precedes(self, later: Write) -> bool:
+        """Return whether this write was acknowledged before a plain put or delete began."""
         return (
-            later.client == self.client
-            and self.outcome == later.outcome == OK
-            and not (later.is_explicit or later.may_lose)
-            and (self.ended_us or 0) < later.began_us
-            and (later.ended_us or 0) < before_us
+            self.outcome == OK and not later.is_explicit and (self.ended_us or 0) < later.began_us
         )
 
 
@@ -83,8 +86,10 @@ class Read:
     """Of what it showed: what who puts it back replaces."""
     hidden: frozenset[Dot] = frozenset()
     """Siblings of other values, unless they are left to the caller."""
-    is_free: bool = False
-    """Its session had to forget what it had seen, and may go back: docs/client.md, Sessions."""
+    has_overflowed: bool = False
+    """Its session has exceeded its bounds and may have dropped what it knew of this key."""
+    reset_us: int = -1
+    """When its session last gave up writes of this key that no node holds any more."""
 
 
 @dataclass(slots=True, eq=False)
@@ -113,6 +118,27 @@ class Touch:
         return is_over and (write.ended_us or 0) < self.began_us
 
 
+class Acknowledged(NamedTuple):
+    """What a set of acknowledged writes requires of a read."""
+
+    seen: Context = NOTHING_SEEN
+    """The versions that their writers had seen, and have therefore replaced."""
+    tops: Mapping[int, int] = {}
+    """The highest acknowledged counter of each actor."""
+
+    def plus(self, write: Write) -> Acknowledged:
+        """Return the requirements with one more write."""
+        tops = self.tops
+        if write.acked_dot is not None:
+            actor, counter = write.acked_dot
+            tops = {**tops, actor: max(counter, tops.get(actor, 0))}
+        return Acknowledged(join(self.seen, write.seen), tops)
+
+    def has_replaced(self, dots: list[Dot]) -> bool:
+        """Return whether the writers had seen all versions of another write."""
+        return bool(dots) and all(covers(self.seen, dot) for dot in dots)
+
+
 class KeyHistory:
     """The writes of one key."""
 
@@ -123,67 +149,40 @@ class KeyHistory:
         self.expiring: dict[Write, None] = {}
         """Those that may be expired one day."""
         self.touches: list[Touch] = []
-        self.is_lossy = False
-        """Part of it was lost as its keyspace allows (periodic durability and a lost power)."""
-        self.kept: list[Write] = []
-        """All that ended well, with whatever w."""
+        self.unsynced_lost: set[Write] = set()
+        """Writes that a replica lost in a crash, in a keyspace with periodic durability."""
         self.losses_us: list[int] = []
         """When an owner was seen to have lost what it had held durably."""
+        self.fallback_read_us = -1
+        """When a coordinator last sent a read of this key to a fallback node."""
+        self.acknowledged: list[Write] = []
+        """All writes that ended well, in the order in which they did."""
         self.unsettled: list[Write] = []
         """Acknowledged, and without a successor when last looked at."""
-        self._acked: list[Write] = []
-        """In the order in which they ended."""
         self._ended_us: list[int] = []
-        self._seen: list[Context] = []
-        """Joined over the first one, two, three ... of these."""
-        self._plain_began_us: list[int] = []
-        """The latest beginning of the plain puts among the first one, two, three ... of these."""
-        self._tops: list[dict[int, int]] = []
-        """For each actor the highest acknowledged counter, likewise."""
-        self._all_seen = NOTHING_SEEN
-        self._newest: list[tuple[int, Write]] = []
-        """The two newest stamps of plain puts, of different writes, newest first."""
+        self._required = [Acknowledged()]
+        """The requirements of the first zero, one, two ... acknowledged writes."""
 
     def add(self, write: Write) -> None:
         """A write begins."""
         self.writes.append(write)
         self.of_value.setdefault(write.value, []).append(write)
 
-    def on_attempt(self, write: Write) -> None:
-        """An attempt leaves: it may be with another stamp, or have seen more, than those before."""
-        self._all_seen = join(self._all_seen, write.seen)
-        if write.is_explicit or not write.stamps:
-            return
-        others = [pair for pair in self._newest if pair[1] is not write]
-        self._newest = sorted([*others, (write.stamps[-1], write)], key=_stamp)[:-3:-1]
-
-    def on_acknowledged(self, write: Write, *, is_strong: bool) -> None:
-        """A write has ended well. `is_strong`: with as many owners as its keyspace asks for, so
-        that readers who ask as many as it says must come to know it."""
+    def on_acknowledged(self, write: Write) -> None:
+        """A write has ended well."""
         assert write.ended_us is not None
-        self.kept.append(write)
-        if not is_strong:
-            return
-        before = len(self._acked) - 1
-        seen = self._seen[before] if self._acked else NOTHING_SEEN
-        began = self._plain_began_us[before] if self._acked else -1
-        tops = self._tops[before] if self._acked else {}
-        if not write.is_explicit and not write.may_lose:
-            began = max(began, write.began_us)
-        if write.acked_dot is not None:
-            actor, counter = write.acked_dot
-            tops = {**tops, actor: max(counter, tops.get(actor, 0))}
-        self._acked.append(write)
+        self.acknowledged.append(write)
         self._ended_us.append(write.ended_us)
-        self._seen.append(join(seen, write.seen))
-        self._plain_began_us.append(began)
-        self._tops.append(tops)
+        self._required.append(self._required[-1].plus(write))
         self.unsettled.append(write)
 
-    def expiries(self, write: Write, own_ms: int, *, known_by_us: int = 0) -> set[int]:
+    def expiries(
+        self, write: Write, own_ms: int, *, known_by_us: int = 0, may_miss: bool = True
+    ) -> set[int]:
         """Return when a write may expire, ms since 1970 (0: never), as whoever reads it finds.
 
-        `own_ms`: as it was written; `known_by_us`: what was over by then is known to the reader.
+        `own_ms`: as it was written; `known_by_us`: what was over by then is known to the reader;
+        `may_miss`: a touch may have renewed only a sibling, because this write had expired.
         """
         later = [
             touch
@@ -193,7 +192,7 @@ class KeyHistory:
         found = [(write.stamps[-1], own_ms)]
         for touch in sorted(later, key=lambda touch: touch.stamp):
             may_be_over = any(0 < at_ms <= touch.ended_ms for _, at_ms in found)
-            may_have_missed = may_be_over and self._has_rival(write, touch)
+            may_have_missed = may_miss and may_be_over and self._has_rival(write, touch)
             if touch.is_surely_of(write, known_by_us) and not may_have_missed:
                 found = [each for each in found if each[0] == touch.stamp]
             found.append((touch.stamp, touch.expires_ms))
@@ -201,67 +200,37 @@ class KeyHistory:
 
     def _has_rival(self, write: Write, touch: Touch) -> bool:
         """Say whether a touch may have found another value beside this write."""
-        is_plain = not (write.is_explicit or write.may_lose or self.losses_us)
+        is_plain = not (
+            write.is_explicit or write.may_lose or write.used_fallback or self.losses_us
+        )
         return any(
-            not (is_plain and other.outcome == OK and (other.ended_us or 0) < write.began_us)
+            not (is_plain and other.precedes(write))
             for other in self.writes
             if other is not write
             and other.value is not None
             and other.began_us <= (touch.ended_us or 0)
         )
 
-    @property
-    def acknowledged(self) -> list[Write]:
-        """All writes that ended well, in the order in which they did."""
-        return self._acked
+    def before(
+        self, instant_us: int, is_exempt: Callable[[Write], bool] | None = None
+    ) -> tuple[list[Write], Acknowledged]:
+        """Return the writes that were acknowledged before an instant, and their requirements.
 
-    def count_before(self, instant_us: int) -> int:
-        """Return how many acknowledged writes had ended by then."""
-        return bisect_left(self._ended_us, instant_us)
-
-    def is_seen_before(self, dots: list[Dot], count: int) -> bool:
-        """Say whether writers of the first `count` acknowledged writes had seen all these dots."""
-        return bool(count and dots) and all(covers(self._seen[count - 1], dot) for dot in dots)
-
-    def is_seen(self, dots: list[Dot]) -> bool:
-        """Say whether any writer, whatever became of its write, had seen one of these dots."""
-        return any(covers(self._all_seen, dot) for dot in dots)
-
-    def is_followed_before(self, write: Write, count: int) -> bool:
-        """Say whether a plain put among the first `count` acknowledged writes began after this
-        write had ended well, and must have met it: no owner had lost anything in between."""
-        if not count or write.outcome != OK or write.ended_us is None:
-            return False
-        if not write.ended_us < self._plain_began_us[count - 1]:
-            return False
-        end_us = self._ended_us[count - 1]
-        return not any(write.began_us < lost_us < end_us for lost_us in self.losses_us)
-
-    def tops_before(self, count: int) -> dict[int, int]:
-        """Return the highest acknowledged counter of each actor among the first `count`."""
-        return self._tops[count - 1] if count else {}
-
-    def has_successor(self, write: Write, dots: list[Dot]) -> bool:
-        """Say whether any write, whatever became of it, may have superseded this one.
-
-        `dots`: of its last stamp's versions (it has itself seen those of earlier stamps).
+        Writes for which `is_exempt` returns True are left out.
         """
-        if self.is_seen(dots):
-            return True
-        newest = next((stamp for stamp, other in self._newest if other is not write), 0)
-        return newest > write.stamps[-1]
+        count = bisect_left(self._ended_us, instant_us)
+        writes = self.acknowledged[:count]
+        if is_exempt is not None:
+            writes = [write for write in writes if not is_exempt(write)]
+        if len(writes) == count:
+            return writes, self._required[count]
+        return writes, reduce(Acknowledged.plus, writes, Acknowledged())
 
-    def successors(self, write: Write, dots: list[Dot], count: int) -> Iterator[Write]:
-        """Yield those of the first `count` acknowledged writes that supersede this one: for
-        messages, since it walks over all of them."""
-        for later in self._acked[:count]:
-            if later is write:
-                continue
-            is_plain = not later.is_explicit and not later.may_lose
-            is_after = write.outcome == OK and (write.ended_us or 0) < later.began_us
-            if (is_plain and is_after) or any(covers(later.seen, dot) for dot in dots):
-                yield later
+    def has_lost_disk_between(self, first: Write, later: Write) -> bool:
+        """Return whether a replica lost data in time to acknowledge `later` without `first`."""
+        return any(first.began_us < at_us <= (later.ended_us or 0) for at_us in self.losses_us)
 
 
-def _stamp(pair: tuple[int, Write]) -> int:
-    return pair[0]
+def is_seen_by(writes: Iterable[Write], dots: list[Dot]) -> bool:
+    """Return whether the writer of any of these writes had seen one of these versions."""
+    return any(covers(write.seen, dot) for write in writes for dot in dots)

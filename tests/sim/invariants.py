@@ -17,7 +17,8 @@ Its tests are tests/sim/test_checks.py.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import combinations, islice, permutations
+from functools import partial
+from itertools import combinations, filterfalse, islice, permutations
 from typing import TYPE_CHECKING
 
 from kvnode.core.batch import Family
@@ -31,6 +32,7 @@ from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Dot,
     Record,
+    Version,
     covers,
     is_same_state,
 )
@@ -39,7 +41,8 @@ from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.resolve import decide
 from kvnode.storage.port import StorageDamaged
 from tests.sim.checks import KEY_IN, cores
-from tests.sim.history import Write
+from tests.sim.excuses import Excuse, Finding, Granted
+from tests.sim.history import Write, is_seen_by
 from tests.sim.stores import Fates, one_dot
 from tests.sim.story import Broken, brief_record, brief_value, brief_version
 from tests.sim.turns import check_queues
@@ -110,7 +113,7 @@ def differences(cluster: Cluster, nodes: Collection[NodeNumber]) -> Iterator[str
 def first_unequal(cluster: Cluster, nodes: Collection[NodeNumber]) -> StorageKey | None:
     """Return the first key of which these nodes, as its owners, hold different states; None if
     their stores agree."""
-    for key in cluster.watch.stores.keys:
+    for key in filterfalse(cluster.is_dropped, cluster.watch.stores.keys):
         held = {core for node, core in cores(cluster, key).items() if node in nodes}
         if len(held) > 1:
             return key
@@ -283,76 +286,100 @@ def check_kept(cluster: Cluster, key: StorageKey) -> None:
             told = f"node {states[0][0]} holds {brief_record(joined)}"
             text = f"{told}, node {node} holds {brief_record(state)}"
             watch.fail("8-owners-equal", key, text)
-    history = watch.of(key)
-    if history.is_lossy or watch.is_unsafe:
-        return
     for version in joined.versions:
-        _check_alive(cluster, key, version.write_id, brief_version(version))
+        watch.require(key, partial(_check_alive, cluster, version))
+    for write in watch.of(key).acknowledged:
+        watch.require(key, partial(_check_write, cluster, write, joined))
+
+
+def _check_write(
+    cluster: Cluster, write: Write, joined: Record, granted: Granted
+) -> Finding | None:
+    """An acknowledged write is known to all replicas, and is alive or gone for a reason."""
+    if cluster.watch.may_be_lost(write, granted):
+        return None
     live = {version.write_id for version in joined.versions}
-    for write in history.kept:
-        _check_known(cluster, write, joined)
-        if live.isdisjoint(write.write_ids):
-            _check_left(cluster, write, live)
+    finding = _check_known(cluster, write, joined, granted)
+    if finding is None and live.isdisjoint(write.write_ids):
+        return _check_left(cluster, write, live)
+    return finding
 
 
-def _check_known(cluster: Cluster, write: Write, joined: Record) -> None:
-    """All owners have seen it: by the record's context, or by their floors, unless all had dropped
-    them after it was reaped. Who alone owns a keyspace with fewer copies takes no floors over from
-    the others, and so may lack some for good: docs/anti-entropy.md, "What stays"."""
+def _check_known(
+    cluster: Cluster, write: Write, joined: Record, granted: Granted
+) -> Finding | None:
+    """All owners have seen it: by the record's context, or by their floors."""
     watch, key = cluster.watch, write.key
-    n = cluster.keyspace_of(key).n
-    fewer = max((each.n for each in cluster.topology.keyspaces if each.n < n), default=0)
-    takers = cluster.owners(key)[fewer:] or cluster.owners(key)
     dots = watch.dots_of(write)
-    if not dots and watch.of(key).has_successor(write, dots):
-        return  # another write of its turn superseded it before anybody saw it
+    if not dots and watch.has_successor(write):
+        return None  # another write of its turn superseded it before anybody saw it
     for dot in (*dots, *watch.dots_ahead_of(write)):
         if covers(joined.context, dot):
-            return
-        if covers(watch.steps.unknown.get(key, NOTHING_SEEN), dot):
-            return
-        if all(watch.steps.has_floor_seen(node, key, one_dot(dot)) for node in takers):
-            return
+            return None
+        owners = cluster.owners(key)
+        lacking = {node for node in owners if not watch.floors.has_seen(node, key, one_dot(dot))}
+        if not lacking or _may_lack_floor(cluster, key, dot, lacking, granted):
+            return None
     told = f"{brief_value(write.value)} was acknowledged, and no owner knows of it"
-    watch.fail("1-acknowledged-kept", key, told)
+    return Finding("1-acknowledged-kept", told)
 
 
-def _check_left(cluster: Cluster, write: Write, live: set[bytes]) -> None:
+def _may_lack_floor(
+    cluster: Cluster, key: StorageKey, dot: Dot, lacking: set[NodeNumber], granted: Granted
+) -> bool:
+    """Return whether these replicas may have forgotten a write whose record was reaped."""
+    steps = cluster.watch.steps
+    if Excuse.FORGOTTEN_DELETE in granted and covers(steps.unknown.get(key, NOTHING_SEEN), dot):
+        return True
+    # A replica of a keyspace with a smaller n takes no floors from the nodes that lack that
+    # keyspace. It therefore cannot recover a floor that only those nodes still have.
+    n = cluster.keyspace_of(key).n
+    fewer = max((each.n for each in cluster.topology.keyspaces if each.n < n), default=0)
+    return (
+        Excuse.MIXED_REPLICATION in granted
+        and covers(steps.reaped.get(key, NOTHING_SEEN), dot)
+        and lacking <= set(cluster.owners(key)[:fewer])
+    )
+
+
+def _check_left(cluster: Cluster, write: Write, live: set[bytes]) -> Finding | None:
     """It is gone for a reason, and what superseded it is there, or is gone for a reason."""
     watch = cluster.watch
     heirs = [heir for name in write.write_ids for heir in watch.fates.heirs(name)]
     if live.intersection(heirs) or Fates.REAPED in heirs or Fates.SETTLED in heirs:
-        return
+        return None
     ends = [each for each in (*write.write_ids, *heirs) if not watch.fates.is_gone(each)]
     if any(_may_be_superseded(cluster, end) for end in ends):
-        return  # nobody saw it leave: within a turn, or where a hint came that was superseded
+        return None  # nobody saw it leave: within a turn, or where a hint came that was superseded
     told = f"{brief_value(write.value)} was acknowledged, and is gone"
     if not heirs:
-        watch.fail("1-acknowledged-kept", write.key, f"{told}: nothing superseded it")
+        return Finding("1-acknowledged-kept", f"{told}: nothing superseded it")
     names = [brief_value(it.value) for h in heirs if (it := watch.writes_by_id.get(h)) is not None]
     text = f"{told}: what superseded it ({', '.join(names)}) is not there either"
-    watch.fail("1-acknowledged-kept", write.key, text)
+    return Finding("1-acknowledged-kept", text)
 
 
 def _may_be_superseded(cluster: Cluster, write_id: bytes) -> bool:
-    watch = cluster.watch
-    write = watch.writes_by_id.get(write_id)
-    return write is not None and watch.of(write.key).has_successor(write, watch.last_dots_of(write))
+    write = cluster.watch.writes_by_id.get(write_id)
+    return write is not None and cluster.watch.has_successor(write)
 
 
-def _check_alive(cluster: Cluster, key: StorageKey, write_id: bytes, told: str) -> None:
+def _check_alive(cluster: Cluster, version: Version, granted: Granted) -> Finding | None:
     """Nothing lives that an acknowledged write is known to have superseded."""
     watch = cluster.watch
-    write = watch.writes_by_id.get(write_id)
+    write = watch.writes_by_id.get(version.write_id)
     if write is None:
-        return
-    history = watch.of(key)
+        return None
     dots = watch.dots_of(write)
-    if history.is_seen_before(dots, len(history.acknowledged)):
-        later = next(history.successors(write, dots, len(history.acknowledged)), None)
-        is_delete = later is not None and later.value is None
-        name = "2-deleted-stays-deleted" if is_delete else "5-superseded-stays-so"
-        watch.fail(name, key, f"{told} is alive, and an acknowledged write had seen it")
+    is_lost = partial(watch.may_be_lost, granted=granted)
+    writes, required = watch.of(write.key).before(cluster.now_us + 1, is_lost)
+    if not required.has_replaced(dots):
+        return None
+    is_deleted = any(later.value is None and is_seen_by([later], dots) for later in writes)
+    name = "2-deleted-stays-deleted" if is_deleted else "5-superseded-stays-so"
+    return Finding(
+        name, f"{brief_version(version)} is alive, and an acknowledged write had seen it"
+    )
 
 
 # ---- nodes -----------------------------------------------------------------------------------

@@ -125,8 +125,8 @@ def check_page(
             continue
         read = Read(key, began_us, r=asked.r, value=None if row is None else row.value)
         # Contexts are the business of gets: here they know of all that they must.
-        history = world.watch.of(key)
-        read.context = Context(history.tops_before(history.count_before(began_us)))
+        _, required = world.watch.of(key).before(began_us)
+        read.context = Context(required.tops)
         _check(world, node, key, read)
 
 

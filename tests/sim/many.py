@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from tests.sim.excuses import format_counts
 from tests.sim.generate import generate
 from tests.sim.run import Verdict, run
 
@@ -29,6 +30,7 @@ class Sum:
     cpu_s: float = 0.0
     operations: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
+    excuses: Counter[str] = field(default_factory=Counter)
     violations: dict[int, str] = field(default_factory=dict)
 
     def add(self, verdict: Verdict) -> None:
@@ -38,6 +40,7 @@ class Sum:
         self.cpu_s += verdict.cpu_s
         self.operations += verdict.operations
         self.faults += verdict.faults
+        self.excuses += verdict.excuses
         if verdict.violation is not None:
             self.violations[verdict.seed] = verdict.violation.invariant
 
@@ -51,6 +54,7 @@ class Sum:
         return [
             f"{self.operations.total():,} operations: {outcomes}",
             f"{self.faults.total():,} faults: {faults}",
+            format_counts(self.excuses),
             *(f"violation: seed {seed}: {name}" for seed, name in sorted(self.violations.items())),
             f"{runs}: {len(self.violations)} violations",
         ]

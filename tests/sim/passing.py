@@ -7,26 +7,30 @@ tell them alone, as clients do: each has one session over all lives, whose conte
     10-sessions-go-on       no context that the cluster gave out is called forged later on
     10-dropped-is-gone      who knows that a keyspace was dropped stores nothing of it
 
-Laws: nothing here is known to the other rules, which judge the keyspaces that the cluster was born
-with. Source: docs/anti-entropy.md, "Dropped keyspaces". Its tests are
-tests/sim/test_dropped_keyspaces.py.
+Until a generation of the keyspace is dropped, all other rules apply to it as well: this module
+records its callers' writes in the checker's history. Source: docs/anti-entropy.md, "Dropped
+keyspaces". Its tests are tests/sim/test_dropped_keyspaces.py.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvnode.core.codes import Outcome
 from kvnode.core.keys import StorageKey, decode_key
 from kvnode.core.messages import (
     ClientGet,
     ClientPut,
     ErrorCode,
+    Failure,
     GetResult,
     NodeNumber,
+    PutResult,
     Result,
     SessionId,
 )
 from kvproto import kv_pb2
+from tests.sim.history import NOT_APPLIED, OK, UNCERTAIN, Write
 from tests.sim.keys import is_counted
 from tests.sim.story import Broken
 
@@ -36,6 +40,8 @@ if TYPE_CHECKING:
 EXTRA = "extra"
 """Its name."""
 _KEYS = 4
+_DELETES = 0.2
+"""The share of writes that are deletes."""
 _EVERY_US = 150_000
 _TIMEOUT_MS = 1_000
 
@@ -56,17 +62,48 @@ class Passing:
         self._callers += 1
         _Caller(self._world, self._callers, count, puts)
 
+    def read_all(self) -> None:
+        """Read every key of the keyspace, if it exists, so that the rules for reads judge it."""
+        if self._world.topology.keyspace(EXTRA) is None:
+            return
+        self._callers += 1
+        caller = _Caller(self._world, self._callers, _KEYS, 0, is_in_order=True)
+        self._world.run(_KEYS * _EVERY_US + 1_000 * _TIMEOUT_MS, until=caller.is_answered)
+
+    def on_request(self, put: ClientPut) -> None:
+        """Record a write that a node takes from a caller.
+
+        Only the node knows which generation of the keyspace the write is for, so the history of a
+        write begins here. Callers send each write once; it is uncertain until the node answers.
+        """
+        self.on_put(put)
+        if not _is_ours(put) or self._world.is_dropped(put.key):
+            return
+        value = None if put.is_delete else put.value
+        write = Write(put.key, value, put.is_explicit, put.seen, self._world.now_us, w=put.w)
+        write.write_ids, write.stamps, write.outcome = [put.write_id], [put.timestamp], UNCERTAIN
+        self._world.watch.began(write)
+
     def on_put(self, put: ClientPut) -> None:
         """A node takes a write, from a client or from another node."""
-        if is_counted(put.key):
-            return
-        self._lives.setdefault(put.value, set()).add(put.keyspace.life)
+        if _is_ours(put):
+            self._lives.setdefault(put.value, set()).add(put.keyspace.life)
 
-    def on_answer(self, request: ClientGet | ClientPut, result: Result) -> None:
-        """A node answers a client."""
-        if isinstance(request, ClientPut) or not isinstance(result, GetResult):
+    def on_put_result(self, put: ClientPut, result: Result) -> None:
+        """Record the outcome of a caller's write."""
+        if not _is_ours(put):
             return
-        if is_counted(request.key):
+        write = self._world.watch.writes_by_id[put.write_id]
+        if isinstance(result, PutResult):
+            write.outcome, write.may_lose = OK, result.newer != 0
+        elif isinstance(result, Failure) and result.outcome is Outcome.NOT_APPLIED:
+            write.outcome = NOT_APPLIED
+        write.ended_us = self._world.now_us
+        self._world.watch.ended(write)
+
+    def on_get_result(self, request: ClientGet, result: Result) -> None:
+        """A node answers a client's read."""
+        if not _is_ours(request) or not isinstance(result, GetResult):
             return
         if result.value is None:
             return
@@ -84,10 +121,19 @@ class Passing:
             raise Broken("10-dropped-is-gone", f"seed {self._world.seed}: {text}")
 
 
+def _is_ours(request: ClientGet | ClientPut) -> bool:
+    return request.keyspace.name == EXTRA and not is_counted(request.key)
+
+
 class _Caller:
     """One session, which asks and does not wait for answers."""
 
-    def __init__(self, world: Cluster, number: int, count: int, puts: float) -> None:
+    def __init__(
+        self, world: Cluster, number: int, count: int, puts: float, *, is_in_order: bool = False
+    ) -> None:
+        """Args: `is_in_order`: use each key in turn instead of random ones."""
+        self._is_in_order = is_in_order
+        self._unanswered = count
         self._world = world
         self._number = number
         self._chance = world.chance(f"passing {number}")
@@ -98,10 +144,15 @@ class _Caller:
         self._epoch = 0
         world.later(_EVERY_US, self._ask)
 
+    def is_answered(self) -> bool:
+        """Return whether every request has been sent and answered."""
+        return self._unanswered <= 0
+
     def send_back(self, _: SessionId, data: bytes) -> None:
         """A node answers; what has been read or written is known from here on."""
         response = kv_pb2.PipelineResponse.FromString(data)
         self._epoch = max(self._epoch, response.epoch)
+        self._unanswered -= len(response.gets.id) + len(response.puts.id) + len(response.failures)
         for results in (response.gets, response.puts):
             for number, context in zip(results.id, results.context, strict=False):
                 self._contexts[self._asked[number]] = context
@@ -116,7 +167,7 @@ class _Caller:
         if self._left > 0:
             self._world.later(_EVERY_US, self._ask)
         front = self._world.front(self._chance.choice([*self._world.hosts]))
-        key = b"k%d" % self._chance.randrange(_KEYS)
+        key = b"k%d" % (self._left if self._is_in_order else self._chance.randrange(_KEYS))
         is_put = self._chance.random() < self._puts
         if front is None or front.is_silent or front.is_closed:
             return
@@ -129,7 +180,9 @@ class _Caller:
         columns.context.append(self._contexts.get(key, b""))
         columns.timeout_ms.append(_TIMEOUT_MS)
         if is_put:
-            request.puts.value.append(b"%d.%d" % (self._number, self._left))
+            is_delete = self._chance.random() < _DELETES
+            request.puts.flags.append(kv_pb2.PUT_DELETE if is_delete else 0)
+            request.puts.value.append(b"" if is_delete else b"%d.%d" % (self._number, self._left))
             request.puts.write_id.append(self._chance.randbytes(16))
             request.puts.timestamp.append(self._world.wall_ms << 16)
         session = front.open(self)

@@ -71,6 +71,8 @@ class Verdict:
     """By kind and outcome: "put ok"."""
     faults: Counter[str] = field(default_factory=Counter)
     """By kind: those that acted."""
+    excuses: Counter[str] = field(default_factory=Counter)
+    """How often each excuse changed a verdict of the checker (tests/sim/excuses.py)."""
     simulated_us: int = 0
     cpu_s: float = 0.0
 
@@ -103,6 +105,7 @@ def _run(plan: Plan, verdict: Verdict) -> None:
         verdict.simulated_us = running.world.now_us
         verdict.operations = running.workloads.outcomes()
         verdict.faults = running.faults.acted
+        verdict.excuses.update(running.world.watch.excuses.used)
 
 
 @contextmanager
@@ -361,5 +364,6 @@ class Running:
         }
         keys = sorted(named)
         self.workloads.check_sets(end_well(self.world, keys))
+        self.world.passing.read_all()
         if self.plan.drains:
             drain_a_voter(self.world, keys)

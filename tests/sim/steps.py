@@ -53,6 +53,7 @@ from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record import DamagedRecord, decode, encode
 from kvnode.core.versions.touches import is_touched
 from kvnode.storage.port import Reader
+from tests.sim.floor_history import FloorHistory
 from tests.sim.history import NOT_APPLIED, OK, Write
 from tests.sim.stores import Fates, Stores, one_dot
 from tests.sim.story import brief_context, brief_dot, brief_record, brief_version
@@ -70,6 +71,7 @@ class Judge(Protocol):
 
     stores: Stores
     fates: Fates
+    floors: FloorHistory
     writes_by_id: dict[bytes, Write]
     lead_ms: int
 
@@ -360,7 +362,10 @@ class Steps:
     # ---- rules -----------------------------------------------------------------------------
 
     def has_floor_seen(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
-        """Say whether a node's floors cover a context, or are known to be incomplete."""
+        """Return whether a node's floors cover a context, or are known to be incomplete.
+
+        This is only for judging the node's own changes. It is no evidence for another node.
+        """
         life = self._cluster.hosts[node].life
         if life is None:
             return False
@@ -370,6 +375,17 @@ class Steps:
             return True  # exchanges that began after the loss will bring it back
         single = all(replica.floors.has_seen(partition, dot) for dot in context.dots)
         return single and not replica.floors.lacks(partition, Context(context.vector))
+
+    def could_have_reported(self, node: NodeNumber, key: StorageKey, context: Context) -> bool:
+        """Return whether a peer may rely on a node's report that its floors cover a context.
+
+        The floors must really have covered it. An earlier state counts only while the node is dead
+        or is known to have lost its floors, because the report may have been sent just before.
+        """
+        is_dead = self._cluster.hosts[node].life is None
+        if not is_dead and not self.has_floor_seen(node, key, context):
+            return False
+        return self._judge.floors.has_ever_seen(node, key, context)
 
     def _is_dropped(self, node: NodeNumber, partition: Partition, replica: Replica) -> bool:
         """Say whether floors do not reach yet what they had before they were dropped."""
@@ -500,9 +516,7 @@ class Steps:
 
     def _check_proof(self, node: NodeNumber, key: StorageKey, old: Record) -> None:
         for owner in self._cluster.holders(key, node):
-            if self._cluster.hosts[owner].life is None:
-                continue  # what it had reported cannot be asked for any more
-            if not self.has_floor_seen(owner, key, old.context):
+            if not self.could_have_reported(owner, key, old.context):
                 told = f"node {node} reaps what the floors of node {owner} do not cover:"
                 self._fail("2-reaped-with-proof", key, f"{told} {brief_context(old.context)}")
 
@@ -554,10 +568,8 @@ class Steps:
     def _has_taken(self, owner: NodeNumber, key: StorageKey, version: Version) -> bool:
         if self._stores.has_durable(owner, key, [version.dot]):
             return True
-        if self._cluster.hosts[owner].life is None:
-            return True  # its floors may have covered it when it answered
         # What was superseded before it came is stored nowhere, and the floors know it.
-        if not self.has_floor_seen(owner, key, one_dot(version.dot)):
+        if not self.could_have_reported(owner, key, one_dot(version.dot)):
             return False
         self._note_late(owner, key, version, self._ahead_of(key, version))
         return self._fates.is_gone(version.write_id)

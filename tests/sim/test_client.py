@@ -12,6 +12,7 @@ from kvnode.core.keys import encode_key
 from tests.sim.checks import FAILED, NOT_APPLIED, OK, UNCERTAIN
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
+from tests.sim.excuses import Excuse
 from tests.sim.story import Broken
 from tests.sim.test_anti_entropy import CONVERGE_US, REAP_US, reaped_everywhere
 from tests.sim.test_hints import cluster_of as sloppy_cluster_of
@@ -116,7 +117,9 @@ def test_a_session_waits_for_no_half_that_only_another_session_of_its_client_has
     assert again.outcome == (FAILED if is_shared else OK)
 
 
-def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(seed: int) -> None:
+def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = sloppy_cluster_of(seed)
     a, b, c = cluster.owners(NAME)
     client = Client(cluster, 0)
@@ -132,8 +135,9 @@ def test_a_session_that_had_to_forget_may_read_what_it_had_replaced(seed: int) -
     client.seen.clear()
     with pytest.raises(Broken, match="5-session-reads-its-own"):
         client.get(KEY, at=b)
-    client.engine.session.forgotten = 1
+    monkeypatch.setattr(client.session, "may_have_dropped", lambda keyspace, key: True)
     assert client.get(KEY, at=b).value == b"old"
+    assert cluster.watch.excuses.used[Excuse.SESSION_OVERFLOW] == 1
 
 
 @pytest.mark.slow

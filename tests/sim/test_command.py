@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,6 +33,24 @@ def test_one_seed_ends_with_its_trace_and_its_plan_replays_with_the_same(
     assert Plan.from_json(path.read_text()) == generate(SEED)
     assert command.main(["--replay", str(path)]) == 0
     assert capsys.readouterr().out.splitlines()[-1] == last
+
+
+@pytest.mark.parametrize(("words", "count"), [(["--seed", "1"], 2), (["--seeds", "1-3"], 6)])
+def test_the_use_of_each_excuse_is_printed(
+    words: list[str],
+    count: int,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    def run(plan: Plan) -> Verdict:
+        return Verdict(plan.seed, excuses=Counter({"sloppy-stale-read": 2}))
+
+    monkeypatch.setattr(many, "run", run)
+    monkeypatch.setattr(command, "run", run)
+    assert command.main(words) == 0
+    assert (
+        f"{count} excuses: 0 small-quorums, {count} sloppy-stale-read," in capsys.readouterr().out
+    )
 
 
 def test_a_violation_exits_1_and_says_how_to_shrink_it(

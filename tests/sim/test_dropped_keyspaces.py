@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.agreement.wish import Fate
-from kvnode.core.batch import Family
+from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.changes import AlterKeyspace, Change, CreateKeyspace, DropKeyspace
@@ -18,7 +18,7 @@ from kvproto import kv_pb2
 from tests.sim.bugs import MUTANTS
 from tests.sim.cluster import Cluster
 from tests.sim.healing import end_well
-from tests.sim.invariants import remains
+from tests.sim.invariants import check_kept, remains
 from tests.sim.passing import EXTRA, _Caller
 from tests.sim.planted import planted
 from tests.sim.story import Broken
@@ -120,6 +120,34 @@ def test_lives_that_are_not_told_apart_are_found_out(seed: int) -> None:
         cluster.passing.use(30, puts=0)
         with pytest.raises(Broken, match="10-a-life-is-its-own"):
             cluster.run(5 * S)
+
+
+def test_an_acknowledgement_before_the_sync_is_found_in_a_keyspace_created_at_run_time() -> None:
+    with planted(MUTANTS["acknowledged before it is durable"]):
+        cluster = cluster_of(1)
+        change(cluster, 1, MADE)
+        with pytest.raises(Broken, match="1-ok-is-durable"):
+            use(cluster)
+
+
+@pytest.mark.parametrize("is_sloppy", [False, True])
+def test_a_lost_write_is_found_in_a_keyspace_created_at_run_time(is_sloppy: bool) -> None:
+    cluster = cluster_of(1)
+    change(cluster, 1, CreateKeyspace(EXTRA, {"sloppy": is_sloppy}))
+    cluster.passing.use(12, puts=1)
+    cluster.run(3 * S)
+    cluster.passing.read_all()
+    assert cluster.passing.reads
+    for host in cluster.hosts.values():
+        batch = WriteBatch()
+        batch.delete_range(Family.RECORDS, b"", None)
+        host.disk.write(batch)
+
+    with pytest.raises(Broken, match="1-acknowledged-kept"):
+        for key in cluster.watch.all_keys():
+            check_kept(cluster, key)
+    with pytest.raises(Broken, match="5-read-"):
+        cluster.passing.read_all()
 
 
 def test_a_node_that_stores_what_it_knows_to_be_dropped_is_found_out(seed: int) -> None:

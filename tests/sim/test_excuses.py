@@ -1,4 +1,4 @@
-"""What the judge lets pass though it looks like a violation, and where each excuse ends."""
+"""Where each excuse of the checker ends, and sound histories that need no excuse."""
 
 from __future__ import annotations
 
@@ -8,22 +8,28 @@ from dataclasses import replace
 
 import pytest
 
+from kvclient.bounds import BOUNDS
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.messages import (
     Instant,
+    ReplicaRead,
     ReplicaWrite,
     WriteKind,
 )
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvnode.core.ring.changes import CreateKeyspace
-from kvnode.core.ring.topology import Stage, Transfer
+from kvnode.core.ring.topology import Durability, Stage, Transfer
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot
 from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record import encode
 from tests.sim.checks import OK, Write
 from tests.sim.client import Client
+from tests.sim.counters import Added, Counters
+from tests.sim.excuses import Excuse, Excuses, Finding
+from tests.sim.history import NOT_APPLIED, UNCERTAIN, Touch
 from tests.sim.invariants import check_kept, check_phase
+from tests.sim.keys import storage_key
 from tests.sim.staged import (
     NAME,
     SIBLINGS,
@@ -37,7 +43,7 @@ from tests.sim.staged import (
 )
 from tests.sim.stores import Fates
 from tests.sim.story import Broken
-from tests.unit.core.builders import record, version, write_id
+from tests.unit.core.builders import record, stamp, tombstone, version, write_id
 
 
 def test_a_duplicate_of_what_was_superseded_may_go_when_owners_meet_again(seed: int) -> None:
@@ -66,8 +72,12 @@ def test_only_owners_of_a_keyspace_with_fewer_copies_may_lack_the_floor_of_a_rea
         world.cluster.hosts[node].disk.write(batch)
     world.watch.fates.note_gone(write_id("a1"), Fates.REAPED)
     raise_floors(world, "a1", at=tuple(set(world.owners) - {world.owners[lacks]}))
+    with pytest.raises(Broken, match="no owner knows"):
+        check_kept(world.cluster, NAME)  # no replica was seen to reap it
+    world.watch.steps.reaped[NAME] = ctx("a1")
     with nullcontext() if lacks < n < 3 else pytest.raises(Broken, match="no owner knows"):
         check_kept(world.cluster, NAME)
+        assert world.watch.excuses.used == {Excuse.MIXED_REPLICATION: 1}
 
 
 def test_floors_that_were_dropped_excuse_nothing_once_they_are_back(seed: int) -> None:
@@ -192,49 +202,350 @@ def test_a_put_that_is_crowded_out_in_its_own_turn_has_replaced_what_is_older(
         world.stores(node, (Family.CONFLICT_LOG, *encode_entry(entry)), stored)
 
 
-def test_a_sloppy_keyspace_may_miss_what_stand_ins_hold_until_all_is_healed(seed: int) -> None:
-    world = World(seed, SLOPPY)
+def stale_read():
+    return pytest.raises(Broken, match="5-read-is-current")
+
+
+def replace_on_a_fallback(world, name, *, seen):
+    """Have a node apply a put with a context, which no replica of the key has received."""
+    world.writes(name, is_explicit=True, seen=seen, at=(), outcome=UNCERTAIN)
+    world.watch.fates.note_version(NAME, version(name, key=NAME, is_explicit=True))
+
+
+def test_an_excuse_is_counted_only_if_it_changes_the_verdict():
+    excuses, finding = Excuses(), Finding("5-x", "a violation")
+    both = {Excuse.SESSION_RESET, Excuse.SMALL_QUORUMS}
+    assert excuses.judge(lambda granted: None) is None
+    assert excuses.judge(lambda granted: finding) == finding
+    assert not excuses.used
+    assert excuses.judge(lambda granted: None if both & granted else finding) is None
+    assert excuses.used == {Excuse.SMALL_QUORUMS: 1}
+    assert excuses.judge(lambda granted: None if both <= granted else finding) is None
+    assert excuses.used == {Excuse.SMALL_QUORUMS: 2, Excuse.SESSION_RESET: 1}
+
+
+def test_a_read_with_too_small_a_quorum_may_be_stale():
+    world = World(1, replace(STRICT, r=1))
     world.writes("a1")
     world.writes("a2", ms=1)
+    world.reads(b"a2", seen=ctx("a2"))
+    assert not world.watch.excuses.used
     world.reads(b"a1", seen=ctx("a1"))
+    assert world.watch.excuses.used == {Excuse.SMALL_QUORUMS: 1}
+
+
+def test_a_sloppy_read_may_miss_only_a_write_that_waits_on_a_fallback():
+    world = World(1, SLOPPY)
+    world.writes("a1")
+    newer = world.writes("a2", ms=1)
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1"))
+    newer.used_fallback = True
+    world.reads(b"a1", seen=ctx("a1"))
+    assert world.watch.excuses.used == {Excuse.SLOPPY_STALE_READ: 1}
     world.watch.healed_us = world.cluster.now_us
-    with pytest.raises(Broken, match="5-read-is-current"):
+    with stale_read():
         world.reads(b"a1", seen=ctx("a1"))
 
 
-def test_a_put_that_was_replaced_at_stand_ins_binds_no_read(seed: int) -> None:
-    world = World(seed, SLOPPY)
+def test_a_sloppy_read_may_be_stale_only_if_it_asked_a_fallback_that_can_hold_a_hint():
+    world = World(1, SLOPPY)
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    ask = ReplicaRead(1, NAME, Instant(1 << 60), b"", is_stand_in=True)
     world.writes("a1")
     world.writes("a2", ms=1)
-    world.watch.healed_us = world.cluster.now_us
-    with pytest.raises(Broken, match="5-read-is-current"):
+    world.watch.on_sent(world.owners[0], fallback, [ask])
+    with stale_read():
         world.reads(b"a1", seen=ctx("a1"))
-    heir = Write(NAME, b"a3", True, ctx("a2"), world.cluster.now_us, [write_id("a3")], [1])
-    world.watch.began(heir)
+    world.hints(fallback, world.owners[0], record(version("a1", key=NAME)))
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1"))
+    world.watch.on_sent(world.owners[0], fallback, [ask])
     world.reads(b"a1", seen=ctx("a1"))
+    assert world.watch.excuses.used == {Excuse.SLOPPY_STALE_READ: 1}
+
+
+def test_a_write_counts_as_using_a_fallback_only_if_its_quorum_needed_one():
+    world = World(1, SLOPPY)
+    client = Client(world.cluster, 1)
+    world.cluster.hosts[world.owners[0]].kill()
+    assert client.put(b"k", b"2", w=3).used_fallback
+    world.cluster.hosts[world.owners[0]].start()
+    world.cluster.run(3_000_000)
+    assert not client.put(b"k", b"3").used_fallback
+
+
+def test_an_older_value_may_survive_only_a_put_that_was_replaced_on_fallbacks():
+    world = World(1, SLOPPY)
+    world.writes("a1")
+    plain = world.writes("b1", ms=1, at=())
+    world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+    world.watch.healed_us = world.cluster.now_us
+    plain.used_fallback = True
+    world.writes("c1", is_explicit=True, seen=ctx("b1"), at=(), outcome=NOT_APPLIED)
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b1"))
+    replace_on_a_fallback(world, "b2", seen=ctx("b1"))
+    world.reads(b"a1", seen=ctx("a1", "b2"))
+    assert world.watch.excuses.used == {Excuse.REPLACED_ON_FALLBACKS: 1}
+    plain.used_fallback = False
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b2"))
 
 
 @pytest.mark.parametrize(
-    ("keyspace", "is_explicit", "is_named", "is_excused"),
+    ("used_fallback", "is_explicit", "is_named", "is_excused"),
     [
-        (SLOPPY, True, False, True),
-        (SLOPPY, True, True, False),
-        (SLOPPY, False, False, False),
-        (STRICT, True, False, False),
+        (True, True, False, True),
+        (True, True, True, False),
+        (True, False, False, False),
+        (False, True, False, False),
     ],
 )
-def test_a_put_that_was_replaced_at_stand_ins_may_miss_an_explicit_one_of_its_session(
-    keyspace, is_explicit, is_named, is_excused
+def test_a_put_that_was_replaced_on_fallbacks_may_miss_an_explicit_one_of_its_session(
+    used_fallback, is_explicit, is_named, is_excused
 ):
-    world, found = World(1, keyspace), "5-session-reads-its-own"
+    world, found = World(1, SLOPPY), "5-session-reads-its-own"
     world.writes("a1", is_explicit=is_explicit, client=1)
-    world.writes("b1", ms=1, seen=ctx("a1") if is_named else NOTHING_SEEN, at=(), client=1)
+    plain = world.writes("b1", ms=1, seen=ctx("a1") if is_named else NOTHING_SEEN, at=(), client=1)
+    plain.used_fallback = used_fallback
     world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
     with pytest.raises(Broken, match=found):
         world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
-    world.watch.began(Write(NAME, b"b2", True, ctx("b1"), 0, [write_id("b2")], [1]))
+    replace_on_a_fallback(world, "b2", seen=ctx("b1"))
     with nullcontext() if is_excused else pytest.raises(Broken, match=found):
         world.reads(b"a1", seen=ctx("a1", "b1"), client=1)
+    assert world.watch.excuses.used[Excuse.OWN_WRITE_RETURNS] == is_excused
+
+
+@pytest.mark.parametrize(("put_ms", "is_excused"), [(1, True), (3, False)])
+def test_a_put_that_met_a_newer_rival_may_lose_only_to_a_newer_timestamp(put_ms, is_excused):
+    world = World(1)
+    world.writes("a1", ms=2)
+    world.writes("b1", ms=put_ms, at=()).may_lose = True
+    with nullcontext() if is_excused else stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b1"))
+    assert world.watch.excuses.used[Excuse.SLOW_CLIENT_CLOCK] == is_excused
+
+
+@pytest.mark.parametrize(
+    ("is_retried", "is_met", "others", "is_excused"),
+    [
+        (True, False, 4, True),
+        (False, False, 4, False),
+        (True, True, 4, False),
+        (True, False, 3, False),
+    ],
+)
+def test_a_replaced_write_may_return_only_as_an_unmet_duplicate_that_no_version_remembers(
+    is_retried, is_met, others, is_excused
+):
+    world = World(1)
+    world.writes("a1", is_explicit=True)
+    if is_retried:
+        duplicate = version("b1", key=NAME, is_explicit=True, write_id=write_id("a1"))
+        world.watch.fates.note_version(NAME, duplicate)
+    for number in range(1, others + 1):
+        world.writes(f"c{number}", is_explicit=True, at=())
+    plain = world.writes("d1", ms=1, at=())
+    plain.acked_context = ctx("a1", "b1") if is_met else ctx("a1")
+    with nullcontext() if is_excused else stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b1", "c4", "d1"), told=(b"d1",))
+    assert world.watch.excuses.used[Excuse.LATE_DUPLICATE] == is_excused
+
+
+def test_a_lost_disk_excuses_only_the_puts_that_ended_after_the_loss():
+    world = World(1)
+    world.writes("a1")
+    lost_us = world.cluster.now_us
+    world.writes("b1", ms=1, at=())
+    losses_us = world.watch.of(NAME).losses_us
+    losses_us.append(world.cluster.now_us)
+    world.writes("c1", is_explicit=True, at=())
+    with stale_read():
+        world.reads(b"a1", seen=ctx("a1", "b1", "c1"))
+    losses_us.append(lost_us)
+    world.reads(b"a1", seen=ctx("a1", "b1", "c1"), told=(b"b1", b"c1"))
+    assert world.watch.excuses.used == {Excuse.EMPTY_REPLICA_ACK: 1}
+
+
+def lose_power_everywhere(world):
+    for host in world.cluster.hosts.values():
+        host.kill(keeps=False)
+    for host in world.cluster.hosts.values():
+        host.start()
+    world.cluster.run(5_000_000)
+
+
+def test_periodic_durability_excuses_only_the_writes_that_a_crash_took():
+    world = World(1, replace(STRICT, durability=Durability.PERIODIC))
+    client, reader = Client(world.cluster, 1), Client(world.cluster, 2)
+    client.put(b"k", b"synced", w=3)
+    world.cluster.run(3_000_000)
+    client.put(b"k", b"unsynced", w=3)
+    lose_power_everywhere(world)
+    assert reader.get(b"k").value == b"synced"
+    assert set(world.watch.excuses.used) == {Excuse.PERIODIC_DURABILITY}
+    with stale_read():
+        world.reads(None, seen=reader.seen[NAME])
+    assert client.get(b"k").value == b"synced"
+    assert world.watch.excuses.used[Excuse.SESSION_RESET] == 1
+    reader.put(b"k", b"later")
+    world.cluster.run(1_000)
+    with stale_read():
+        world.reads(b"synced", seen=reader.seen[NAME])
+
+
+def test_losing_every_disk_excuses_only_the_writes_from_before():
+    world = World(1)
+    world.watch.is_unsafe = True
+    world.writes("a1", at=())
+    world.watch.on_damage()
+    check_kept(world.cluster, NAME)
+    assert world.watch.excuses.used == {Excuse.ALL_COPIES_LOST: 1}
+    world.cluster.run(1_000)
+    world.writes("b1", is_explicit=True, at=())
+    with pytest.raises(Broken, match=r"1-acknowledged-kept.*b1"):
+        check_kept(world.cluster, NAME)
+
+
+@pytest.mark.parametrize("w", [1, 2])
+def test_one_lost_disk_excuses_a_lost_write_only_if_w_is_one(w):
+    world = World(1, replace(STRICT, r=3, w=w))
+    world.writes("a1", at=())
+    world.watch.on_damage()
+    with nullcontext() if w == 1 else pytest.raises(Broken, match="1-acknowledged-kept"):
+        check_kept(world.cluster, NAME)
+    assert world.watch.excuses.used[Excuse.ALL_COPIES_LOST] == (w == 1)
+
+
+def test_a_delete_may_be_forgotten_only_once_every_replica_has_dropped_its_floors():
+    world = World(1)
+    world.writes("a1", deletes=True, at=())
+    world.watch.fates.note_version(NAME, tombstone("a1", key=NAME))
+    world.watch.fates.note_gone(write_id("a1"), Fates.REAPED)
+    world.watch.steps.reaped[NAME] = ctx("a1")
+    with pytest.raises(Broken, match="no owner knows"):
+        check_kept(world.cluster, NAME)
+    world.watch.steps.on_begun(world.owners[0])
+    check_kept(world.cluster, NAME)
+    assert world.watch.excuses.used == {Excuse.FORGOTTEN_DELETE: 1}
+
+
+@pytest.mark.parametrize(("number", "is_excused"), [(b"0", True), (b"2", False)])
+def test_a_periodic_counter_may_lose_an_increment_in_a_restart_but_never_doubles_it(
+    number, is_excused
+):
+    world = World(1, replace(STRICT, durability=Durability.PERIODIC))
+    counters, reader = Counters(world.cluster), Client(world.cluster, 1)
+    reader.put(b"#0", number)
+    counters.added["default", "#0"] = [Added(1, world.cluster.now_us, outcome=OK)]
+    with pytest.raises(Broken, match="1-counted-once"):
+        counters.check(reader)
+    world.watch.started_us = world.cluster.now_us
+    with nullcontext() if is_excused else pytest.raises(Broken, match="1-counted-once"):
+        counters.check(reader)
+
+
+def test_a_session_that_overflows_is_excused_only_for_the_keys_it_no_longer_tracks():
+    world = World(1)
+    client = Client(world.cluster, 1, bounds=replace(BOUNDS, session_keys=1, session_pairs=1))
+    keys = [b"k", b"other", b"third", b"fourth"]
+    for key in keys:
+        client.put(key, b"1")
+    assert client.session.forgotten
+    client.learn(NAME, ctx("a9"))  # which no read will cover
+    client.get(keys[0])
+    assert world.watch.excuses.used == {Excuse.SESSION_OVERFLOW: 1}
+    client.put(b"tracked", b"1")
+    client.learn(storage_key("default", b"tracked"), ctx("a9"))
+    with pytest.raises(Broken, match="5-session-goes-on"):
+        client.get(b"tracked")
+
+
+@pytest.mark.parametrize(("ahead_ms", "is_excused"), [(0, False), (20_000, True)])
+def test_a_value_may_expire_early_only_if_a_clock_is_ahead(ahead_ms, is_excused):
+    world = World(1)
+    client = Client(world.cluster, 1)
+    client.put(b"k", b"v", ttl_ms=10_000)
+    world.cluster.run(1_000)
+    world.watch.on_clock(ahead_ms)
+    with nullcontext() if is_excused else stale_read():
+        world.reads(None, seen=client.seen[NAME])
+    assert world.watch.excuses.used[Excuse.EXPIRY_CLOCK_SKEW] == is_excused
+
+
+@pytest.mark.parametrize(
+    ("outcome", "is_applied"), [(NOT_APPLIED, False), (UNCERTAIN, False), (UNCERTAIN, True)]
+)
+def test_only_a_put_that_some_node_applied_explains_a_missing_write(outcome, is_applied):
+    world = World(1)
+    world.writes("a1", at=())
+    world.writes("b1", ms=1, at=(), outcome=outcome)
+    if is_applied:
+        world.watch.fates.note_version(NAME, version("b1", ms=1, key=NAME))
+    with nullcontext() if is_applied else pytest.raises(Broken, match="1-acknowledged-kept"):
+        check_kept(world.cluster, NAME)
+
+
+def test_a_put_that_was_not_applied_does_not_explain_a_missing_sibling():
+    world = World(1, SIBLINGS)
+    world.writes("a1", is_explicit=True)
+    world.writes("b1", is_explicit=True, at=())
+    world.writes("c1", is_explicit=True, seen=ctx("a1"), at=(), outcome=NOT_APPLIED)
+    with pytest.raises(Broken, match=r"5-read-is-current.*b'a1' was acknowledged"):
+        world.reads(b"b1", seen=ctx("a1", "b1"))
+
+
+def store_floor(world, node):
+    name = struct.pack(">IQ", world.cluster.partition_of(NAME), 1)
+    world.stores(node, (Family.FLOORS, name, struct.pack("<BQ", 1, 1)))
+
+
+@pytest.mark.parametrize("has_floor", [False, True])
+@pytest.mark.parametrize("state", ["dead", "wiped", "unproven"])
+def test_reaping_needs_the_floor_of_a_replica_that_is_dead_or_unproven(state, has_floor):
+    world = World(1)
+    reaper, second, third = world.owners
+    host = world.cluster.hosts[third]
+    world.holds(reaper, record(tombstone("a1", key=NAME)))
+    raise_floors(world, "a1", at=(reaper, second))
+    if has_floor:
+        store_floor(world, third)
+    if state == "unproven":
+        host.life.replica.proving.doubt([world.cluster.partition_of(NAME)])
+    else:
+        host.kill()
+    if state == "wiped":
+        host.wipe()  # after it has reported its floors
+    with nullcontext() if has_floor else pytest.raises(Broken, match="2-reaped-with-proof"):
+        world.holds(reaper, None)
+
+
+def test_a_hint_may_not_be_deleted_because_its_replica_is_dead():
+    world = World(1)
+    fallback = next(node for node in world.cluster.hosts if node not in world.owners)
+    world.hints(fallback, world.owners[0], record(version("a1", key=NAME)))
+    world.cluster.hosts[world.owners[0]].kill()
+    with pytest.raises(Broken, match="1-hint-kept"):
+        world.hints(fallback, world.owners[0], None)
+
+
+@pytest.mark.parametrize("has_sibling", [False, True])
+def test_a_touched_value_may_be_missing_only_if_it_had_expired_beside_a_sibling(has_sibling):
+    world = World(1)
+    now_ms = world.cluster.wall_ms
+    if has_sibling:
+        world.writes("b1", is_explicit=True, at=(), outcome=UNCERTAIN)
+    world.writes("a1", is_explicit=True, expires_ms=now_ms)
+    world.watch._expiry[write_id("a1")] = now_ms
+    now_us = world.cluster.now_us
+    renewal = Touch(now_us, stamp(5), now_ms + 60_000, OK, now_us + 1, 1, now_ms + 10)
+    world.watch.of(NAME).touches.append(renewal)
+    world.cluster.run(1_000)
+    with nullcontext() if has_sibling else stale_read():
+        world.reads(None, seen=ctx("a1"))
+    assert world.watch.excuses.used[Excuse.TOUCH_MISSES_SIBLING] == has_sibling
 
 
 def test_siblings_are_all_told_of(seed: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
@@ -14,6 +15,7 @@ from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from tests.sim.bugs import MUTANTS
 from tests.sim.cluster import Cluster
+from tests.sim.excuses import Excuse
 from tests.sim.front import Front
 from tests.sim.generate import generate
 from tests.sim.host import Host
@@ -168,11 +170,15 @@ def test_an_error_that_nobody_caught_is_a_violation(monkeypatch: pytest.MonkeyPa
     "part",
     [pytest.param(n, marks=() if n < _QUICK_PARTS else pytest.mark.slow) for n in range(_PARTS)],
 )
-def test_random_plans_break_no_invariant(part: int) -> None:
-    told = []
+def test_random_plans_break_no_invariant(part: int, request: pytest.FixtureRequest) -> None:
+    told, excuses = [], Counter[str]()
     for plan in plans(part):
-        violation = run(plan).violation
-        if violation is not None:
+        verdict = run(plan)
+        excuses += verdict.excuses
+        if (violation := verdict.violation) is not None:
             how = f"python -m tests.sim --seed {plan.seed} --shrink"
             told.append(f"{violation.message}\nmake it short with: {how}")
+    # tests/conftest.py adds these up and prints them after the run.
+    counts = {excuse.value: excuses[excuse] for excuse in Excuse}
+    request.node.user_properties.append(("excuses", counts))
     assert not told, "\n\n".join(told)

@@ -95,5 +95,6 @@ def test_an_acknowledged_element_that_is_missing_is_told(seed: int, key: str) ->
     with pytest.raises(Broken, match=r"1-set-is-complete.*o1"):
         workloads.check_sets(Client(cluster, 9))
     # Where nobody waits for the log, lost power may take it.
-    cluster.watch.of(storage_key("default", key.encode())).is_lossy = True
+    history = cluster.watch.of(storage_key("default", key.encode()))
+    history.unsynced_lost.update(history.writes)
     workloads.check_sets(Client(cluster, 10))

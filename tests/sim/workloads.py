@@ -26,6 +26,7 @@ from kvproto import kv_pb2
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.counters import Added, Counters
+from tests.sim.excuses import Finding, Granted
 from tests.sim.history import OK, Read, Touch, Write
 from tests.sim.keys import storage_key
 from tests.sim.listing import Listing
@@ -67,22 +68,28 @@ class Workloads:
         time one wins.
         """
         self.counters.check(reader)
-        sets: dict[tuple[str, str], list[Operation]] = {}
+        sets: dict[tuple[str, str], list[tuple[str, Write]]] = {}
         for item, call in self.calls:
             if item.kind == "add" and isinstance(call, Write) and call.outcome == OK:
-                sets.setdefault((item.keyspace, item.key), []).append(item)
+                sets.setdefault((item.keyspace, item.key), []).append((item.id, call))
         for (keyspace, key), items in sorted(sets.items()):
             name = storage_key(keyspace, key.encode())
-            if self._world.watch.is_unsafe or self._world.watch.of(name).is_lossy:
-                continue
             read = reader.get(key.encode(), keyspace=keyspace)
             if read.outcome != OK:
                 self._world.fail(name, "a healed cluster gives no answer", name="8-healed-serves")
-            elements = _elements(read)
-            missing = [item.id for item in items if item.id.encode() not in elements]
-            if missing:
-                told = f"acknowledged elements {missing} are not in {sorted(elements)}"
-                self._world.fail(name, told, name="1-set-is-complete")
+            self._world.watch.require(name, partial(self._check_set, items, _elements(read)))
+
+    def _check_set(
+        self, added: list[tuple[str, Write]], elements: set[bytes], granted: Granted
+    ) -> Finding | None:
+        missing = [
+            element
+            for element, write in added
+            if element.encode() not in elements
+            and not self._world.watch.may_be_lost(write, granted)
+        ]
+        told = f"acknowledged elements {missing} are not in {sorted(elements)}"
+        return Finding("1-set-is-complete", told) if missing else None
 
     # ---- kinds -----------------------------------------------------------------------------
 
