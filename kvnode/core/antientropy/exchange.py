@@ -41,11 +41,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvnode.core.antientropy.way import Range, Way
-from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keys import Partition, StorageKey, is_entry
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, Trees
 from kvnode.core.ring.topology import Topology
 from kvnode.core.spans.run_sums import differing as differing_runs
-from kvnode.core.spans.run_sums import end_of
+from kvnode.core.spans.run_sums import end_of, room_of
 
 PAGE = 128
 """Records in one slice of a listing: a slice is read in one go, values and all."""
@@ -199,9 +199,17 @@ def exchange(
             tally.has_copied_all = True
             return False
     way = Way(ranges)
+    streamed: StorageKey | None = None
     while way.next is not None:
         at, end = way.next
-        differing, covered = _differences(*(yield Listing(at, end, PAGE)))
+        ours, theirs = yield Listing(at, end, PAGE)
+        missing = _missing_collection(ours, theirs) if is_in_doubt else None
+        if missing is not None and missing != streamed:
+            # Streaming was interrupted inside this collection. The page is compared afterwards.
+            streamed = missing
+            yield from _copy([(at, _least(end, end_of(missing)))])
+            continue
+        differing, covered = _differences(ours, theirs)
         if view.guest:
             differing = {key: pair for key, pair in differing.items() if pair[0]}
         after = way.go_on(covered)
@@ -260,6 +268,21 @@ def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
     ours, theirs = yield Listing(start, end, PAGE)
     listed = [key for key in theirs.hashes if ours.covered is None or key <= ours.covered]
     return 2 * sum(key not in ours.hashes for key in listed) > len(listed)
+
+
+def _missing_collection(ours: Page, theirs: Page) -> StorageKey | None:
+    """Return the collection that fills the peer's page, if this side has no key of that page.
+
+    `_is_lacking` cannot find this case. It samples the start of a range, and all entries of a
+    collection share one leaf, so the entries that have arrived are still part of that range.
+    """
+    if theirs.covered is None or not theirs.hashes:
+        return None
+    last = theirs.covered
+    if (ours.covered is not None and ours.covered < last) or any(k <= last for k in ours.hashes):
+        return None
+    first, final = min(theirs.hashes), max(theirs.hashes)
+    return room_of(first) if is_entry(first) and room_of(first) == room_of(final) else None
 
 
 def _token(edge: bytes | None) -> int:

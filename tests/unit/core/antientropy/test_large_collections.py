@@ -5,13 +5,15 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.antientropy import way
+from kvnode.core.antientropy.copies import SLICE
+from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.responder import Answers
 from kvnode.core.background_messages import AskKeys, TellKeys
-from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import PeerMessage
 from kvnode.core.spans import run_sums
-from tests.support.sides import Side, Sides, three_owners
+from tests.support.sides import BITS, Side, Sides, three_owners
 from tests.unit.core.antientropy.test_exchange import SWEEP_S, assert_equal, fill, of
 
 ROOM = encode_key("default", b"room")
@@ -98,3 +100,20 @@ def test_a_collection_is_repaired_even_if_its_digests_never_become_available(
     sides.run(4 * SWEEP_S)
     assert_equal(one, two)
     assert one.schedule.progress.narrowed == 0
+
+
+def test_interrupted_streaming_of_a_collection_resumes_as_streaming() -> None:
+    sides, one, two = pair()
+    fill(ENTRIES[: 5 * SLICE], one, two)
+    one.lose(partition_of_key(ROOM, BITS))
+    sides.lost = lambda *_: one.schedule.exchanges.copies.records >= 2 * SLICE
+    sides.run(4)
+    assert len(one.records) == 2 * SLICE
+    sides.lost = lambda *_: False
+    sides.part(1, 2)
+    sides.link(1, 2)
+    sides.run(SWEEP_S)
+    assert_equal(one, two)
+    assert one.proving.is_whole
+    # Only the page in which streaming had stopped is repaired key by key.
+    assert one.schedule.progress.mended < PAGE
