@@ -94,7 +94,7 @@ JOBS = (
     Job("absence", (f"{RETURNING}::test_after_an_absence_all_owners_are_equal_again",)),
     # The short forms, as in CI: what takes long there has a job of its own.
     Job("every test on real processes", ("tests/cluster",), runs=3, settings={VARIABLE: "0"}),
-    Job("unit tests", ("tests/unit",), runs=3, settings={VARIABLE: "0"}),
+    Job("unit tests", ("tests/unit", "tests/contract"), runs=3, settings={VARIABLE: "0"}),
     Job("simulated clusters", ("tests/sim",), runs=5),
     Job("simulated hours", hours=50),
     Job("mutants", (f"{MUTANTS}::test_the_mutant_is_found",), settings={"KVNODE_MUTANTS": "all"}),

@@ -288,7 +288,7 @@ def test_a_stopped_or_running_store_can_be_read_beside_its_owner(path: Path) -> 
 
 def test_keys_and_values_other_than_bytes_are_a_bug_that_writes_nothing(path: Path) -> None:
     with opened(path) as engine:
-        with pytest.raises((KeyError, ValueError), match="raw mode only support bytes"):
+        with pytest.raises(AssertionError, match="values must be bytes"):
             put(engine, (b"a", b"1"), (b"b", bytearray(b"1")))  # type: ignore[arg-type]
         assert records(engine) == {}
 
