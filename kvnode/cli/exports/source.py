@@ -42,11 +42,15 @@ def text_of(source: BinaryIO, encoding: str | None = None) -> io.TextIOWrapper:
 
 
 def is_json(source: BinaryIO) -> bool:
-    """Say whether a file begins as JSON Lines do; no CSV does."""
-    begin = _head(source).replace(b"\0", b"")
+    """Say whether a file begins as JSON Lines do; no CSV does.
+
+    An empty file is JSON Lines without rows: `export` writes one when no key matches.
+    """
+    head = _head(source)
+    begin = head.replace(b"\0", b"")
     for mark in _MARKS:
         begin = begin.removeprefix(mark)
-    return begin.lstrip().startswith(b"{")
+    return not head or begin.lstrip().startswith(b"{")
 
 
 def _head(source: BinaryIO) -> bytes:

@@ -116,3 +116,7 @@ def test_the_first_line_tells_the_format(text: str) -> None:
 
     assert list(rows_of(file, None)) == [Row(b"a", b"1")]
     assert file.seek(0) == 0  # still open
+
+
+def test_an_export_without_keys_can_be_imported() -> None:
+    assert list(rows_of(io.BufferedReader(io.BytesIO(b"")), None)) == []
