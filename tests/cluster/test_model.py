@@ -15,8 +15,8 @@ from tests.support.scale import is_soak, lasting
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
 pytestmark = pytest.mark.timeout(3_600)
 
-QUICK_SEED = 25
-SLOW_SEEDS = (13, 26)
+QUICK_SEED = 15
+SLOW_SEEDS = (29, 52)
 
 
 def check(runner, steps, folder, name):

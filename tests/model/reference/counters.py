@@ -29,6 +29,9 @@ def increment(
     is_disputed = not is_exact and any(
         each.value is not None and each.may_be_absent(during) for each in recent
     )
+    # An increment with a TTL starts the counter again if a stale read finds it absent.
+    if not model.is_fresh(place.keyspace) and expiries != [NEVER]:
+        is_disputed |= len({each.value is None for each in recent}) > 1
     after = tuple(
         result
         for each in before
