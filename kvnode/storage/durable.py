@@ -1,12 +1,14 @@
-"""Small files that survive a power cut: written in full or not at all, and gone when removed.
+"""The one way in which kvnode writes a file, so that it survives a crash or a power cut.
 
-A rename replaces a file at once, but what it names is on the disk only after an fsync of the file,
-and the name itself only after an fsync of the folder.
+The content goes to a temporary file in the same directory, which is synced and then renamed over
+the target. The directory is synced last, because only that makes the new name durable.
 
-Law (tests/unit/storage/test_durable.py): when a call returns, its effect is on the disk; when it
-fails, what was there before still is.
+When a call returns, its effect is on the disk. When writing fails, the previous content is intact.
+The target is treated as a shell redirection treats it: symbolic links are followed, an existing
+file keeps its mode, and a pipe or a device is written into rather than replaced.
+
+Logs that grow line by line and the storage engine's own files are not written here.
 Source: Pillai et al., "All File Systems Are Not Created Equal" (OSDI 2014).
-Left out: large files; they belong to the engine.
 """
 
 from __future__ import annotations
@@ -14,12 +16,21 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import secrets
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
+
+AnyPath = str | bytes | Path
 
 FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 """Only macOS has it, and needs it."""
 _UNKNOWN = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}
 """From a file system that cannot do that, as on a network."""
+_NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP)
+"""The errors of file systems without hard links (vfat, some network shares)."""
 
 
 def sync_open(descriptor: int) -> None:
@@ -38,15 +49,105 @@ def sync_open(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def write_file(path: Path, text: str) -> None:
-    """Put `text` at `path`, in place of what was there."""
-    draft = path.with_name(path.name + ".tmp")
-    with draft.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        sync_open(file.fileno())
-    draft.replace(path)
-    sync_folder(path.parent)
+@contextmanager
+def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Iterator[BinaryIO]:
+    """Open a file for writing; it takes the place of `path` when the block ends without an error.
+
+    A pipe, a device or an open descriptor such as /dev/stdout is written into directly, so an error
+    can leave partial output there.
+
+    Args:
+        path: The target. Symbolic links are followed, also to a file that does not exist yet.
+        mode: The permissions of a new file, before the umask. An existing file keeps its own
+            permissions, and its owner and group where this process may set them.
+        exclusive: Fail if the target exists, instead of replacing it.
+
+    Raises:
+        FileExistsError: `exclusive` is set and the target exists.
+        OSError: The file could not be written.
+    """
+    named = Path(os.fsdecode(path))
+    existing = None
+    if not exclusive:
+        with suppress(FileNotFoundError):
+            existing = named.stat()
+    if existing is not None and (stream := _open_stream(named, existing)) is not None:
+        with stream:
+            yield stream
+        return
+    target = Path(os.path.realpath(named))
+    draft = target.with_name(f".{target.name[:48]}.{secrets.token_hex(6)}.tmp")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+    try:
+        descriptor = os.open(draft, flags, mode if existing is None else 0o600)
+    except OSError as error:  # The name of the temporary file would mean nothing to the user.
+        raise OSError(error.errno, error.strerror, str(target.parent)) from None
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            if existing is not None:
+                _copy_permissions(existing, descriptor)
+            yield file
+            file.flush()
+            sync_open(descriptor)
+        if exclusive:
+            _link(draft, target)
+        else:
+            draft.replace(target)
+    finally:
+        draft.unlink(missing_ok=True)
+    sync_folder(target.parent)
+
+
+def write_file(
+    path: AnyPath, content: str | bytes, *, mode: int = 0o666, exclusive: bool = False
+) -> None:
+    """Write a whole file, text as UTF-8. The arguments and errors are those of `writing`."""
+    with writing(path, mode=mode, exclusive=exclusive) as file:
+        file.write(content.encode() if isinstance(content, str) else content)
+
+
+def make_folder(path: AnyPath, *, mode: int = 0o777) -> None:
+    """Create a directory and its missing parents durably; an existing one is left as it is.
+
+    As with `mkdir -p -m`, `mode` applies to the last directory only.
+    """
+    target = Path(os.fsdecode(path))
+    missing = [folder for folder in (target, *target.parents) if not folder.exists()]
+    target.mkdir(mode, parents=True, exist_ok=True)
+    for folder in missing:
+        sync_folder(folder.parent)
+
+
+def _open_stream(path: Path, status: os.stat_result) -> BinaryIO | None:
+    """Open an existing target that must be written in place; return None for a regular file."""
+    link = path
+    while link.parent.resolve() != Path("/dev/fd").resolve():
+        if not link.is_symlink():
+            return None if stat.S_ISREG(status.st_mode) else path.open("wb")
+        link = link.parent / link.readlink()
+    # The shell may have opened this descriptor on a regular file, for instance to append to it.
+    return os.fdopen(os.dup(int(link.name)), "wb")
+
+
+def _copy_permissions(status: os.stat_result, descriptor: int) -> None:
+    # Only root may give a file away, and some file systems have neither owners nor modes.
+    for owner, group in ((-1, status.st_gid), (status.st_uid, -1)):
+        with suppress(OSError):
+            os.fchown(descriptor, owner, group)
+    with suppress(PermissionError):
+        os.fchmod(descriptor, stat.S_IMODE(status.st_mode))
+
+
+def _link(draft: Path, target: Path) -> None:
+    """Give the draft its name, unless another file has it."""
+    try:
+        os.link(draft, target)
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+        if target.exists():
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
+        draft.replace(target)  # Of two writers at this very moment, the later one wins.
 
 
 def remove_file(path: Path) -> bool:
@@ -64,6 +165,9 @@ def sync_folder(path: Path) -> None:
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_open(folder)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # Some network file systems cannot sync a directory.
+            raise
     finally:
         os.close(folder)
 

@@ -31,7 +31,7 @@ import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from kvnode.storage.durable import remove_file, sync_folder, write_file
+from kvnode.storage.durable import make_folder, remove_file, write_file
 
 FORMAT_VERSION = 1
 """Raised whenever an older kvnode could misread the folder."""
@@ -232,10 +232,7 @@ def is_left(path: Path) -> bool:
 def _ensure_folder(path: Path) -> None:
     if path.exists() and not path.is_dir():
         raise FolderError(f"data folder {path} is a file; name a folder")
-    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
-    path.mkdir(parents=True, exist_ok=True)
-    for folder in missing:
-        sync_folder(folder.parent)
+    make_folder(path)
 
 
 def _read_identity(path: Path) -> Identity | None:

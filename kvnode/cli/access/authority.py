@@ -11,7 +11,6 @@ Tests: tests/unit/cli/access/test_certs.py. Source: RFC 5280. Left out: who need
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvnode.cli.errors import CommandError
+from kvnode.storage.durable import make_folder, write_file
 from kvproto.tls import AUTHORITY, NODE_URI, USER_URI, node_name
 
 KEY = "ca.key"
@@ -77,13 +77,13 @@ class Authority:
 
     def create(self, cluster: str) -> None:
         """Make it, for a cluster of this name."""
-        self._certs.mkdir(parents=True, exist_ok=True)
+        make_folder(self._certs)
         self._key = _key_in(self._key_file)
         name = _named(f"{cluster} authority")
         own = _begun(name, name, self._key.public_key(), OWN_DAYS)
         own = own.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         own = own.add_extension(_usage(is_authority=True), critical=True)
-        _write(self._own_file, _pem(own.sign(self._key, hashes.SHA256())), mode=0o644)
+        write_file(self._own_file, _pem(own.sign(self._key, hashes.SHA256())), mode=0o644)
 
     def certificate(self, whose: Whose) -> x509.Certificate | None:
         """Return the certificate that somebody has, if it can be read."""
@@ -119,7 +119,7 @@ class Authority:
             .add_extension(x509.SubjectAlternativeName(_names(whose)), critical=False)
         )
         signed = made.sign(secret, hashes.SHA256())
-        _write(self._file(whose, "crt"), _pem(signed), mode=0o644)
+        write_file(self._file(whose, "crt"), _pem(signed), mode=0o644)
         ends: datetime = signed.not_valid_after_utc
         return ends
 
@@ -186,7 +186,7 @@ def _key_in(file: Path) -> ec.EllipticCurvePrivateKey:
     if not file.exists():
         made = ec.generate_private_key(ec.SECP256R1())
         form, plain = serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        _write(file, made.private_bytes(serialization.Encoding.PEM, form, plain), mode=0o600)
+        write_file(file, made.private_bytes(serialization.Encoding.PEM, form, plain), mode=0o600)
         return made
     found = serialization.load_pem_private_key(file.read_bytes(), password=None)
     if not isinstance(found, ec.EllipticCurvePrivateKey):
@@ -197,12 +197,3 @@ def _key_in(file: Path) -> ec.EllipticCurvePrivateKey:
 def _pem(certificate: x509.Certificate) -> bytes:
     data: bytes = certificate.public_bytes(serialization.Encoding.PEM)
     return data
-
-
-def _write(file: Path, data: bytes, *, mode: int) -> None:
-    draft = file.with_name(f"{file.name}.new")
-    draft.unlink(missing_ok=True)
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "wb") as opened:
-        opened.write(data)
-    draft.replace(file)

@@ -18,6 +18,7 @@ from kvnode.cli.common_flags import DEFAULT_DATA
 from kvnode.cli.errors import CommandError
 from kvnode.runtime.lifecycle import cluster_key
 from kvnode.runtime.settings import config
+from kvnode.storage.durable import write_file
 from kvproto.tls import ADMIN, AUTHORITY
 
 _FILE = "cluster.toml"
@@ -130,6 +131,4 @@ def _name_folder(file: Path) -> None:
     else:
         text = f"{text.rstrip()}\n\n[cluster]\n{line}\n"
     config.parse(text, str(file))
-    draft = file.with_name(f"{file.name}.new")
-    draft.write_text(text, "utf-8")
-    draft.replace(file)
+    write_file(file, text)

@@ -26,7 +26,7 @@ from typing import Any
 
 from kvnode.cli.backup.segments import SEGMENT_MOST
 from kvnode.cli.errors import CommandError
-from kvnode.cli.exports.whole_file import whole_file
+from kvnode.storage.durable import writing
 
 FORMAT = 1
 _NAME = re.compile(r"[0-9a-f]{64}")
@@ -99,7 +99,7 @@ class BackupFolder:
         if place.is_file():
             return name, False
         place.parent.mkdir(exist_ok=True)
-        with whole_file(str(place)) as file:
+        with writing(str(place)) as file:
             file.write(zlib.compress(data, 1))
         return name, True
 
@@ -126,7 +126,7 @@ class BackupFolder:
     def save(self, snapshot: Snapshot) -> None:
         """Have a snapshot appear, with a checksum of its own."""
         text = json.dumps({"format": FORMAT, **asdict(snapshot)}, indent=1)
-        with whole_file(str(self._snapshots / f"{snapshot.name}.json")) as file:
+        with writing(str(self._snapshots / f"{snapshot.name}.json")) as file:
             file.write(f"{text}\n{_sum(text)}\n".encode())
 
     def names(self) -> list[str]:

@@ -18,6 +18,7 @@ from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import NodeConfig
 from kvnode.runtime.topology_codec import decode_topology
+from kvnode.storage.durable import write_file
 from kvproto.tls import AUTHORITY, TLS
 
 _CERTS = "certs"
@@ -40,7 +41,7 @@ def prepare(arguments: Arguments) -> Path:
             raise UsageError("--join needs --address HOST:PORT, where the others reach this node")
         newcomer = NodeConfig(id=arguments.node, address=arguments.address)
         now = replace(now, nodes=(*now.nodes, newcomer))
-    file.write_text(written(now, file.read_text("utf-8-sig") if before is not None else ""))
+    write_file(file, written(now, file.read_text("utf-8-sig") if before is not None else ""))
     return file
 
 

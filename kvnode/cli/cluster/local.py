@@ -36,6 +36,7 @@ from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_
 from kvnode.cli.cluster.process import Process
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
+from kvnode.storage.durable import make_folder, write_file
 from kvproto.tls import AUTHORITY, TLS
 
 CONFIG_FILE = "cluster.toml"
@@ -136,9 +137,7 @@ class LocalCluster:
 
     def describe(self, text: str) -> None:
         """Write its cluster.toml, as a whole or not at all."""
-        draft = self.directory / f"{CONFIG_FILE}.new"
-        draft.write_text(text)
-        draft.replace(self.directory / CONFIG_FILE)
+        write_file(self.directory / CONFIG_FILE, text)
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -330,7 +329,7 @@ def _reap() -> None:
 
 def _make_folder(path: Path) -> None:
     try:
-        path.mkdir(parents=True, exist_ok=True)
+        make_folder(path)
     except (FileExistsError, NotADirectoryError) as error:
         raise ClusterError(f"{path} is a file, not a folder") from error
     except OSError as error:

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from kvnode.storage.durable import write_file
+
 _PROC = Path("/proc")
 _POLL_S = 0.01
 
@@ -74,10 +76,8 @@ def observed(pid: int) -> Process | None:
 
 def write(path: Path, process: Process) -> None:
     """Note `process` in a file, whole or not at all."""
-    draft = path.with_name(path.name + ".new")
     said = {"pid": process.pid, "born": process.born, "folder": _folder_of(path)}
-    draft.write_text(json.dumps(said) + "\n")
-    draft.replace(path)
+    write_file(path, json.dumps(said) + "\n")
 
 
 def noted(path: Path) -> Process | None:

@@ -23,8 +23,8 @@ from kvnode.cli.errors import FAILED
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.rows import Row
 from kvnode.cli.exports.source import VALUE_MAX
-from kvnode.cli.exports.whole_file import whole_file
 from kvnode.cli.progress import Progress, progress
+from kvnode.storage.durable import writing
 
 CSV_ENDINGS = (".csv", ".tsv")
 
@@ -105,7 +105,7 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
         sys.stdout.flush()
         yield sys.stdout.buffer
         return
-    with whole_file(name) as file:
+    with writing(name) as file:
         yield file
 
 

@@ -19,8 +19,8 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
 from kvnode.cli.errors import FAILED, CommandError
-from kvnode.cli.exports.whole_file import whole_file
 from kvnode.cli.progress import Progress, progress
+from kvnode.storage.durable import make_folder, writing
 
 _FAILED = "failed"
 
@@ -75,7 +75,7 @@ class Saving:
 
     async def run(self, prefix: bytes, *, jobs: int) -> None:
         """Save all keys that begin with a prefix, each under what follows it."""
-        os.makedirs(self._root, exist_ok=True)  # noqa: PTH103 (names are bytes here)
+        make_folder(self._root)
         slots = asyncio.Semaphore(jobs)
         try:
             async with asyncio.TaskGroup() as group:
@@ -108,15 +108,16 @@ class Saving:
         if b"\0" in name or any(part in (b"", b".", b"..") for part in parts):
             raise Unfit("no file can be called so")
         folder = os.path.join(self._root, *parts[:-1])  # noqa: PTH118
-        os.makedirs(folder, exist_ok=True)  # noqa: PTH103
-        if os.path.realpath(folder) != folder:
+        place = os.path.join(folder, parts[-1])  # noqa: PTH118
+        if os.path.commonpath([self._root, os.path.realpath(place)]) != self._root:
             raise Unfit("a link leads out of the folder there")
-        return os.path.join(folder, parts[-1])  # noqa: PTH118
+        make_folder(folder)
+        return place
 
     async def _written(self, place: bytes, pieces: AsyncIterator[bytes]) -> int:
         """Write a file; return its size."""
         size = 0
-        with whole_file(place) as file:
+        with writing(place) as file:
             async for piece in pieces:
                 await asyncio.to_thread(file.write, piece)
                 self._shown.bytes_done(len(piece))

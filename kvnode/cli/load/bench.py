@@ -27,6 +27,7 @@ from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
+from kvnode.storage.durable import write_file
 
 FORMAT = 1
 """The version of the JSON results."""
@@ -42,7 +43,7 @@ def bench(arguments: Arguments) -> int:
     options = {key: value for key, value in options.items() if value is not None}
     for job in populations(jobs):
         _refuse_what_cannot_be(where, options, job, arguments)
-    if arguments.json is not None:
+    if arguments.json is not None and not arguments.json.is_fifo():
         with arguments.json.open("a"):
             """It can be written: better told now than after an hour."""
     try:
@@ -52,7 +53,7 @@ def bench(arguments: Arguments) -> int:
         raise CommandError(str(error)) from error
     show(done)
     if arguments.json is not None:
-        arguments.json.write_text(summary.text(document(arguments, done)))
+        write_file(arguments.json, summary.text(document(arguments, done)))
     if len(done) < len(jobs) or not done[-1].is_whole:
         return INTERRUPTED  # a run that is missing was stopped while it warmed up
     return FAILED if any(one.tally.faults for one in done) else 0

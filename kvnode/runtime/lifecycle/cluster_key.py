@@ -8,21 +8,17 @@ Tests: tests/unit/runtime/lifecycle/test_cluster_key.py.
 
 from __future__ import annotations
 
-import errno
 import json
-import os
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvnode.storage.durable import sync_folder, sync_open
+from kvnode.storage.durable import write_file
 
 FILE = "cluster.key"
 _ID_BYTES = 16
 _KEY_BYTES = 32
-_WITHOUT_LINKS = (errno.EPERM, errno.ENOTSUP)
-"""What file systems without hard links say (vfat, some network shares)."""
 
 
 class ClusterKeyError(Exception):
@@ -50,31 +46,11 @@ def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
     born = ClusterKey(secrets.token_bytes(_ID_BYTES), secrets.token_bytes(_KEY_BYTES), tuple(nodes))
     fields = {"cluster_id": born.cluster_id.hex(), "key": born.key.hex(), "nodes": born.nodes}
     text = json.dumps(fields) + "\n"
-    # Whole before it has its name: nothing could begin on half a key, and nothing would replace it.
-    draft = path.with_name(f"{FILE}.{secrets.token_hex(8)}")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with os.fdopen(descriptor, "w", encoding="ascii") as file:
-            file.write(text)
-            file.flush()
-            sync_open(file.fileno())
-        _give_name(draft, path)
+        write_file(path, text, mode=0o600, exclusive=True)
     except FileExistsError:  # somebody else was quicker
         return load(directory)
-    finally:
-        draft.unlink(missing_ok=True)
-    sync_folder(directory)
     return born
-
-
-def _give_name(draft: Path, path: Path) -> None:
-    """Raises: FileExistsError, and leaves alone what has the name."""
-    try:
-        os.link(draft, path)
-    except OSError as exc:
-        if exc.errno not in _WITHOUT_LINKS:
-            raise
-        draft.replace(path)  # of two that begin at this very moment the later one wins
 
 
 def load(directory: Path) -> ClusterKey:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import stat
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -33,7 +34,9 @@ def test_a_file_is_synced_before_it_is_named_and_its_folder_after(
     tmp_path: Path, synced: list[str]
 ) -> None:
     durable.write_file(tmp_path / "a", "text")
-    assert synced == [str(tmp_path / "a.tmp"), str(tmp_path)]
+    draft, folder = map(Path, synced)
+    assert draft.match(".a.*.tmp")
+    assert draft.parent == folder == tmp_path
     assert (tmp_path / "a").read_text() == "text"
 
 
@@ -78,3 +81,82 @@ def test_a_failed_write_leaves_what_was_there(
     with pytest.raises(OSError, match="no sync"):
         durable.write_file(tmp_path / "a", "new")
     assert (tmp_path / "a").read_text() == "old"
+    assert [path.name for path in tmp_path.iterdir()] == ["a"]
+
+
+def test_an_interrupted_write_leaves_no_file(tmp_path):
+    def interrupted():
+        with durable.writing(bytes(tmp_path / "a")) as file:
+            file.write(b"half")
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        interrupted()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_missing_directory_is_named_in_the_error(tmp_path):
+    with pytest.raises(FileNotFoundError) as failed:
+        durable.write_file(tmp_path / "none" / "a", "text")
+    assert failed.value.filename == str(tmp_path / "none")
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o664, 0o755])
+def test_an_existing_file_keeps_its_mode_also_while_it_is_written(tmp_path, mode):
+    path = tmp_path / "a"
+    path.touch()
+    path.chmod(mode)
+    with durable.writing(path, mode=0o644) as file:
+        assert stat.S_IMODE(os.fstat(file.fileno()).st_mode) == mode
+    assert stat.S_IMODE(path.stat().st_mode) == mode
+
+
+def test_a_new_file_gets_the_requested_mode_less_the_umask(tmp_path):
+    before = os.umask(0o027)
+    try:
+        durable.write_file(tmp_path / "usual", "")
+        durable.write_file(tmp_path / "secret", "", mode=0o600)
+    finally:
+        os.umask(before)
+    modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()}
+    assert modes == {"usual": 0o640, "secret": 0o600}
+
+
+def test_a_symbolic_link_is_followed_whether_or_not_its_target_exists(tmp_path, synced):
+    (tmp_path / "far").mkdir()
+    (tmp_path / "link").symlink_to("far/a")
+    for text in ("created", "replaced"):
+        durable.write_file(tmp_path / "link", text)
+        assert (tmp_path / "link").is_symlink()
+        assert (tmp_path / "far" / "a").read_text() == text
+        assert synced[-1] == str(tmp_path / "far")
+
+
+def test_a_named_pipe_is_written_into(tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    with os.fdopen(os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        durable.write_file(tmp_path / "pipe", "text")
+        assert reader.read() == b"text"
+    assert (tmp_path / "pipe").is_fifo()
+
+
+def test_a_descriptor_that_is_open_for_appending_is_appended_to(tmp_path):
+    (tmp_path / "log").write_text("old ")
+    with (tmp_path / "log").open("a") as log:
+        (tmp_path / "stdout").symlink_to(f"/dev/fd/{log.fileno()}")
+        durable.write_file(tmp_path / "stdout", "new")
+    assert (tmp_path / "log").read_text() == "old new"
+
+
+def test_an_exclusive_write_leaves_an_existing_file_alone(tmp_path):
+    durable.write_file(tmp_path / "a", "first", exclusive=True)
+    with pytest.raises(FileExistsError):
+        durable.write_file(tmp_path / "a", "second", exclusive=True)
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["first"]
+
+
+def test_each_new_directory_is_synced_in_its_parent(tmp_path, synced):
+    for _ in range(2):
+        durable.make_folder(tmp_path / "a" / "b", mode=0o700)
+    assert synced == [str(tmp_path / "a"), str(tmp_path)]
+    assert stat.S_IMODE((tmp_path / "a" / "b").stat().st_mode) == 0o700

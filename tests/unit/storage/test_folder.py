@@ -154,9 +154,9 @@ def test_a_new_folder_is_on_the_disk_with_those_above_it(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[Path] = []
-    monkeypatch.setattr(folder, "sync_folder", synced.append)
+    monkeypatch.setattr("kvnode.storage.durable.sync_folder", synced.append)
     _open(path).close()
-    assert synced == [path.parent, path.parent.parent]
+    assert synced == [path.parent, path.parent.parent, path]  # the last for identity.json
     _open(path).close()
     assert len(synced) == 2
 

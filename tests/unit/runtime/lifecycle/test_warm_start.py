@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from collections.abc import Sequence
 from pathlib import Path
@@ -82,8 +83,10 @@ def test_a_damaged_file_costs_warmth_alone(tmp_path: Path, content: bytes) -> No
     assert warmed(tmp_path, b"hot") == [b"hot"]
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs Linux' /dev/full")
-def test_a_disk_that_takes_nothing_is_no_reason_to_stop(tmp_path: Path) -> None:
-    (tmp_path / "hot-keys.tmp").symlink_to("/dev/full")
+def test_a_disk_that_takes_nothing_is_no_reason_to_stop(tmp_path: Path, monkeypatch) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("kvnode.storage.durable.sync_open", fail)
     lived(tmp_path, [b"hot"])
     assert not (tmp_path / "hot-keys").exists()
