@@ -158,7 +158,7 @@ def test_a_new_folder_is_on_the_disk_with_those_above_it(
     _open(path).close()
     assert synced == [path.parent, path.parent.parent, path]  # the last for identity.json
     _open(path).close()
-    assert len(synced) == 2
+    assert len(synced) == 3
 
 
 def test_a_sealed_store_that_nobody_touched_is_as_it_was_left(tmp_path: Path) -> None:
