@@ -31,6 +31,7 @@ from kvclient.errors import (
     Uncertain,
     UnknownKeyspace,
 )
+from kvclient.lifetime import ExpiresAt
 from kvclient.plans import NodePlan, Plan
 from kvclient.results import (
     Confidence,
@@ -64,6 +65,7 @@ __all__ = [
     "Convergence",
     "CorruptData",
     "Difference",
+    "ExpiresAt",
     "Explain",
     "HintLedger",
     "InvalidRequest",

@@ -15,12 +15,14 @@ from kvclient.batches import Results
 from kvclient.counters import AsyncCounters
 from kvclient.errors import MultipleValues
 from kvclient.expiry import AsyncExpiry
+from kvclient.lifetime import TTL
 from kvclient.listing import Walk, Watch
 from kvclient.request import Items, Key, Value
 from kvclient.results import Record, Row, WriteResult
 from kvclient.rows import AsyncListing, is_whole
 from kvclient.updating import Change, Merge, updated
 from kvproto import kv_pb2 as pb
+from kvproto.expiry import stored_expiry
 
 
 class AsyncKeys(AsyncCounters, AsyncExpiry):
@@ -81,7 +83,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         key: Key,
         value: Value,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         context: bytes | None = None,
         w: int | None = None,
         timeout: float | None = None,
@@ -115,7 +117,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         change: Change,
         *,
         merge: Merge,
-        ttl: float | None = None,
+        ttl: TTL = None,
         timeout: float | None = None,
     ) -> bytes | None:
         """Change a key's value beside others who do, so that no change is lost; return what stands
@@ -137,7 +139,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         self,
         items: Items,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         w: int | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
@@ -175,7 +177,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
 
         async def row(entry: pb.ListEntry) -> Row | None:
             value = await self._value_of(entry, timeout)
-            return None if value is None else Row(entry.key, value, entry.expires_ms)
+            return None if value is None else Row(entry.key, value, stored_expiry(entry.expires_ms))
 
         asked = request.listing(
             self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection

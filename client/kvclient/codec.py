@@ -38,6 +38,7 @@ from kvclient.results import (
 from kvclient.retry import Code, Refusal
 from kvclient.tracing import of_frame
 from kvproto import kv_pb2 as pb
+from kvproto.expiry import stored_expiry
 from kvproto.large import LARGE_BYTES, with_values
 
 WIRE_FORMAT = 1
@@ -345,7 +346,7 @@ def sibling_of(sibling: pb.Sibling) -> Sibling:
         None if sibling.tombstone or sibling.left_out else sibling.value,
         sibling.timestamp,
         sibling.tombstone,
-        sibling.expires_ms,
+        stored_expiry(sibling.expires_ms),
         sibling.won,
     )
 

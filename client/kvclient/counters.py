@@ -13,6 +13,7 @@ from kvclient import request
 from kvclient.aioport import AsyncPort
 from kvclient.answers import require_answer, value_of
 from kvclient.errors import InvalidRequest
+from kvclient.lifetime import TTL
 from kvclient.operation import Operation
 from kvclient.port import Port
 from kvclient.request import Key
@@ -28,7 +29,7 @@ class Counters(View[Port]):
         key: Key,
         by: int = 1,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         timeout: float | None = None,
     ) -> int:
         """Add to a counter, and return what it has come to.
@@ -64,7 +65,7 @@ class AsyncCounters(View[AsyncPort]):
         key: Key,
         by: int = 1,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         timeout: float | None = None,
     ) -> int:
         """Add to a counter, and return what it has come to.
@@ -94,7 +95,7 @@ class AsyncCounters(View[AsyncPort]):
         return _count_of(operation)
 
 
-def _increment(keyspace: str, key: Key, by: int, ttl: float | None, collection: bytes) -> Operation:
+def _increment(keyspace: str, key: Key, by: int, ttl: TTL, collection: bytes) -> Operation:
     name = request.get(keyspace, key, None, collection=collection).key
     operation = Operation(keyspace, name, is_put=True, ttl_ms=request.ttl_milliseconds(ttl))
     operation.by = _checked(by)

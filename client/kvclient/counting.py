@@ -13,12 +13,13 @@ Left out: the totals themselves (kvproto.tallies), attempts (`attempts`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol
 
 from kvclient.clock import HybridClock
 from kvclient.errors import KVError
+from kvclient.lifetime import ExpiresAt, Lifetime
 from kvclient.operation import PUT_INCREMENT, Operation
 from kvproto.tallies import Leaving, Tallies, Tally
 
@@ -81,7 +82,7 @@ class Counting:
             is_put=True,
             value=leaving.value,
             flags=PUT_INCREMENT,
-            ttl_ms=max(increment.ttl_ms for increment in leaving.riders),
+            ttl_ms=_longest((one.ttl_ms for one in leaving.riders), self._clock.wall_ms(now)),
         )
         carrier.write_id = leaving.write_id
         carrier.deadline = max(increment.deadline for increment in leaving.riders)
@@ -101,6 +102,20 @@ class Counting:
                 increment.seen, increment.shown = carrier.seen, carrier.shown
                 increment.detail, increment.timestamp = carrier.detail, carrier.timestamp
                 self._engine.finish(increment, error)
+
+
+def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
+    """Return the TTL for increments that are sent as one write.
+
+    The latest finite expiry wins. Without one, "never" wins over the keyspace's default.
+    """
+
+    def rank(lifetime: Lifetime) -> int:
+        if isinstance(lifetime, ExpiresAt):
+            return lifetime.expires_ms
+        return wall_ms + lifetime if lifetime else -1
+
+    return max(lifetimes, key=rank)
 
 
 class _Arrival:

@@ -26,6 +26,7 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvclient.clock import HybridClock
 from kvclient.counting import Counting
 from kvclient.errors import KVError, Overloaded, Unavailable
+from kvclient.lifetime import ExpiresAt
 from kvclient.losses import Losses
 from kvclient.operation import Lane, LaneState, Operation
 from kvclient.preparing import Preparing
@@ -212,6 +213,8 @@ class Engine:
         if operation.latest and self._is_disowned(operation):
             operation.newer = operation.latest
             return True
+        if isinstance(operation.ttl_ms, ExpiresAt):
+            return False  # the caller chose the time, and another attempt would not change it
         # It was over before it began: this machine had stood still, and did not know.
         return is_first and 0 < operation.expires_ms <= self.clock.wall_ms(operation.began)
 

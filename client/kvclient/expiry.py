@@ -14,10 +14,12 @@ import math
 from kvclient import request
 from kvclient.aioport import AsyncPort
 from kvclient.answers import require_answer
+from kvclient.lifetime import TTL
 from kvclient.operation import Operation
 from kvclient.port import Port
 from kvclient.request import Key
 from kvclient.view import View
+from kvproto.expiry import stored_expiry
 
 _NOTHING_THERE = b"0"
 
@@ -29,7 +31,7 @@ class Expiry(View[Port]):
         self,
         key: Key,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         w: int | None = None,
         timeout: float | None = None,
     ) -> bool:
@@ -58,7 +60,7 @@ class AsyncExpiry(View[AsyncPort]):
         self,
         key: Key,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         w: int | None = None,
         timeout: float | None = None,
     ) -> bool:
@@ -91,5 +93,5 @@ def _seconds_left(operation: Operation, wall_ms: int) -> float | None:
     require_answer(operation)
     if operation.value is None:
         return None
-    expires_ms = next(one.expires_ms for one in operation.detail.siblings if one.won)
+    expires_ms = stored_expiry(next(one.expires_ms for one in operation.detail.siblings if one.won))
     return max(0.0, (expires_ms - wall_ms) / 1_000) if expires_ms else math.inf

@@ -14,12 +14,14 @@ from kvclient.batches import Results
 from kvclient.counters import Counters
 from kvclient.errors import MultipleValues
 from kvclient.expiry import Expiry
+from kvclient.lifetime import TTL
 from kvclient.listing import Walk, Watch
 from kvclient.request import Items, Key, Value
 from kvclient.results import Record, Row, WriteResult
 from kvclient.rows import Listing, is_whole
 from kvclient.updating import Change, Merge, updated
 from kvproto import kv_pb2 as pb
+from kvproto.expiry import stored_expiry
 
 
 class Keys(Counters, Expiry):
@@ -76,7 +78,7 @@ class Keys(Counters, Expiry):
         key: Key,
         value: Value,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         context: bytes | None = None,
         w: int | None = None,
         timeout: float | None = None,
@@ -107,7 +109,7 @@ class Keys(Counters, Expiry):
         change: Change,
         *,
         merge: Merge,
-        ttl: float | None = None,
+        ttl: TTL = None,
         timeout: float | None = None,
     ) -> bytes | None:
         """Change a key's value beside others who do, so that no change is lost; return what stands
@@ -129,7 +131,7 @@ class Keys(Counters, Expiry):
         self,
         items: Items,
         *,
-        ttl: float | None = None,
+        ttl: TTL = None,
         w: int | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
@@ -167,7 +169,7 @@ class Keys(Counters, Expiry):
 
         def row(entry: pb.ListEntry) -> Row | None:
             value = self._value_of(entry, timeout)
-            return None if value is None else Row(entry.key, value, entry.expires_ms)
+            return None if value is None else Row(entry.key, value, stored_expiry(entry.expires_ms))
 
         asked = request.listing(
             self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.errors import KVError, Reply
+from kvclient.lifetime import Lifetime
 from kvclient.names import Name
 from kvclient.tracing import current
 from kvclient.waiters import Waiter
@@ -110,7 +111,7 @@ class Operation:
         quorum: int = 0,
         flags: int = 0,
         context: bytes = b"",
-        ttl_ms: int = 0,
+        ttl_ms: Lifetime = 0,
     ) -> None:
         self.keyspace, self.key, self.is_put = keyspace, key, is_put
         self.value = value

@@ -12,10 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvclient.clock import HybridClock
+from kvclient.lifetime import ExpiresAt
 from kvclient.operation import PUT_DELETE, Operation
 from kvclient.routing import Router
 from kvclient.session import Session
 from kvclient.write_ids import WriteIds
+from kvproto.expiry import requested_expiry
 
 
 class Preparing:
@@ -96,7 +98,9 @@ class Preparing:
         """Say when a write ends, by its own time to live or its keyspace's."""
         if operation.flags & PUT_DELETE:
             return
-        if ttl_ms := operation.ttl_ms or self._usual_ttl_ms(operation.keyspace):
+        if isinstance(operation.ttl_ms, ExpiresAt):
+            operation.expires_ms = requested_expiry(operation.ttl_ms.expires_ms)
+        elif ttl_ms := operation.ttl_ms or self._usual_ttl_ms(operation.keyspace):
             operation.expires_ms = self._clock.wall_ms(now) + ttl_ms
 
     def _usual_ttl_ms(self, keyspace: str) -> int:

@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import repeat
 from typing import Any, TypeAlias
 
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
 from kvclient.errors import InvalidRequest
+from kvclient.lifetime import NO_EXPIRY, TTL, ExpiresAt, Lifetime
 from kvclient.names import Entry, Name
 from kvclient.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Operation
 from kvclient.tracing import of_request
@@ -27,7 +29,10 @@ Key: TypeAlias = str | bytes
 Value: TypeAlias = bytes | bytearray | memoryview
 
 Items: TypeAlias = (
-    Mapping[str, Value] | Mapping[bytes, Value] | Mapping[Key, Value] | Iterable[tuple[Key, Value]]
+    Mapping[str, Value]
+    | Mapping[bytes, Value]
+    | Mapping[Key, Value]
+    | Iterable[tuple[Key, Value] | tuple[Key, Value, TTL]]
 )
 """What `put_many` takes. Mappings one by one, since the type of their keys is invariant."""
 
@@ -49,18 +54,35 @@ def gets(
 
 
 def puts(
-    keyspace: str, items: Items, w: int | None, *, ttl: float | None, collection: bytes = b""
+    keyspace: str, items: Items, w: int | None, *, ttl: TTL, collection: bytes = b""
 ) -> Iterator[tuple[Key, Operation]]:
-    """Yield the puts of a batch with their keys, likewise."""
+    """Yield the puts of a batch with their keys, likewise.
+
+    An item is (key, value) or (key, value, ttl). An item without a TTL, or with None, gets `ttl`.
+    """
     _require_several(items, "items must be a mapping or pairs")
     pairs: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
     if not isinstance(pairs, Iterator):
         pairs = list(pairs)
-        for key, value in pairs:
+        for item in pairs:
+            key, value, _ = _item(item, 0)
             _name_of(collection, key)
             _require_value(value)
     asked, ttl_ms = 0 if w is None else quorum("w", w), ttl_milliseconds(ttl)
-    return ((key, _put(keyspace, collection, key, value, asked, ttl_ms)) for key, value in pairs)
+    return (
+        (key, _put(keyspace, collection, key, value, asked, lifetime))
+        for key, value, lifetime in map(_item, pairs, repeat(ttl_ms))
+    )
+
+
+def _item(item: Iterable[Any], default: Lifetime) -> tuple[Key, Value, Lifetime]:
+    """Return the key, value and checked TTL of one item of a batch."""
+    key, value, *rest = item
+    if not rest:
+        return key, value, default
+    if len(rest) > 1:
+        raise ValueError("an item must be (key, value) or (key, value, ttl)")
+    return key, value, default if rest[0] is None else ttl_milliseconds(rest[0])
 
 
 def deletes(
@@ -185,10 +207,17 @@ def timeout_seconds(timeout: float | None, default_s: float) -> float:
     return min(float(timeout), TIMEOUT_S)
 
 
-def ttl_milliseconds(ttl: float | None) -> int:
-    """Return a time to live in milliseconds, at least 1; 0 stands for the keyspace's."""
+def ttl_milliseconds(ttl: TTL) -> Lifetime:
+    """Check a `ttl` argument and return it in milliseconds (at least 1), or as an absolute time.
+
+    0 stands for the keyspace's default TTL.
+    """
     if ttl is None:
         return 0
+    if isinstance(ttl, ExpiresAt):
+        return ttl
+    if ttl == math.inf:
+        return NO_EXPIRY
     if isinstance(ttl, bool) or not isinstance(ttl, int | float):
         raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
     if math.isnan(ttl) or not 0 < ttl <= TTL_S:
@@ -240,7 +269,7 @@ def put(
     value: Value,
     w: int | None,
     *,
-    ttl: float | None = None,
+    ttl: TTL = None,
     context: bytes | None = None,
     collection: bytes = b"",
 ) -> Operation:
@@ -257,7 +286,7 @@ def _put(
     key: Key,
     value: Value,
     w: int,
-    ttl_ms: int,
+    ttl_ms: Lifetime,
     context: bytes = b"",
     flags: int = 0,
 ) -> Operation:
@@ -275,7 +304,7 @@ def _put(
 
 
 def touch(
-    keyspace: str, key: Key, w: int | None, *, ttl: float | None = None, collection: bytes = b""
+    keyspace: str, key: Key, w: int | None, *, ttl: TTL = None, collection: bytes = b""
 ) -> Operation:
     """Return a touch, without its deadline."""
     return Operation(

@@ -16,6 +16,7 @@ from kvclient import answers, request
 from kvclient.aioport import AsyncPort
 from kvclient.conflicts import message_of
 from kvclient.errors import Reply, Unavailable
+from kvclient.lifetime import TTL
 from kvclient.paging import brought_back
 from kvclient.results import Conflict
 from kvproto import kv_pb2 as pb
@@ -42,7 +43,7 @@ class Stored:
         await self._port.finish(operation, None, None, as_stored=True)
         return answers.value_of(operation)
 
-    async def put(self, key: bytes, value: bytes, /, *, ttl: float | None = None) -> None:
+    async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store a value as it is."""
         operation = request.put(self._name, key, value, None, ttl=ttl)
         await self._port.finish(operation, None, None, as_stored=True)

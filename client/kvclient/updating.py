@@ -19,6 +19,7 @@ from typing import TypeAlias
 
 from kvclient import answers, request
 from kvclient.errors import InvalidRequest, Uncertain
+from kvclient.lifetime import TTL
 from kvclient.operation import Operation
 from kvclient.request import Key, Value
 
@@ -36,7 +37,7 @@ def updated(
     change: Change,
     *,
     merge: Merge,
-    ttl: float | None = None,
+    ttl: TTL = None,
     collection: bytes = b"",
 ) -> Steps:
     """Yield what is to be done; return the value that stands alone in the end."""

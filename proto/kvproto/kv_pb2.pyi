@@ -75,7 +75,7 @@ class _FlagEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Flag.ValueType],
     (8 bytes, the first 27 bits the minute of its birth since 1970), and a number that grows with each of its increments.
     """
     PUT_TOUCH: _Flag.ValueType  # 32
-    """no new value: what is there expires at `expires_ms` (0: never)"""
+    """no new value: what is there expires as `expires_ms` says"""
     GET_DIRECT: _Flag.ValueType  # 64
     """If this node is an owner that vouches for what it holds, that will do, with its digest: the client asks r - 1
     other owners for theirs, by the same epoch, and where all are equal this is the answer. Else it is a usual get.
@@ -95,7 +95,7 @@ PUT_INCREMENT: Flag.ValueType  # 16
 (8 bytes, the first 27 bits the minute of its birth since 1970), and a number that grows with each of its increments.
 """
 PUT_TOUCH: Flag.ValueType  # 32
-"""no new value: what is there expires at `expires_ms` (0: never)"""
+"""no new value: what is there expires as `expires_ms` says"""
 GET_DIRECT: Flag.ValueType  # 64
 """If this node is an owner that vouches for what it holds, that will do, with its digest: the client asks r - 1
 other owners for theirs, by the same epoch, and where all are equal this is the answer. Else it is a usual get.
@@ -347,7 +347,7 @@ class PutRequest(_message.Message):
     context: _builtins.bytes
     """supersede exactly what this covers; empty: a plain put"""
     ttl_ms: _builtins.int
-    """0: the keyspace's"""
+    """0: the keyspace's; 2^64 - 1: no expiry, whatever the keyspace's TTL is"""
     write_id: _builtins.bytes
     """16 bytes: 8 of the client, 8 that grow (big endian), or all random; with it"""
     timestamp: _builtins.int
@@ -728,7 +728,7 @@ class TouchRequest(_message.Message):
     keyspace: _builtins.str
     key: _builtins.bytes
     ttl_ms: _builtins.int
-    """from now on; 0: the keyspace's, and where it has none the value lives for ever"""
+    """from now on; 0 and 2^64 - 1 as in a PutRequest"""
     w: _builtins.int
     @_builtins.property
     def entry(self) -> Global___Entry:
@@ -996,7 +996,7 @@ class Puts(_message.Message):
 
     @_builtins.property
     def expires_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """absolute, cluster time in ms since 1970; 0: never"""
+        """absolute, cluster time in ms since 1970; 0: by the keyspace's TTL; 2^64 - 1: never"""
 
     @_builtins.property
     def w(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...

@@ -26,6 +26,7 @@ from kvnode.storage.engine import open_read_only
 from kvnode.storage.folder import read_identity
 from kvnode.storage.port import Reader, ReadFailure
 from kvproto import kv_pb2
+from kvproto.expiry import stored_expiry
 
 
 def inspect(arguments: Arguments) -> int:
@@ -98,7 +99,9 @@ def _row(version: Version, record: Record, names: dict[int, str]) -> list[str]:
     return [
         _pair(*version.dot),
         terminal.instant(version.timestamp),
-        terminal.instant(version.expires_ms << 16) if version.expires_ms else "never",
+        terminal.instant(version.expires_ms << 16)
+        if stored_expiry(version.expires_ms)
+        else "never",
         "tombstone" if version.is_tombstone else f"value, {terminal.size(len(version.value))}",
         ", ".join(votes) or "-",
         terminal.brief(version.value),

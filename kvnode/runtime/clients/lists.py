@@ -25,6 +25,7 @@ from kvnode.core.spans.naming import behind_all, entries_of, keys_of
 from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
 from kvnode.runtime.clients.validation import Refused, Validator
 from kvproto import kv_pb2
+from kvproto.expiry import requested_expiry
 
 _STEP = 256
 """Rows that are encoded at a time: a millisecond at most."""
@@ -154,7 +155,7 @@ def writes_of(
             puts.value.append(one.value)
             puts.write_id.append(one.write_id)
             puts.timestamp.append(one.timestamp)
-            puts.expires_ms.append(one.expires_ms)
+            puts.expires_ms.append(requested_expiry(one.expires_ms))
             # Several go with the context of a key that was never there: none replaces the others.
             flags = kv_pb2.PUT_EXPLICIT if len(live) > 1 or one.is_deleted else 0
             flags |= kv_pb2.PUT_DELETE if one.is_deleted else 0

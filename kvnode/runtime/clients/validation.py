@@ -14,7 +14,6 @@ from typing import Any
 
 from kvnode.core.bounds import (
     CLIENT_TIMEOUT_MS_MAX,
-    EXPIRES_MS_MAX,
     KEY_BYTES_MAX,
     KEYSPACE_NAME_BYTES_MAX,
     WRITE_ID_BYTES,
@@ -38,6 +37,7 @@ from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of
 from kvnode.runtime.clients.columns import Refused as Refused
 from kvproto import kv_pb2, peer_pb2
+from kvproto.expiry import NEVER, requested_expiry
 from kvproto.tallies import is_total
 
 _IN_COLLECTION = int(kv_pb2.IN_COLLECTION)  # looked up once: it is asked for with each operation
@@ -132,9 +132,11 @@ class Validator:
         return asks, answers
 
     def decode_puts(
-        self, columns: kv_pb2.Puts, keyspaces: Sequence[str]
+        self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
     ) -> tuple[list[ClientPut], list[Failure]]:
         """Return the writes of a frame, and a failure for each that is wrong.
+
+        The expiry of a forwarded write is final: its sender has applied the default TTL.
 
         Raises:
             Refused: the frame itself is wrong.
@@ -147,11 +149,12 @@ class Validator:
         for (
             op_id, key, space, value, context, wid, stamp, expires, w, timeout, flags, collection,
         ) in rows:  # fmt: skip
+            expiry = requested_expiry(expires) if is_forwarded else expires
             try:
                 puts.append(
                     self._put(
                         op_id, spaces[space], key, collection,
-                        value, context, wid, stamp, expires, w, until_us[timeout], flags,
+                        value, context, wid, stamp, expiry, w, until_us[timeout], flags,
                     )
                 )  # fmt: skip
             except Refused as exc:
@@ -219,7 +222,7 @@ class Validator:
         columns.value.extend([put.value for put in puts])
         columns.write_id.extend([put.write_id for put in puts])
         columns.timestamp.extend([put.timestamp for put in puts])
-        columns.expires_ms.extend([put.expires_ms for put in puts])
+        columns.expires_ms.extend([_forwarded_expiry(put) for put in puts])
         columns.w.extend([put.w for put in puts])
 
     def _get(
@@ -260,7 +263,9 @@ class Validator:
             raise Refused("a touch must have no value, and no context of its own")
         is_delete = flags & _DELETE != 0
         seen = self._seen(space, storage_key, context) if context else NOTHING_SEEN
-        if space.ttl_s is not None and not expires_ms and not is_delete:
+        if expires_ms == NEVER:
+            expires_ms = 0
+        elif space.ttl_s is not None and not expires_ms and not is_delete:
             expires_ms = (timestamp >> 16) + 1_000 * space.ttl_s
         return _new(ClientPut, (
             op_id, storage_key, space, w or space.w, until_us, seen,
@@ -349,8 +354,15 @@ def name_node(validator: Validator, number: int) -> str:
 
 
 def _expiry(begun_ms: int, ttl_ms: int) -> int:
-    """Return when a write expires; beyond what the format can say is its end."""
-    return min(begun_ms + ttl_ms, EXPIRES_MS_MAX) if ttl_ms else 0
+    """Return when a write expires; a TTL too long for the format means never."""
+    return min(begun_ms + ttl_ms, NEVER) if ttl_ms else 0
+
+
+def _forwarded_expiry(put: ClientPut) -> int:
+    """Return the expiry for a forwarded write. Older nodes would replace 0 by the default TTL."""
+    if put.keyspace.ttl_s is None or put.is_delete:
+        return put.expires_ms
+    return requested_expiry(put.expires_ms)
 
 
 def _unknown(keyspace: str) -> str:

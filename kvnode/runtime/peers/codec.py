@@ -207,7 +207,9 @@ class PeerCodec:
             return (), []
         forwards = frame.forwards
         try:
-            return self._validator.decode_puts(forwards.puts, list(forwards.keyspaces))
+            return self._validator.decode_puts(
+                forwards.puts, list(forwards.keyspaces), is_forwarded=True
+            )
         except Refused as exc:
             raise BadFrame(f"forwards: {exc}") from exc
 

@@ -81,7 +81,7 @@ def check_quorum(count: int) -> int:
 @pytest.mark.parametrize(
     ("check", "argument"),
     [
-        *((request.ttl_milliseconds, ttl) for ttl in (0, -1, float("nan"), float("inf"))),
+        *((request.ttl_milliseconds, ttl) for ttl in (0, -1, float("nan"), -float("inf"), 1e10)),
         *((check_timeout, timeout) for timeout in (0, -1, float("nan"))),
         *((check_quorum, count) for count in (-1, 0, 2**31)),
         (request.keyspace_name, ""),

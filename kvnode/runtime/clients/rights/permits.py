@@ -77,10 +77,10 @@ class Judge(Validator):
         return allowed, answers
 
     def decode_puts(
-        self, columns: kv_pb2.Puts, keyspaces: Sequence[str]
+        self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
     ) -> tuple[list[ClientPut], list[Failure]]:
         """Return the writes of a frame that may be, and a failure for each other one."""
-        puts, failures = super().decode_puts(columns, keyspaces)
+        puts, failures = super().decode_puts(columns, keyspaces, is_forwarded=is_forwarded)
         return _judged(puts, failures, Outcome.NOT_APPLIED)
 
     def get(self, op_id: int, request: kv_pb2.GetRequest, timeout_ms: int) -> ClientGet:

@@ -9,6 +9,7 @@ import pytest
 
 from kvnode.core.bounds import PAGE_KEYS
 from kvnode.core.keys import encode_key
+from kvnode.core.ring.topology import Keyspace
 from kvnode.core.spans.messages import ClientList, Listed, ListResult, What
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import encode
@@ -16,7 +17,7 @@ from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.runtime.clients.lists import encode_page, list_of, writes_of
 from kvnode.runtime.clients.validation import Refused
 from kvproto import kv_pb2
-from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, version
+from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, topology, version
 from tests.unit.runtime.builders import Site, run, validator
 from tests.unit.runtime.clients.test_service import ALONE, auto_sync
 
@@ -173,3 +174,11 @@ def test_a_page_is_asked_for_by_a_unary_call() -> None:
             assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
 
     run(test)
+
+
+def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:
+    known = validator(topology(keyspaces=[Keyspace(name="default", ttl_s=2)]))
+    lasting = packed([SavedVersion(1, bytes(16), 0, False, b"v")])
+    request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=lasting)])
+    [write], _ = writes_of(known, request, 1_000, now_ms=WALL_MS)
+    assert write.expires_ms == 0

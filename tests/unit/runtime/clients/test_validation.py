@@ -251,7 +251,8 @@ def test_a_unary_put_expires_after_its_ttl_and_never_beyond_what_can_be_said() -
     begun_ms = (STAMP >> 16) - 50_000
     for request, expires_ms in (
         (kv_pb2.PutRequest(key=b"k", ttl_ms=5), begun_ms + 5),
-        (kv_pb2.PutRequest(key=b"k", ttl_ms=2**64 - 1), EXPIRES_MS_MAX),
+        (kv_pb2.PutRequest(key=b"k", ttl_ms=2**64 - 1), 0),
+        (kv_pb2.PutRequest(keyspace="mortal", key=b"k", ttl_ms=2**64 - 1), 0),
         (kv_pb2.PutRequest(key=b"k"), 0),
         (kv_pb2.PutRequest(key=b"k", keyspace="mortal"), begun_ms + 1_000 * (MORTAL.ttl_s or 0)),
     ):
@@ -332,3 +333,17 @@ def test_a_time_that_is_none_in_a_failure_of_another_node_counts_as_0(after_ms: 
 def test_a_node_that_left_is_named_by_its_number() -> None:
     assert name_node(validator(), 2) == "n2"
     assert name_node(validator(), 99) == "#99"
+
+
+def test_a_write_that_never_expires_ignores_the_default_ttl() -> None:
+    (found,), _ = validator(WIDE).decode_puts(puts(expires_ms=[EXPIRES_MS_MAX]), ["mortal"])
+    assert found.expires_ms == 0
+
+
+def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
+    known, message = validator(WIDE), peer_pb2.Forwards()
+    known.encode_puts(message, [put(keyspace=MORTAL, key=encode_key("mortal", b"k"))])
+    assert list(message.puts.expires_ms) == [EXPIRES_MS_MAX]  # older nodes would replace 0
+    for columns in (message.puts, puts()):  # the second sender did not know of the TTL yet
+        (found,), _ = known.decode_puts(columns, ["mortal"], is_forwarded=True)
+        assert found.expires_ms == 0
