@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -92,6 +93,7 @@ def test_all_come_out_once_and_the_bounds_hold(
     assert len(set(model.was_refused)) == len(model.was_refused)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 40), st.lists(st.integers(1, 200), min_size=2, max_size=SHARES))
 def test_no_share_waits_for_more_than_a_quantum_of_each_other(
     running: int, lengths: list[int]

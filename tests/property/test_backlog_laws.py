@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ frames = st.lists(st.tuples(st.booleans(), st.lists(sizes, max_size=12)), max_si
 turns = st.lists(frames, max_size=12)
 
 
+@pytest.mark.slow
 @given(turns)
 def test_everything_is_heard_once_and_within_as_many_turns_as_wait_before_it(
     plan: list[list[tuple[bool, list[int]]]],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -44,6 +45,7 @@ def counts(draw: st.DrawFn) -> Count:
     return Count(base, known)
 
 
+@pytest.mark.slow
 @given(counts(), counts(), counts())
 def test_states_merge_in_any_order(a: Count, b: Count, c: Count) -> None:
     assert merge(a, b) == merge(b, a)
@@ -60,6 +62,7 @@ def test_a_merge_has_the_newest_total_of_each_writer(a: Count, b: Count) -> None
             assert writer < both.horizon or both.of[writer] >= total
 
 
+@pytest.mark.slow
 @given(st.lists(counts(), max_size=5))
 def test_what_is_outdone_adds_nothing_to_the_others(states: list[Count]) -> None:
     encoded = {at: encode(state) for at, state in enumerate(states)}

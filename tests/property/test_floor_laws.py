@@ -75,6 +75,7 @@ def test_a_watermark_is_passed_when_every_dot_up_to_it_has_been_here(
         assert floors.has_passed(partition, watermark) == (wanted <= here)
 
 
+@pytest.mark.slow
 @given(st.permutations(range(2, 2 * SEEN_INTERVALS_MAX + 40, 2)))
 def test_runs_that_do_not_fit_are_forgotten_never_invented(counters: list[int]) -> None:
     floors = after([(Partition(0), Dot(1, counter)) for counter in counters])

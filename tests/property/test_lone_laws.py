@@ -155,6 +155,7 @@ def test_what_was_worked_out_ahead_changes_nothing(history: list[Step]) -> None:
     assert played(Replica, history) == played(Foreseeing, history)
 
 
+@pytest.mark.slow
 @given(steps)
 def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> None:
     pytest.importorskip("kvnode.core.versions._lone", reason="no compiler was there")

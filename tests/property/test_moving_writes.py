@@ -340,6 +340,7 @@ BUGS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_each_part_of_the_rule_is_needed(
     seed: int, bug: str, monkeypatch: pytest.MonkeyPatch

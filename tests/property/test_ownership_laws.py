@@ -91,6 +91,7 @@ def moved(before: Owners, after: Owners) -> int:
     return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_owners_are_distinct_and_as_many_as_there_can_be(case: Case) -> None:
@@ -112,6 +113,7 @@ def test_every_prefix_of_the_owners_lies_in_as_many_racks_as_it_can(case: Case) 
             assert len({rack_of[number] for number in row[:length]}) == min(length, racks)
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_a_racks_copies_differ_by_at_most_one_from_partition_to_partition(case: Case) -> None:
@@ -122,6 +124,7 @@ def test_a_racks_copies_differ_by_at_most_one_from_partition_to_partition(case: 
         assert max(here) - min(here) <= 1
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_every_node_owns_its_share_rounded_down_or_up(case: Case) -> None:
@@ -131,6 +134,7 @@ def test_every_node_owns_its_share_rounded_down_or_up(case: Case) -> None:
         assert floor(ideal) <= owned[number] <= ceil(ideal)
 
 
+@pytest.mark.slow
 @given(cases(most_racks=1, weights=(1,)))
 @EXAMPLES
 def test_equal_nodes_own_equal_parts_within_five_percent_of_the_mean(case: Case) -> None:
@@ -153,6 +157,7 @@ def test_without_racks_every_place_is_shared_evenly(case: Case) -> None:
             assert floor(total / width) <= here[number] <= ceil(total / width)
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_the_first_place_is_shared_evenly_whatever_the_racks(case: Case) -> None:
@@ -182,6 +187,7 @@ def reached(starts: set[int], edges: Mapping[int, set[int]]) -> set[int]:
     return found
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_no_chain_of_exchanges_would_make_a_place_more_even(case: Case) -> None:
@@ -198,6 +204,7 @@ def test_no_chain_of_exchanges_would_make_a_place_more_even(case: Case) -> None:
             assert not [n for n in sorted(reached(over, edges)) if here[n] < part[n]]
 
 
+@pytest.mark.slow
 @given(cases(most_racks=1, weights=(1,)))
 @EXAMPLES
 def test_equal_nodes_move_no_more_than_the_laws_demand_and_one_copy_a_node(case: Case) -> None:
@@ -205,6 +212,7 @@ def test_equal_nodes_move_no_more_than_the_laws_demand_and_one_copy_a_node(case:
     assert moved(first, then) <= least_moves(case, first) + len(case.after)
 
 
+@pytest.mark.slow
 @given(cases(most_racks=1))
 @EXAMPLES
 def test_without_racks_little_moves_beyond_what_the_laws_demand(case: Case) -> None:
@@ -213,6 +221,7 @@ def test_without_racks_little_moves_beyond_what_the_laws_demand(case: Case) -> N
     assert moved(first, then) <= least_moves(case, first) + len(case.after) + copies * 0.1
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_with_racks_that_stay_not_much_moves_beyond_what_the_laws_demand(case: Case) -> None:
@@ -223,6 +232,7 @@ def test_with_racks_that_stay_not_much_moves_beyond_what_the_laws_demand(case: C
     assert moved(first, then) <= least_moves(case, first) + len(case.after) + copies * 0.25
 
 
+@pytest.mark.slow
 @given(cases())
 @EXAMPLES
 def test_a_second_look_moves_nothing(case: Case) -> None:
@@ -231,6 +241,7 @@ def test_a_second_look_moves_nothing(case: Case) -> None:
     assert again == then
 
 
+@pytest.mark.slow
 @given(cases(), st.integers(0, 2**32))
 @EXAMPLES
 def test_a_second_look_moves_nothing_whatever_was_there_before(case: Case, chance: int) -> None:
@@ -244,6 +255,7 @@ def test_a_second_look_moves_nothing_whatever_was_there_before(case: Case, chanc
     assert again == then
 
 
+@pytest.mark.slow
 @given(cases(), st.randoms(use_true_random=False))
 @EXAMPLES
 def test_the_order_of_members_never_matters(case: Case, rng: random.Random) -> None:

@@ -57,6 +57,7 @@ def _version(draw: st.DrawFn, key: StorageKey, dot: Dot) -> Version:
 keyed = keys.flatmap(lambda key: st.tuples(st.just(key), records(key)))
 
 
+@pytest.mark.slow
 @given(keyed)
 def test_decode_inverts_encode(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair
@@ -66,6 +67,7 @@ def test_decode_inverts_encode(pair: tuple[StorageKey, Record]) -> None:
     assert encode(key, decode(key, data)) == data
 
 
+@pytest.mark.slow
 @given(keyed, st.data())
 def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject) -> None:
     key, record = pair
@@ -75,6 +77,7 @@ def test_any_flipped_byte_is_refused(pair: tuple[StorageKey, Record], data: st.D
     _assert_refused(key, sound[:place] + bytes([sound[place] ^ flip]) + sound[place + 1 :])
 
 
+@pytest.mark.slow
 @given(keyed, st.data())
 def test_any_cut_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject) -> None:
     key, record = pair
@@ -83,6 +86,7 @@ def test_any_cut_is_refused(pair: tuple[StorageKey, Record], data: st.DataObject
     _assert_refused(key, sound + b"\x00")
 
 
+@pytest.mark.slow
 @given(keyed, keys)
 def test_a_record_under_a_foreign_key_is_refused(
     pair: tuple[StorageKey, Record], other: StorageKey
@@ -97,6 +101,7 @@ def test_noise_is_refused(noise: bytes) -> None:
     _assert_refused(encode_key("default", b"k"), noise)
 
 
+@pytest.mark.slow
 @given(keyed)
 def test_votes_are_no_part_of_the_core(pair: tuple[StorageKey, Record]) -> None:
     key, record = pair

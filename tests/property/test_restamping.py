@@ -183,6 +183,7 @@ def test_with_five_owners_it_holds_for_whoever_reads_them_all(rng: random.Random
     )
 
 
+@pytest.mark.slow
 def test_with_five_owners_it_holds_for_any_three_only_if_contexts_spread_before_the_ok(
     rng: random.Random,
 ) -> None:

@@ -202,6 +202,7 @@ def test_a_touch_changes_an_expiry_and_nothing_else(first: int) -> None:
             assert each.expires_ms == expiry, f"seed {seed}: the latest touch does not count"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, HISTORIES, 40))
 def test_where_writes_were_tried_at_several_owners_the_newest_stays_and_all_agree(
     first: int,

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -66,6 +67,7 @@ def write(disk: dict[bytes, bytes], batch: WriteBatch) -> None:
             disk[key] = value
 
 
+@pytest.mark.slow
 @given(turns, st.sets(st.integers(0, 60)), st.sampled_from([4, 8, 64]))
 def test_trees_are_what_a_walk_over_the_records_gives_also_after_restarts(
     history: list[list[tuple[StorageKey, int]]], restarts: set[int], ring: int

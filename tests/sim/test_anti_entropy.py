@@ -169,6 +169,7 @@ def test_a_value_deleted_while_an_owner_was_away_is_gone_there_too_and_reaped(se
         assert cluster.hosts[node].engine.scan(Family.TOMBSTONES, b"", None, 9) == []
 
 
+@pytest.mark.slow
 def test_a_tombstone_that_a_fallback_brings_late_leaves_a_newer_value_alone(seed: int) -> None:
     # Row 5.
     cluster = cluster_of(seed, keyspace=SLOPPY)
@@ -207,6 +208,7 @@ def cut_off_fallback(cluster: Cluster) -> NodeNumber:
     return fallback
 
 
+@pytest.mark.slow
 def test_a_hint_that_outlived_the_reaped_tombstone_brings_nothing_back(seed: int) -> None:
     # Row 35: a cut-off fallback.
     cluster = cluster_of(seed, keyspace=SLOPPY)
@@ -227,6 +229,7 @@ def test_a_hint_that_outlived_the_reaped_tombstone_brings_nothing_back(seed: int
     assert reaped_everywhere(cluster)
 
 
+@pytest.mark.slow
 def test_a_restored_backup_brings_nothing_back(seed: int) -> None:
     # Row 35, and row 7 with its exchange.
     cluster = cluster_of(seed)
@@ -250,6 +253,7 @@ def test_a_restored_backup_brings_nothing_back(seed: int) -> None:
     assert reader(cluster, 4).get(KEY, at=a).value == b"new"  # proven: it counts
 
 
+@pytest.mark.slow
 def test_a_client_with_an_old_context_brings_back_nothing_that_it_had_read(seed: int) -> None:
     # Row 35: its own new value is all that there is afterwards.
     cluster = cluster_of(seed)
@@ -269,6 +273,7 @@ def test_a_client_with_an_old_context_brings_back_nothing_that_it_had_read(seed:
 # ---- lost disks ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_wiped_node_does_not_count_until_it_is_proven_and_is_equal_in_time(seed: int) -> None:
     # Row 30.
     cluster = cluster_of(seed)

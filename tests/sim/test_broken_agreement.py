@@ -136,6 +136,7 @@ def linked(seed: int, nodes: int) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.bug.__name__)
 def test_a_bug_is_found_by_its_plan(case: Case, seed: int) -> None:
     case.plan(linked(seed, case.nodes))

@@ -112,6 +112,7 @@ def test_processes_that_begin_anew_run_seeds_as_forks_do() -> None:
     assert "1 runs, " in told.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lasts_us", "runs"), [(1_800_000_000, 3), (0, 100)])
 def test_seeds_are_run_until_so_many_simulated_hours_are_over_or_enough_was_found(
     lasts_us: int, runs: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

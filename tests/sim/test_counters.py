@@ -79,6 +79,7 @@ def test_a_put_and_a_delete_take_away_what_was_counted_and_nothing_after(
     assert clients[2].get(b"#k").value == b"1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_doubt", [True, False])
 def test_an_answer_may_lack_what_an_owner_lost_with_its_disk_and_nothing_else(
     is_in_doubt: bool, monkeypatch: pytest.MonkeyPatch

@@ -96,6 +96,7 @@ def test_a_node_that_hears_of_another_n_only_with_the_drop_keeps_true_trees(seed
     assert remains(cluster) == ""
 
 
+@pytest.mark.slow
 def test_what_a_crash_interrupts_is_cleaned_by_the_next_life(seed: int) -> None:
     cluster = cluster_of(seed)
     change(cluster, 1, MADE)

@@ -72,6 +72,7 @@ def test_a_fault_that_has_ended_has_left_nothing_behind(seed: int, kind: str) ->
     assert clients[1].get(KEY).value == b"v"
 
 
+@pytest.mark.slow
 def test_the_keyspace_that_comes_and_goes_may_get_another_n_in_between() -> None:
     def is_altered(seed: int) -> bool:
         cluster, _, faults = world_of(seed)

@@ -13,6 +13,7 @@ from tests.sim.test_anti_entropy import STRICT, converge
 from tests.sim.test_cluster import cluster_of
 
 
+@pytest.mark.slow
 def test_a_replica_that_missed_entries_of_a_large_collection_is_repaired(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,11 +93,13 @@ BUGS: dict[Scenario, Callable[[], list[Place]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
 def test_it_holds(scenario: Scenario, seed: int) -> None:
     scenario(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", BUGS, ids=lambda each: each.__name__)
 def test_with_the_bug_it_does_not_hold(scenario: Scenario, seed: int) -> None:
     bug = Mutant(scenario.__name__, "as it was", BUGS[scenario])
@@ -105,6 +107,7 @@ def test_with_the_bug_it_does_not_hold(scenario: Scenario, seed: int) -> None:
         scenario(seed)
 
 
+@pytest.mark.slow
 def test_what_was_reaped_is_known_to_nobody_once_all_owners_are_in_doubt(seed: int) -> None:
     cluster = Cluster(seed, nodes=3, keyspace=replace(THREE, durability=Durability.PERIODIC))
     cluster.run(S)

@@ -77,6 +77,7 @@ def test_copies_move_and_none_is_left_where_it_is_not_owned(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_dies_goes_on_where_it_was(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)
@@ -89,6 +90,7 @@ def test_a_newcomer_that_dies_goes_on_where_it_was(seed: int) -> None:
     check_well(cluster)
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_loses_its_disk_begins_again(seed: int) -> None:
     cluster = filled(seed)
     weigh(cluster, 0.0)

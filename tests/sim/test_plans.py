@@ -12,6 +12,7 @@ from tests.sim.generate import generate
 from tests.sim.plan import Plan
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_plan_survives_its_text(seed: int) -> None:
     plan = generate(seed)

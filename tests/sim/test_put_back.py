@@ -133,6 +133,7 @@ def test_who_does_not_ask_for_hints_gives_up_what_they_hold(seed: int) -> None:
         client.get(KEY)
 
 
+@pytest.mark.slow
 def test_what_only_an_owner_that_leaves_has_is_not_given_up(seed: int) -> None:
     cluster = cluster_of(seed, keyspace=Keyspace(name="default", sloppy=False))
     client = Client(cluster, 0)

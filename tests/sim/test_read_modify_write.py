@@ -45,6 +45,7 @@ def alive(cluster: Cluster) -> list[bytes]:
     return first
 
 
+@pytest.mark.slow
 @ANY_RULE
 def test_what_a_reader_was_not_shown_outlives_its_put_until_it_is_in_the_logs(
     seed: int, resolve: Resolve

@@ -14,6 +14,7 @@ from tests.sim.run import Running, run
 BUG = MUTANTS["settling without the fence"]
 
 
+@pytest.mark.slow
 def test_somebody_writes_while_losers_are_logged_and_a_plan_without_the_knob_has_none() -> None:
     plan = generate(BUG.seed)
     running = Running(plan)

@@ -28,7 +28,7 @@ from tests.support.seeds import derive, run_seed
 
 _PARTS = 20
 """Tests among which the random plans are divided, so that several processes share them."""
-_QUICK_PARTS = 4
+_QUICK_PARTS = 1
 """How many of them are in the quick tier."""
 _EACH = scaled(3, soak=100)
 """Plans of each."""
@@ -79,6 +79,7 @@ def quiet_plan(**changes: object) -> Plan:
     return replace(plan, **changes)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_the_same_plan_gives_the_same_trace() -> None:
     plan = generate(5)
     plan = plan.without(item.id for item in plan.operations[60:])
@@ -107,6 +108,7 @@ def test_a_core_that_could_serve_and_does_not_is_a_violation(
     assert violation.invariant == "liveness-core-serves"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"operations_running": 1, "operations_waiting": 0}])
 def test_stand_ins_of_the_core_must_serve_puts_of_a_sloppy_keyspace(
     limits: dict[str, float],

@@ -125,6 +125,7 @@ def test_of_equal_values_that_expire_at_different_times_one_goes_to_the_logs(see
     assert logged(cluster) == {node: [b"same"] for node in cluster.owners(NAME)}
 
 
+@pytest.mark.slow
 def test_conflicts_of_a_backup_are_told_to_be_there_once_no_crash_takes_them(seed: int) -> None:
     cluster, (a, *_) = conflicted(seed)
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
@@ -145,6 +146,7 @@ def test_what_was_never_read_is_settled_too(seed: int) -> None:
     assert {node: found for node, found in logged(cluster).items() if found} != {}
 
 
+@pytest.mark.slow
 def test_with_an_owner_away_a_conflict_stays_open_until_it_is_back(seed: int) -> None:
     cluster, (a, b, c) = conflicted(seed)
     answer(cluster)
@@ -155,6 +157,7 @@ def test_with_an_owner_away_a_conflict_stays_open_until_it_is_back(seed: int) ->
     assert cluster.run(A_WHILE_US, until=lambda: is_settled(cluster))
 
 
+@pytest.mark.slow
 def test_a_loser_that_comes_late_as_a_repair_or_from_a_stand_in_stays_covered(seed: int) -> None:
     cluster, owners = conflicted(seed)
     answer(cluster)

@@ -59,6 +59,7 @@ def assert_owners_hold(cluster: Cluster, topology: Topology) -> None:
         assert len(roots) == 1, (partition, topology.row(partition, 3))
 
 
+@pytest.mark.slow
 def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))
@@ -71,6 +72,7 @@ def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
         assert client.get(b"%d" % number).value == b"v"
 
 
+@pytest.mark.slow
 def test_a_node_joins_and_gets_its_share(seed: int) -> None:
     cluster = cluster_of(seed)
     client = write(cluster, range(60))

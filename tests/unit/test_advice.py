@@ -77,6 +77,7 @@ def steps() -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 def test_a_step_that_destroys_is_safe_where_it_is_advised() -> None:
     found = steps()
     unsafe = [text for text in found if not any(phrase in text for phrase in SAFE)]

@@ -30,6 +30,7 @@ def source(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_what_was_just_generated_is_fresh(generate: ModuleType, source: Path) -> None:
     names = ["probe_pb2.py", "probe_pb2.pyi", "probe_pb2_grpc.py", "probe_pb2_grpc.pyi"]
     assert generate.stale(source) == names
@@ -37,6 +38,7 @@ def test_what_was_just_generated_is_fresh(generate: ModuleType, source: Path) ->
     assert generate.stale(source) == []
 
 
+@pytest.mark.slow
 def test_a_changed_proto_or_an_edited_result_is_stale(generate: ModuleType, source: Path) -> None:
     generate.renew(source)
     (source / "kvproto" / "probe.proto").write_text(PROTO % "Renamed")

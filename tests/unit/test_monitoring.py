@@ -103,6 +103,7 @@ PLAYS = {
 }
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_alerts_are_raised_for_what_they_are_for_and_for_nothing_else(tmp_path):
     names = [rule["alert"] for rule in alerts()]

@@ -589,6 +589,7 @@ def test_messages_of_nothing_hold_up_too(run: Callable[[Act], None]) -> None:
     run(act)
 
 
+@pytest.mark.slow
 def test_who_asks_and_asks_and_does_not_read_is_given_up(
     run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:

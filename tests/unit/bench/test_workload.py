@@ -50,6 +50,7 @@ def test_operations_come_in_the_shares_of_their_workload(name: str) -> None:
     assert found.keys() == WORKLOADS[name].shares.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKLOADS)
 @pytest.mark.parametrize("processes", [1, 3])
 def test_whatever_is_read_was_loaded_or_inserted_before(name: str, processes: int) -> None:

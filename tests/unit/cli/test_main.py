@@ -163,6 +163,7 @@ def test_the_settings_are_described(run: Run) -> None:
     assert run("config")[0] == 2
 
 
+@pytest.mark.slow
 def test_the_debug_switch_shows_where_it_failed() -> None:
     done = called(["get", "k", "--data", "/nowhere"], KVNODE_DEBUG="1")
     assert "Traceback" in done.stderr

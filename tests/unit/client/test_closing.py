@@ -277,6 +277,7 @@ def run_program(program: str) -> tuple[int, str, str]:
     return ended.returncode, ended.stdout, "".join(complaints)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "output"),
     [(FORK, "parent goes on\n"), ("print('left open')", "left open\n"), ("del db", "")],
@@ -286,6 +287,7 @@ def test_a_program_ends_quietly(cluster: FakeCluster, body: str, output: str) ->
     assert run_program((PROGRAM + body).format(seeds=cluster.seeds)) == (0, output, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes", [True, False])
 def test_what_a_program_saves_at_its_very_end_is_saved(cluster: FakeCluster, closes: bool) -> None:
     """By nodes that it has not spoken to before, and that are known by name."""

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 # Other plugins would take most of the time.
 PYTEST = (sys.executable, "-m", "pytest", "-ra", "--strict-markers", "--disable-plugin-autoload")
 TESTS = """
@@ -36,6 +38,7 @@ def run(folder: Path, *words: str) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_cluster_that_does_not_start_fails_the_test_with_the_nodes_own_words(
     tmp_path: Path,
 ) -> None:
@@ -44,11 +47,13 @@ def test_a_cluster_that_does_not_start_fails_the_test_with_the_nodes_own_words(
     assert "1 error" in said
 
 
+@pytest.mark.slow
 def test_a_machine_that_lacks_something_skips_aloud(tmp_path: Path) -> None:
     said = run(tmp_path, "-k", "needs")
     assert "1 passed" in said or ("SKIPPED" in said and "needs root" in said)
 
 
+@pytest.mark.slow
 def test_the_marker_and_the_fixture_are_known(tmp_path: Path) -> None:
     assert "@pytest.mark.kvcluster(nodes=3, **options)" in run(tmp_path, "--markers")
     assert "kvcluster" in run(tmp_path, "--fixtures", "-q")

@@ -45,6 +45,7 @@ def recorded(steps: list[tuple[str, str, object, list[str]]], lines: io.StringIO
     return recorder
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_what_is_written_is_read_back(steps: list[tuple[str, str, object, list[str]]]) -> None:
     lines = io.StringIO()

@@ -295,6 +295,7 @@ def test_replaced_chunks_give_their_room_back(
         engine.close()
 
 
+@pytest.mark.slow
 def test_what_deleted_records_were_in_gives_its_room_back_once_nobody_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,6 +91,7 @@ def test_the_default_mode_opens_a_damaged_log_without_a_word(path: Path) -> None
     assert 0 < _open_in_mode(log.parent, None) < 100
 
 
+@pytest.mark.slow
 def test_a_log_cut_anywhere_in_its_last_record_opens_quietly_without_it(path: Path) -> None:
     """Nothing in a torn end was acknowledged."""
     log = copy_of_live_log(path, writes=4, value=b"v")
@@ -213,6 +214,7 @@ def test_without_its_current_file_a_store_is_made_anew_over_the_tables_and_ours_
     assert not table.exists()
 
 
+@pytest.mark.slow
 def test_a_manifest_that_lost_its_end_opens_without_a_word_and_the_seal_tells(
     tmp_path: Path,
 ) -> None:
@@ -288,6 +290,7 @@ def test_a_large_record_that_does_not_read_is_damage_and_never_absent(
 # --- failing and full disks -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not syncfault.is_supported(), reason=syncfault.NEEDED)
 def test_after_a_failed_sync_nothing_is_called_durable_again(path: Path) -> None:
     """What the sync covered may be there or not."""

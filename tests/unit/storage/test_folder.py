@@ -57,6 +57,7 @@ def test_what_logs_and_file_systems_leave_does_not_make_a_folder_somebody_elses(
     _open(path).close()
 
 
+@pytest.mark.slow
 def test_a_folder_in_use_is_refused_with_the_pid_of_who_uses_it(path: Path) -> None:
     held = _open(path)
     assert f"in use by process {os.getpid()}" in _refusal(path)

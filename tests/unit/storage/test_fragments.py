@@ -59,6 +59,7 @@ def test_an_opening_comes_back_and_tells_whichever_header_is_wrong(
     assert all(file.name in each for each in told), told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "kept"), [("*.log", "1 entries kept"), ("MANIFEST-*", "nothing in it")]
 )

@@ -141,6 +141,7 @@ def store(path: Path) -> Iterator[RocksStore]:
         yield store
 
 
+@pytest.mark.slow
 def test_large_records_that_were_replaced_give_their_room_back(
     store: RocksStore, path: Path
 ) -> None:

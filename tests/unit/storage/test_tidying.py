@@ -104,6 +104,7 @@ def test_a_range_that_was_emptied_gives_its_room_back_on_a_large_disk_too(tmp_pa
         wait_until(is_given_back)
 
 
+@pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("length", [2_000, 200_000])
 def test_a_disk_that_is_filled_and_emptied_has_as_much_room_each_time(

@@ -132,6 +132,7 @@ def test_a_write_that_meets_a_stall_is_refused_in_full_and_the_rest_stays_durabl
         put(engine, (b"goes on", b""))
 
 
+@pytest.mark.slow
 def test_without_the_log_a_kill_loses_what_was_written(path: Path) -> None:
     run_child(f"{_CHILDREN}:write_without_log_and_die", path)
     store = rocksdict.Rdict(str(path), rocksdict.Options(raw_mode=True))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 
 import pytest
@@ -19,6 +20,19 @@ def far() -> Iterator[Moving]:
     moving = Moving()
     with moving.node:
         yield moving
+
+
+@pytest.fixture(autouse=True)
+def _unknown_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the made-up host `h` away from the machine's resolver, which may be slow or know it."""
+    resolve = socket.getaddrinfo
+
+    def without_h(host, *args, **kwargs):
+        if host == "h":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(host, *args, **kwargs)
+
+    monkeypatch.setattr(socket, "getaddrinfo", without_h)
 
 
 def test_at_rest_nothing_moves(run: Run, far: Moving) -> None:

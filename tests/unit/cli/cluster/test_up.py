@@ -334,6 +334,7 @@ def until(child: subprocess.Popen[str], end: str) -> str:
     raise AssertionError(said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
 def test_a_signal_stops_all_nodes(
     up: tuple[str, ...], data: Path, number: signal.Signals, status: int
@@ -346,6 +347,7 @@ def test_a_signal_stops_all_nodes(
     assert LocalCluster.open(data).running() == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_all_nodes_stop_also_when_nobody_reads_any_more(
     up: tuple[str, ...], data: Path, number: signal.Signals

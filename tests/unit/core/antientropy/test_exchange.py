@@ -289,6 +289,7 @@ def test_differences_all_over_a_partition_wait_out_one_grace_together() -> None:
     assert_equal(one, two)
 
 
+@pytest.mark.slow
 def test_more_differences_than_share_a_pause_are_all_mended() -> None:
     sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3_000)

@@ -62,6 +62,7 @@ def test_one_difference_among_thousands_of_entries_has_few_of_them_listed() -> N
     assert len(told) < 1_500
 
 
+@pytest.mark.slow
 def test_entries_that_one_side_lacks_are_found_wherever_they_are() -> None:
     sides, one, two = pair()
     for at, key in enumerate(ENTRIES):

@@ -474,6 +474,7 @@ def test_however_uneven_a_link_is_silence_shows_within_two_seconds(bench: Bench)
     assert 1_750 * MS <= at - heard <= 1_850 * MS
 
 
+@pytest.mark.slow
 def test_a_peer_comes_back_on_a_link_that_is_uneven_too(seed: int) -> None:
     for number in range(15):
         pair = Pair(seed + number)

@@ -316,6 +316,7 @@ def _overload(
         machine.step(now, step_us)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [400, 1_000, 5_000])
 @pytest.mark.parametrize("sessions", [1, 7])
 def test_at_three_times_its_capacity_a_node_does_nine_tenths_of_it_in_time(

@@ -239,6 +239,7 @@ def test_the_ring_goes_round_and_a_restart_still_finds_the_same_trees(
     assert 0 < most <= 4
 
 
+@pytest.mark.slow
 def test_a_restarted_ring_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 64)
     disk: dict[bytes, bytes] = {}
@@ -252,6 +253,7 @@ def test_a_restarted_ring_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) 
     assert view(reloaded(disk)) == view(trees)
 
 
+@pytest.mark.slow
 def test_a_turn_with_many_changes_takes_more_of_the_ring() -> None:
     trees, disk = holding(), dict[bytes, bytes]()
     keep(disk, saved(trees))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from kvnode.core.bounds import MIN_FREE_BYTES, TRANSFER_WINDOW_BYTES
 from kvnode.core.ring.changes import (
     AddNode,
@@ -38,6 +40,7 @@ def test_nothing_is_due_where_nothing_moves() -> None:
     assert due(born(), seen(born())) is None
 
 
+@pytest.mark.slow
 def test_an_empty_cluster_has_grown_within_three_epochs() -> None:
     joining, filling, handed, settled = steps(changed(born(), [SIX], b""))
     assert (len(joining.goals), joining.transfers) == (128, ())

@@ -309,6 +309,7 @@ def test_a_conflict_that_expiry_would_decide_otherwise_waits_for_it() -> None:
     assert losers(state, ms=5) == ["a1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resolve", [Resolve.MAJORITY, Resolve.NEWEST])
 def test_of_two_verdicts_whenever_given_one_cuts_no_more_than_the_other(resolve: Resolve) -> None:
     instants = (0, 5, 9)

@@ -87,6 +87,7 @@ def test_what_is_kept_is_bounded(desk, monkeypatch):
     assert len(desk.passwords._wrong) <= 5
 
 
+@pytest.mark.slow
 def test_the_hash_is_argon2s():
     passwords = Passwords({}.get)
     kept = passwords.hash("secret")

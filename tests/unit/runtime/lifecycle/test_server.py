@@ -453,6 +453,7 @@ def test_a_topology_that_was_followed_is_in_force_after_a_restart(tmp_path: Path
     run(test)
 
 
+@pytest.mark.slow
 def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,6 +69,7 @@ def test_a_page_of_a_listing_is_a_step_of_its_callers_trace(
     run(test)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("put", [put_by_hand, put_by_client, increment_by_hand])
 def test_each_owner_tells_of_its_part_within_the_callers_trace(
     put: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

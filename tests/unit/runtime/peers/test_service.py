@@ -232,6 +232,7 @@ def test_an_acknowledgement_waits_for_the_log() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_a_node_whose_store_takes_nothing_stops_reading_and_answers_all_once_it_does() -> None:
     async def test() -> None:
         async with Site() as site:

@@ -52,7 +52,9 @@ def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
     asks = peer_pb2.ExchangeAsks()
     encode_asks(asks, ASKS[1:2])
     asks.keys[0].ClearField("slice")  # which it does not know
-    assert decode_asks(asks) == [AskKeys(TOP, Partition(255), SPAN.start, SPAN.end, 1)]
+    assert decode_asks(asks) == [
+        AskKeys(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
+    ]
 
 
 @pytest.mark.parametrize(
