@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.antientropy.exchange import PAGE
 from kvnode.core.antientropy.way import FEW
 from tests.support import figures
-from tests.support.outages import Recovery, rig_for
+from tests.support.outages import PATIENT, Recovery, rig_for
 from tests.support.scale import scaled
 
 ENTRIES = scaled(5_000, soak=200_000)
@@ -31,7 +31,7 @@ def test_a_restarted_node_catches_up_on_a_large_collection(
     tmp_path: Path, recovery: Recovery
 ) -> None:
     assert ENTRIES > FEW * PAGE
-    with rig_for(tmp_path, recovery, limits={}) as rig:
+    with rig_for(tmp_path, recovery, limits=PATIENT) as rig:
         rig.put(entries(range(ENTRIES)), collection=b"room")
         with rig.outage():
             rig.put(entries(range(ENTRIES, ENTRIES + MISSED)), collection=b"room")
