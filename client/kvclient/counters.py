@@ -35,7 +35,8 @@ class Counters(View[Port]):
         """Add to a counter, and return what it has come to.
 
         It counts once, whatever is retried. The number is no id: others may be told the same. `ttl`
-        counts if this begins the counter: after so many seconds it ends, and the next one begins.
+        applies if this begins the counter or the counter has no expiry; it never extends an expiry.
+        Once a counter has expired, the next increment starts from 0.
         Raises: Uncertain if it may count yet: do not add again; InvalidRequest if the key holds
         something else than a whole number; KVError.
         """
@@ -43,9 +44,9 @@ class Counters(View[Port]):
         self._port.finish(operation, timeout, self._session)
         return _number_of(operation)
 
-    def decr(self, key: Key, by: int = 1, *, timeout: float | None = None) -> int:
+    def decr(self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None) -> int:
         """Take from a counter; otherwise as `incr`."""
-        return self.incr(key, -_checked(by), timeout=timeout)
+        return self.incr(key, -_checked(by), ttl=ttl, timeout=timeout)
 
     def get_count(self, key: Key, *, r: int | None = None, timeout: float | None = None) -> int:
         """Return what a counter has come to; 0 if there is none.
@@ -71,7 +72,8 @@ class AsyncCounters(View[AsyncPort]):
         """Add to a counter, and return what it has come to.
 
         It counts once, whatever is retried. The number is no id: others may be told the same. `ttl`
-        counts if this begins the counter: after so many seconds it ends, and the next one begins.
+        applies if this begins the counter or the counter has no expiry; it never extends an expiry.
+        Once a counter has expired, the next increment starts from 0.
         A call that is cancelled may count. Raises: Uncertain if it may count yet: do not add again;
         InvalidRequest if the key holds something else than a whole number; KVError.
         """
@@ -79,9 +81,11 @@ class AsyncCounters(View[AsyncPort]):
         await self._port.finish(operation, timeout, self._session)
         return _number_of(operation)
 
-    async def decr(self, key: Key, by: int = 1, *, timeout: float | None = None) -> int:
+    async def decr(
+        self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None
+    ) -> int:
         """Take from a counter; otherwise as `incr`."""
-        return await self.incr(key, -_checked(by), timeout=timeout)
+        return await self.incr(key, -_checked(by), ttl=ttl, timeout=timeout)
 
     async def get_count(
         self, key: Key, *, r: int | None = None, timeout: float | None = None

@@ -49,7 +49,7 @@ class Expiry(View[Port]):
         """Return for how many seconds a value lives yet: `math.inf` if it does not expire, None if
         there is none. Raises: KVError."""
         operation = request.get(self._name, key, r, explain=True, collection=self._collection)
-        self._port.finish(operation, timeout, self._session)
+        self._port.finish(operation, timeout, self._session, as_stored=True)
         return _seconds_left(operation, self._port.wall_ms())
 
 
@@ -80,7 +80,7 @@ class AsyncExpiry(View[AsyncPort]):
         """Return for how many seconds a value lives yet: `math.inf` if it does not expire, None if
         there is none. Raises: KVError."""
         operation = request.get(self._name, key, r, explain=True, collection=self._collection)
-        await self._port.finish(operation, timeout, self._session)
+        await self._port.finish(operation, timeout, self._session, as_stored=True)
         return _seconds_left(operation, self._port.wall_ms())
 
 

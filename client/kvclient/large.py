@@ -2,9 +2,10 @@
 
     for step in pieces(asked, stored):      step: gets to carry out, or the next bytes of the value
 
-Laws: what is given back is what was stored, whole, or an error, never the manifest; what merely
-looks like a manifest, and has no parts, comes back as it is; a value that is replaced meanwhile is
-read anew, unless some of it was given away already; one window of parts is asked for at a time.
+Laws: what is given back is what was stored, whole, or an error, never the manifest; a value that
+only resembles a manifest (no parts, no card, and not the shape that kvnode writes) comes back as it
+is; a value that is replaced meanwhile is read anew, unless some of it was given away already; one
+window of parts is asked for at a time.
 Tests: tests/unit/client/test_large_values.py.
 Left out: the format (`parts`), carrying out gets (`api`, `aio`), storing: `kvnode load` does it.
 """
@@ -45,7 +46,8 @@ class Asked(NamedTuple):
     @classmethod
     def by(cls, get: Operation, topology: Topology) -> Asked:
         """Return what is to be known of a finished get."""
-        return cls(get.keyspace, get.key, get.quorum, topology.keyspaces[get.keyspace].n)
+        settings = topology.keyspaces.get(get.keyspace)  # if it was dropped, the next get fails
+        return cls(get.keyspace, get.key, get.quorum, settings.n if settings else 0)
 
     def gets(self, keys: Iterable[Name], *, r: int | None = None) -> Gets:
         """Return gets of other keys that are asked likewise."""
@@ -84,8 +86,10 @@ def is_marked(operation: Operation) -> bool:
     value = operation.value
     if value is None or operation.is_put:
         return False
+    if value.startswith(MARK):
+        return True
     if operation.detail is None:
-        return value.startswith(MARK)
+        return False
     return any(sibling.value.startswith(MARK) for sibling in operation.detail.siblings)
 
 
@@ -172,7 +176,7 @@ def pieces(asked: Asked, stored: bytes, *, most: int | None = None) -> Iterator[
         parts = [value_of(get) for get in gets]
         if None in parts:
             parts = yield from _once_more(asked, stored, keys)
-        if not any(parts) and not length:
+        if not any(parts) and not length and not (yield from _had_parts(asked, meaning)):
             yield stored  # nobody ever stored parts of it: it only looks like a manifest
             return
         if most is not None and meaning.size > most:
@@ -187,6 +191,16 @@ def pieces(asked: Asked, stored: bytes, *, most: int | None = None) -> Iterator[
             length += len(part)
             yield part
     _check(meaning, length, is_right=meaning.is_of(running))
+
+
+def _had_parts(asked: Asked, manifest: Manifest) -> Generator[Step, None, bool]:
+    """Return whether a manifest whose first parts are missing is one of a stored value."""
+    if manifest.is_standard:
+        return True
+    assert isinstance(asked.key, bytes)
+    gets = asked.gets([manifest.card(asked.key)])
+    yield gets
+    return value_of(gets[0]) is not None
 
 
 def _once_more(

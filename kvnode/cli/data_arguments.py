@@ -6,6 +6,7 @@ tests/unit/cli/test_arguments.py.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -47,16 +48,24 @@ def _incr(parser: Parser) -> None:
         help="how much, also below 0 (default: %(default)s)",
     )
     parser.add_argument(
-        "--ttl", type=seconds, metavar="SECONDS", help="end after this long, if this begins it"
+        "--ttl",
+        type=_lifetime,
+        metavar="SECONDS",
+        help="expire after this long, if it has no expiry yet",
     )
 
 
 def _touch(parser: Parser) -> None:
     _write(parser)
     parser.add_argument(
-        "--ttl", type=seconds, metavar="SECONDS",
+        "--ttl", type=_lifetime, metavar="SECONDS",
         help="how long it lives from now on (default: as the keyspace says, else for ever)",
     )  # fmt: skip
+
+
+def _lifetime(text: str) -> float:
+    """Parse a --ttl: seconds, or `never`, which overrides the keyspace's default TTL."""
+    return math.inf if text == "never" else seconds(text)
 
 
 def _ttl(parser: Parser) -> None:
@@ -67,7 +76,9 @@ def _ttl(parser: Parser) -> None:
 def _put(parser: Parser) -> None:
     _write(parser)
     parser.add_argument("value", metavar="V", help="the value; @FILE for a file's; - for stdin")
-    parser.add_argument("--ttl", type=seconds, metavar="SECONDS", help="expire after this long")
+    parser.add_argument(
+        "--ttl", type=_lifetime, metavar="SECONDS", help="expire after this long, or `never`"
+    )
     parser.add_argument(
         "--raw", action="store_true", help="V is the value itself, also if it begins with @ or is -"
     )

@@ -665,7 +665,7 @@ class IncrementRequest(_message.Message):
     """1 if it is not named"""
     w: _builtins.int
     ttl_ms: _builtins.int
-    """of a counter that begins with this: when it ends; 0: the keyspace's"""
+    """for a counter that begins with this or has no expiry; as in a PutRequest"""
     @_builtins.property
     def entry(self) -> Global___Entry:
         """in place of `key`"""

@@ -18,7 +18,8 @@
 Laws: `split` of what is stored inverts `whole`; parts of two keys, and of two values of one key,
 never share a key. So an old manifest keeps its parts while a new value is stored, what was replaced
 can be removed whatever else is going on, and a manifest that is written last never points at parts
-that are not there. What looks like a manifest, and has no parts, is somebody's own value.
+that are not there. Parts and cards never expire: only the manifest has a TTL, and nodes remove the
+parts some time after it is gone. So no change of the manifest's TTL can make it outlive its parts.
 Tests: tests/unit/test_parts.py; docs/client.md tells it to other languages.
 Left out: reading and removing them (kvclient.large).
 """
@@ -78,6 +79,11 @@ class Manifest:
         """How many parts there are."""
         return -(-self.size // self.part_bytes)
 
+    @property
+    def is_standard(self) -> bool:
+        """Whether it has the shape of the manifests that kvnode itself writes."""
+        return self.part_bytes == PART_BYTES and self.size > PART_BYTES
+
     def keys(self, key: bytes) -> Iterator[bytes]:
         """Yield the keys of the parts in order; `key` is the value's."""
         id_ = self._id(key)
@@ -121,9 +127,14 @@ class Card:
             yield name[: -_INDEX.size] + _INDEX.pack(index)
 
 
+def is_part_key(key: bytes) -> bool:
+    """Return whether a key is reserved for a part or a card."""
+    return key.startswith(_PART_KEY)
+
+
 def is_card_key(key: bytes) -> bool:
     """Say whether a card stands under this key, if anything of ours does."""
-    return key.startswith(_PART_KEY) and key.endswith(CARD_KEY_END)
+    return is_part_key(key) and key.endswith(CARD_KEY_END)
 
 
 def card_of(stored: bytes) -> Card | None:

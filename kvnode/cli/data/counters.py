@@ -14,6 +14,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2, stream
+from kvproto.expiry import NEVER
 from kvproto.status import Code, StreamEnded, Unanswered
 
 _METHOD = "/kvnode.v1.KV/Increment"
@@ -25,7 +26,7 @@ def incr(arguments: Arguments) -> int:
         keyspace=arguments.keyspace,
         by=arguments.by,
         w=arguments.w or 0,
-        ttl_ms=round(1_000 * (arguments.ttl or 0)),
+        ttl_ms=_ttl_ms(arguments.ttl),
     )
     if arguments.collection is None:
         request.key = arguments.key
@@ -44,6 +45,13 @@ def incr(arguments: Arguments) -> int:
         else:
             return 0
     raise CommandError(refusal)
+
+
+def _ttl_ms(ttl: float | None) -> int:
+    """Return --ttl as a request has it. A TTL below 1 ms must not become 0, the default TTL."""
+    if ttl is None:
+        return 0
+    return max(1, round(min(1_000 * ttl, NEVER)))
 
 
 def _refusal(ended: StreamEnded) -> str:

@@ -12,6 +12,7 @@ and what a folder holds (kvnode/cli/data/walk.py).
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 import kvclient
+from kvclient.lifetime import TTL
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
@@ -42,7 +44,7 @@ class Store(Protocol):
     async def get(self, key: bytes, /) -> bytes | None:
         """Return the value, or None."""
 
-    async def put(self, key: bytes, value: bytes, /, *, ttl: float | None = None) -> object:
+    async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> object:
         """Store the value."""
 
 
@@ -110,9 +112,7 @@ async def _through(
     ) as client:
         target.refuse_another(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
-        usual = client.topology.keyspaces.get(arguments.keyspace)
-        ttl_s = usual.ttl_ms / 1_000 if usual else 0.0  # the store refuses an unknown one itself
-        work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown, ttl_s=ttl_s)
+        work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown)
         return await work.run(found)
 
 
@@ -134,11 +134,9 @@ def _skipped(found: Found) -> str:
 class Work(ABC):
     """Takes files one by one, several at a time, through `one`."""
 
-    def __init__(self, store: Store, *, jobs: int, shown: Progress, ttl_s: float = 0.0) -> None:
-        """Work on `store`, where values live for `ttl_s` (0: for good), with at most `jobs`
-        requests in flight."""
+    def __init__(self, store: Store, *, jobs: int, shown: Progress) -> None:
+        """Work on `store` with at most `jobs` requests in flight."""
         self.store = store
-        self.ttl_s = ttl_s
         self.tally = Tally()
         self._jobs = jobs
         self._slots = asyncio.Semaphore(jobs)
@@ -230,7 +228,7 @@ class Loading(Work):
         """Store one file."""
         if file.size > PART_BYTES:
             with await asyncio.to_thread(Reader, file) as reader:
-                await self.in_parts(file.key, reader, self.ttl_s)
+                await self.in_parts(file.key, reader)
         else:
             await self.in_slot(lambda: self._whole(file))
         self.tally.succeed(file.size)
@@ -240,27 +238,24 @@ class Loading(Work):
         await self.store.put(file.key, whole(data))
         self.moved(len(data))
 
-    async def in_parts(self, key: bytes, source: Source, ttl_s: float) -> None:
-        """Store a value in parts, for `ttl_s` or (0) for good."""
+    async def in_parts(self, key: bytes, source: Source, ttl: TTL = None) -> None:
+        """Store a value in parts. `ttl` is as in a put; the parts themselves never expire."""
         manifest = await asyncio.to_thread(_summed, source)
-        began = time.monotonic()
 
         async def part(offset: int, name: bytes) -> None:
             await self.in_slot(lambda: self._part(source, offset, name))
 
         # First: whatever becomes of this, nodes find the parts, and for what value they are.
         card = Card(count=manifest.count, key=key).encoded()
-        await self.in_slot(lambda: self.store.put(manifest.card(key), card))
+        await self.in_slot(lambda: self.store.put(manifest.card(key), card, ttl=math.inf))
         await self.each_part(manifest, key, part)
         source.check()
-        # No manifest outlives its parts.
-        ttl = max(0.001, ttl_s - (time.monotonic() - began) - 1.0) if ttl_s else None
         await self.in_slot(lambda: self.store.put(key, manifest.encoded(), ttl=ttl))
 
     async def _part(self, source: Source, offset: int, name: bytes) -> None:
         length = min(PART_BYTES, source.size - offset)
         data = await asyncio.to_thread(source.read, offset, length)
-        await self.store.put(name, data)
+        await self.store.put(name, data, ttl=math.inf)
         self.moved(length)
 
 

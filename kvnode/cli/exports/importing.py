@@ -175,7 +175,7 @@ class Importing:
         if row.collection:
             await self._keyspace.collection(row.collection).put(row.key, row.value, ttl=ttl or None)
         elif len(row.value) > PART_BYTES:
-            await self._loading.in_parts(row.key, _Held(row.value), ttl)
+            await self._loading.in_parts(row.key, _Held(row.value), ttl or None)
         else:
             await self._loading.store.put(row.key, whole(row.value), ttl=ttl or None)
         self._tally.succeed(len(row.value))

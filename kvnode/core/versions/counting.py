@@ -8,6 +8,9 @@ A put over a counter has to take away all that was counted before it began. Its 
 have heard of all of that: so r owners are asked first. Where that cannot be, it takes with it what
 is held here. An increment of a counter that has expired begins it anew, and is a put as well.
 
+An increment with an expiry gives that expiry to a counter that has none. Here too r owners are
+asked first, because this node may have missed the write that gave the counter an earlier expiry.
+
 Tests: tests/unit/core/versions/test_counting.py, tests/property/test_counter_histories.py.
 """
 
@@ -131,8 +134,11 @@ def require_heard(mine: Record, request: Write, now_ms: int) -> None:
     if not is_counter(mine):
         # Others may hold what was counted in a window that is over.
         is_base = request.is_increment and request.expires_ms > 0
+    elif request.is_increment:
+        count = count_of(mine)
+        is_base = _begins_anew(count, request, now_ms) or _gives_expiry(count, request)
     else:
-        is_base = not request.is_increment or _begins_anew(count_of(mine), request, now_ms)
+        is_base = True
     if is_base:
         raise Unheard
 
@@ -156,6 +162,10 @@ def after(mine: Record, request: Write, now_ms: int) -> Count:
         count = count.put(base)
     elif count == Count() and request.expires_ms:
         count = Count(Base(request.timestamp, request.write_id, None, request.expires_ms))
+    elif _gives_expiry(count, request):
+        # The increment comes after all that is held here, even if its writer's clock is behind.
+        latest = max(count.base.stamp, count.base.touched) if count.base else 0
+        count = count.touch(max(request.timestamp, latest + 1), request.expires_ms)
     writer, number = split_id(request.write_id)
     if writer < born_at((now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
         raise NotCountable("this writer began more than a day ago: it must begin anew")
@@ -168,6 +178,19 @@ def _begins_anew(count: Count, request: Write, now_ms: int) -> bool:
     return count.is_over(now_ms) or bool(
         request.expires_ms and count.base is not None and count.shown(now_ms) is None
     )
+
+
+def _gives_expiry(count: Count, request: Write) -> bool:
+    """Return whether an increment gives its expiry to a counter that has none.
+
+    A late attempt of an increment that is already counted does not: a put or a touch may have
+    removed the expiry since.
+    """
+    if not request.expires_ms or (count.base is not None and count.base.expires_ms):
+        return False
+    writer, number = split_id(request.write_id)
+    known = count.totals.of.get(writer)
+    return known is None or known.number < number
 
 
 def split_id(write_id: bytes) -> tuple[int, int]:

@@ -38,6 +38,7 @@ from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named,
 from kvnode.runtime.clients.columns import Refused as Refused
 from kvproto import kv_pb2, peer_pb2
 from kvproto.expiry import NEVER, requested_expiry
+from kvproto.parts import is_part_key
 from kvproto.tallies import is_total
 
 _IN_COLLECTION = int(kv_pb2.IN_COLLECTION)  # looked up once: it is asked for with each operation
@@ -267,6 +268,8 @@ class Validator:
             expires_ms = 0
         elif space.ttl_s is not None and not expires_ms and not is_delete:
             expires_ms = (timestamp >> 16) + 1_000 * space.ttl_s
+        if expires_ms and not collection and is_part_key(key):
+            expires_ms = 0  # parts are removed after their manifest, whichever client wrote them
         return _new(ClientPut, (
             op_id, storage_key, space, w or space.w, until_us, seen,
             flags & _EXPLICIT != 0, is_delete, b"" if is_delete else value, write_id,

@@ -53,8 +53,7 @@ def _results(
     """Return the states that an increment can make of one state."""
     results = []
     if old.value is not None and old.may_be_present(during):
-        gains_ttl = old.expiry == NEVER and not model.layout.avoids("counter-keeps-no-ttl")
-        kept = expiries if gains_ttl else [old.expiry]
+        kept = expiries if old.expiry == NEVER else [old.expiry]
         results += [Version(b"%d" % (int(old.value) + by), expiry) for expiry in kept]
     if old.may_be_absent(during):
         # A coordinator that missed the delete does not know that the counter starts again.

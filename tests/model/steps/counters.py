@@ -29,8 +29,8 @@ class Increment(KeyStep):
 
     def run(self, world):
         def call(db, timeout):
-            if self.by < 0 and self.ttl is None:
-                return db.decr(self.key_bytes, -self.by, timeout=timeout)
+            if self.by < 0:
+                return db.decr(self.key_bytes, -self.by, ttl=self.ttl, timeout=timeout)
             return db.incr(self.key_bytes, self.by, ttl=self.ttl, timeout=timeout)
 
         def rule(answer, attempt):

@@ -57,12 +57,6 @@ class WritingCommand(CommandStep):
     def claim(self, layout):
         return Claim((self.keyspace,), written=self.keyspace)
 
-    def is_possible(self, layout):
-        if not super().is_possible(layout):
-            return False
-        ttls = [each.ttl for each in layout.recent_settings(self.keyspace)]
-        return not (values.SHORT_TTL_S in ttls and layout.avoids("parts-expire-early"))
-
     def run(self, world):
         now = time.time()
         running = Attempt(Interval(now, now + COMMAND_S), is_acknowledged=False)
@@ -209,7 +203,7 @@ def load_and_save(rng, layout):
 @scenario()
 def renewed_large_value(rng, layout):
     """A value in parts outlives its keyspace's TTL because it is touched."""
-    if layout.avoids("parts-expire-early") or layout.claim or not layout.can_agree:
+    if layout.claim or not layout.can_agree:
         return None
     file = {"keyspace": "brief", "key": values.FILES[0]}
     return [

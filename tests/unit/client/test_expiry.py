@@ -25,7 +25,9 @@ class Port:
         self._act = act
         self.seen: list[Operation] = []
 
-    def finish(self, operation: Operation, timeout: float | None, session: object) -> None:
+    def finish(
+        self, operation: Operation, timeout: float | None, session: object, **_: bool
+    ) -> None:
         self.seen.append(operation)
         self._act(operation)
 
@@ -35,7 +37,7 @@ class Port:
 
 class AsyncPort(Port):
     async def finish(  # type: ignore[override]
-        self, operation: Operation, timeout: float | None, session: object
+        self, operation: Operation, timeout: float | None, session: object, **_: bool
     ) -> None:
         super().finish(operation, timeout, session)
 

@@ -199,3 +199,25 @@ class _Topology:
 
     def __init__(self) -> None:
         self.keyspaces = {"default": self._Default}
+
+
+def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(db, cluster) -> None:
+    manifest = parts.manifest_of(700_000, parts.digest(b"gone"))
+    cluster.table["default", b"big"] = (manifest.encoded(), b"c", 2)
+    for read in (db.get, db.get_record, lambda key: list(db.get_pieces(key))):
+        with pytest.raises(kvclient.CorruptData, match="from byte 0 on"):
+            read("big")
+
+
+def test_a_card_shows_that_a_manifest_of_another_part_size_had_parts(db, cluster) -> None:
+    manifest = store(cluster, b"big", VALUE, but=tuple(range(16)))
+    card = parts.Card(count=manifest.count, key=b"big").encoded()
+    cluster.table["default", manifest.card(b"big")] = (card, b"", 1)
+    with pytest.raises(kvclient.CorruptData, match="from byte 0 on"):
+        db.get("big")
+
+
+def test_a_manifest_is_recognised_when_the_detail_does_not_repeat_it() -> None:
+    get = large.Asked("default", b"k", 0, 3).gets([b"k"])[0]
+    get.value, get.detail = manifest_of(VALUE).encoded(), pb.Detail(repair_failed=True)
+    assert large.is_marked(get)

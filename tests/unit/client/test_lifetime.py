@@ -1,10 +1,12 @@
 """The `ttl` argument of a write: the default, a duration, no expiry, or an absolute time."""
 
 import math
+from unittest import mock
 
 import pytest
 
 from kvclient import ExpiresAt, InvalidRequest
+from kvclient.counters import Counters
 from kvproto.expiry import NEVER
 
 LATER_MS = 4_102_444_800_123
@@ -48,3 +50,11 @@ def test_an_expiry_in_the_past_is_written_once_and_unchanged(db, cluster):
 def test_an_absolute_expiry_must_be_whole_milliseconds(value, error):
     with pytest.raises(error):
         ExpiresAt(value)
+
+
+def test_a_decrement_takes_a_ttl():
+    port = mock.Mock()
+    port.finish.side_effect = lambda operation, *_: setattr(operation, "shown", b"-2")
+    assert Counters(port, "default", None).decr("k", 2, ttl=60) == -2
+    operation = port.finish.call_args.args[0]
+    assert (operation.by, operation.ttl_ms) == (-2, 60_000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from pathlib import Path
 
@@ -76,14 +77,12 @@ def test_no_manifest_outlives_its_parts(folder: Path) -> None:
     store = Memory()
 
     async def run() -> None:
-        work = Loading(store, jobs=2, shown=Lines("x", 1), ttl_s=100.0)
+        work = Loading(store, jobs=2, shown=Lines("x", 1))
         await work.run(walk(folder))
 
     asyncio.run(run())
-    ttl = store.ttls.pop(b"sub/big")
-    assert ttl is not None
-    assert 50 < ttl < 100
-    assert set(store.ttls.values()) == {None}  # the keyspace's
+    assert store.ttls[b"sub/big"] is None  # the keyspace's
+    assert [ttl for key, ttl in store.ttls.items() if parts.is_part_key(key)] == [math.inf] * 4
 
 
 def test_what_is_loaded_again_shares_no_part_with_what_it_replaces(folder: Path) -> None:

@@ -138,3 +138,46 @@ def test_a_writer_is_told_the_number_and_whether_its_name_is_anothers() -> None:
     known = Count().add(WRITER, Total(3, 9)).add(WRITER + 1, Total(1, 1))
     assert told(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
     assert told(increment(2, 8), known, WALL_MS).latest == 3
+
+
+NOTHING_ELSEWHERE = Heard(Count(), True)
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        [increment(1, 5, WRITER + 1)],
+        [put(value=b"5", ms=50)],  # by a clock that is ahead of the increment's
+        [
+            increment(1, 9, WRITER + 1, expires_ms=WALL_MS - 1, beside=NOTHING_ELSEWHERE),
+            increment(2, 14, WRITER + 1, beside=NOTHING_ELSEWHERE),
+        ],
+    ],
+    ids=["counted", "put", "restarted-after-expiry"],
+)
+def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) -> None:
+    owner = Owner()
+    for request in earlier:
+        owner.take(request)
+    owner.take(increment(1, 1, expires_ms=WALL_MS + 100, beside=NOTHING_ELSEWHERE))
+    owner.take(increment(2, 2, expires_ms=WALL_MS + 900))
+    assert (owner.shows(WALL_MS + 99), owner.shows(WALL_MS + 100)) == (b"7", None)
+
+
+def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
+    owner = Owner()
+    held = count_of(owner.take(increment(1, 5)))
+    request = increment(2, 6, expires_ms=WALL_MS + 900, ms=5)
+    with pytest.raises(Unheard):
+        owner.take(request)
+    owner.take(request._replace(beside=Heard(held.touch(1, WALL_MS + 100), True)))
+    assert (owner.shows(WALL_MS + 99), owner.shows(WALL_MS + 100)) == (b"6", None)
+
+
+def test_a_late_attempt_of_an_increment_does_not_restore_a_removed_expiry() -> None:
+    owner = Owner()
+    request = increment(1, 5, expires_ms=WALL_MS + 100, beside=NOTHING_ELSEWHERE)
+    owner.take(request)
+    owner.take(put(value=b"8", ms=1, beside=NOTHING_ELSEWHERE))
+    owner.take(request)
+    assert owner.shows(WALL_MS + 100) == b"8"

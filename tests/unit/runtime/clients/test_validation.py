@@ -20,7 +20,7 @@ from kvnode.runtime.clients.validation import (
     encode_failure,
     name_node,
 )
-from kvproto import kv_pb2, peer_pb2
+from kvproto import kv_pb2, parts, peer_pb2
 from tests.unit.core.builders import (
     CLUSTER_KEY,
     KEY,
@@ -347,3 +347,12 @@ def test_a_forwarded_write_without_expiry_gets_no_default_ttl() -> None:
     for columns in (message.puts, puts()):  # the second sender did not know of the TTL yet
         (found,), _ = known.decode_puts(columns, ["mortal"], is_forwarded=True)
         assert found.expires_ms == 0
+
+
+@pytest.mark.parametrize("expires_ms", [0, 9])
+def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -> None:
+    manifest = parts.manifest_of(700_000, parts.digest())
+    keys = [b"k", manifest.card(b"k"), *manifest.keys(b"k")]
+    columns = puts(4, key=keys, expires_ms=[expires_ms] * 4)
+    found, _ = validator(WIDE).decode_puts(columns, ["mortal"])
+    assert [bool(one.expires_ms) for one in found] == [True, False, False, False]
