@@ -36,6 +36,10 @@ Items: TypeAlias = (
 )
 """What `put_many` takes. Mappings one by one, since the type of their keys is invariant."""
 
+_LEAST_KEY = b"\0"
+"""No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
+`end` cannot be distinguished from a missing one, and means no bound."""
+
 
 def gets(
     keyspace: str, keys: Iterable[Key], r: int | None, *, collection: bytes = b""
@@ -102,15 +106,17 @@ def listing(
     bounds: tuple[Key | None, Key | None] = (None, None),
     is_reverse: bool = False,
 ) -> pb.ListRequest:
-    """Return what a listing asks for: from the first bound on, before the second; None: to the
-    end."""
-    start, end = (b"" if each is None else _part_bytes(each) for each in bounds)
+    """Return the request for the keys from the first bound on and before the second.
+
+    None means no bound. An empty upper bound matches nothing, because no key sorts before it.
+    """
+    start, end = bounds
     return pb.ListRequest(
         keyspace=keyspace,
         collection=collection,
         prefix=_part_bytes(prefix),
-        start=start,
-        end=end,
+        start=_part_bytes(start),
+        end=b"" if end is None else _part_bytes(end) or _LEAST_KEY,
         reverse=is_reverse,
         what=what,
         r=quorum("r", r),
@@ -128,9 +134,11 @@ def row_limit(limit: int | None) -> int | None:
     return limit
 
 
-def _part_bytes(part: Key) -> bytes:
-    """Return the beginning of a key, or a bound of a range: it may be empty."""
-    return key_bytes(part) if part else b""
+def _part_bytes(part: Key | None) -> bytes:
+    """Return a prefix or a bound of a range as bytes. Unlike a key, it may be empty."""
+    if part is None or (isinstance(part, str | bytes) and not part):
+        return b""
+    return key_bytes(part)
 
 
 def _require_several(given: object, complaint: str) -> None:

@@ -126,7 +126,10 @@ def _range(parser: Parser) -> None:
     flags.quorum(parser, "r", "answer")
     parser.add_argument("collection", type=key, metavar="COLLECTION", help="whose keys")
     parser.add_argument("start", type=key, nargs="?", metavar="START", help="the first of them")
-    parser.add_argument("end", type=key, nargs="?", metavar="END", help="the first one behind them")
+    parser.add_argument(
+        "end", type=key, nargs="?", metavar="END",
+        help="the end key, exclusive; an empty one matches nothing (default: no bound)",
+    )  # fmt: skip
     parser.add_argument("--reverse", action="store_true", help="the last one first")
     parser.add_argument(
         "--limit", type=whole("a whole number", 1, 1 << 60), metavar="N", help="at most so many"

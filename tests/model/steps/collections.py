@@ -41,9 +41,7 @@ def draw_range(rng, layout):
         fields.update(keyspace=chosen["keyspace"], collection=chosen["collection"])
     most = 5_000 if fields["collection"] == values.LARGE_COLLECTION else 200
     low, high = map(values.entry_name, sorted(rng.randrange(most) for _ in range(2)))
-    ends = [None, None, high, high, "k1", "\xff"]
-    if not layout.avoids("empty-end-is-unbounded"):
-        ends.append("")
+    ends = [None, None, high, high, "k1", "\xff", ""]
     return {
         **fields,
         "start": rng.choice((None, None, "", low, low, "k1")),
