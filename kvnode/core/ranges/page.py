@@ -5,6 +5,10 @@ A page goes through its range part by part, each within one partition. It asks f
 time as a step has room for, going by what the last ones held: so an empty keyspace is listed in a
 few round trips, and hardly anything is read that the page does not tell.
 
+A limit counts the keys that are returned, but replicas count every record that they read, including
+tombstones, expired values and keys that the listing is not about. Each step therefore reads as many
+records per missing key as the previous step needed for each key that it found.
+
 Laws: what a page tells lies before its place, and nothing that it does not tell does; it holds no
 more than the bounds of kvnode.core.bounds allow, whatever is stored; each step brings it on.
 Tests: tests/unit/core/ranges/test_page.py.
@@ -14,7 +18,7 @@ Left out: who is asked, and when (kvnode.core.ranges.pages).
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import NamedTuple
 
 from kvnode.core.bounds import (
@@ -44,6 +48,8 @@ _SMALL = 128
 """A range of so few keys of one collection is an operation like others, and never rests."""
 _HURRY = 10
 """This part of its time before its deadline a page tells how far it has come."""
+_GROWTH = 16
+"""After a step that found no key, the next one reads this many times as many records."""
 
 
 class Held(NamedTuple):
@@ -58,7 +64,8 @@ class Part:
     """A stretch of a range within one partition."""
 
     __slots__ = (
-        "asks", "failed", "failure", "id", "owners", "partition", "place", "rows", "span", "told",
+        "asks", "failed", "failure", "id", "looked", "owners", "partition", "place", "rows", "span",
+        "told",
     )  # fmt: skip
 
     def __init__(self, partition: Partition, span: Span, owners: Sequence[NodeNumber]) -> None:
@@ -70,6 +77,8 @@ class Part:
         """What each owner was last asked."""
         self.told: dict[NodeNumber, TellSlice] = {}
         """What each holds: of who has told the same digest, what the first one has told."""
+        self.looked = 0
+        """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """Owners that were asked and do not count, and why."""
         self.rows: dict[StorageKey, Listed | None] | None = None
@@ -89,11 +98,8 @@ class Part:
     @property
     def held(self) -> Held:
         """What its owners have looked at."""
-        tells = self.told.values()
-        return Held(
-            max((tell.looked for tell in tells), default=0),
-            max((sum(map(len, tell.records)) for tell in tells), default=0),
-        )
+        sizes = (sum(map(len, tell.records)) for tell in self.told.values())
+        return Held(self.looked, max(sizes, default=0))
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Say whether an owner was asked and has not said anything."""
@@ -111,6 +117,7 @@ class Part:
 
     def take_tell(self, node: NodeNumber, tell: TellSlice) -> bool:
         """Note what an owner holds; False: something else than the first, so it has to tell all."""
+        self.looked = max(self.looked, tell.looked)
         ask = self.asks[node]
         end = ask.span.start if ask.span.is_reverse else ask.span.end
         if ask.is_brief:
@@ -128,10 +135,25 @@ class Part:
     def end_before(self, key: StorageKey, why: Failure) -> None:
         """A key cannot be read: nothing is told of it, nor of what follows."""
         assert self.rows is not None
-        told = list(self.rows)[: list(self.rows).index(key)]
-        self.rows = {each: self.rows[each] for each in told}
-        self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
+        self._keep(list(self.rows).index(key))
         self.failure = why
+
+    def trim(self, wanted: int) -> None:
+        """Drop all rows after the first `wanted`, once those are known to exist.
+
+        The dropped rows need no quorum read, and a failure among them no longer concerns the page.
+        """
+        assert self.rows is not None
+        if len(self.rows) > wanted and None not in islice(self.rows.values(), wanted):
+            self._keep(wanted)
+            self.failure = None
+
+    def _keep(self, count: int) -> None:
+        """Keep the first `count` rows, and end the part before the next one."""
+        assert self.rows is not None
+        key = next(islice(self.rows, count, None))
+        self.rows = dict(islice(self.rows.items(), count))
+        self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
     def take_read(self, key: StorageKey, result: GetResult, what: What) -> None:
         """Put what a get found in its place, or nothing, as a get would say."""
@@ -156,8 +178,8 @@ class Page:
     """A page in progress."""
 
     __slots__ = (
-        "_bytes", "_hard_end", "_held", "_soft_end", "count", "failure", "listed", "parts", "place",
-        "request", "session", "step_began", "step_keys", "width",
+        "_bytes", "_hard_end", "_held", "_records_per_key", "_soft_end", "count", "failure",
+        "listed", "parts", "place", "request", "session", "step_began", "step_keys", "width",
     )  # fmt: skip
 
     def __init__(self, session: int, request: ClientList, now: Instant) -> None:
@@ -177,6 +199,8 @@ class Page:
         self.count = 0
         self._bytes = 0
         self._held = Held(0, 0)
+        self._records_per_key = 1.0
+        """How many records the next step expects to read for each key that it finds."""
         self.width = 1
         """How many parts are asked for at a time."""
         self.failure: Failure | None = None
@@ -236,10 +260,10 @@ class Page:
     @property
     def keys_each(self) -> int:
         """How many records each part is to look at: twice its share, as some hold more."""
-        if self.is_small:
-            return max(1, self.request.limit - self.count)
-        room = min(self.step_keys, self._room)
-        return max(1, min(room, 2 * room // self.width))
+        records = self._step_records
+        if self.request.span.end:
+            return records  # A collection lies in one partition.
+        return max(1, min(records, 2 * records // self.width))
 
     @property
     def bytes_each(self) -> int:
@@ -271,10 +295,19 @@ class Page:
         keys, size = (7 * each // 8 for each in self._held)
         held = [part.held for part in self.parts]
         self._held = Held(max(keys, *(h.keys for h in held)), max(size, *(h.size for h in held)))
+        # An empty part counts as one record, so that steps also grow across empty partitions.
+        looked = sum(max(1, each.keys) for each in held)
+        found = sum(len(part.rows or ()) for part in self.parts)
+        self._records_per_key = max(1.0, looked / found) if found else _GROWTH * looked
         is_whole = all(map(self._take, self.parts))  # up to the first that is not
         self.parts = []
         # A single part has room for a record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
+
+    def trim(self, part: Part) -> None:
+        """Drop the rows of a part that exceed the limit of the page."""
+        if self.request.what is not What.COUNT:
+            part.trim(self._room)
 
     def result(self) -> ListResult:
         """Return what the client is told."""
@@ -288,9 +321,15 @@ class Page:
             return SLICE_KEYS
         return min(self.request.limit, PAGE_KEYS) - len(self.listed)
 
+    @property
+    def _step_records(self) -> int:
+        """How many records the next step should read to fill the page."""
+        most = SLICE_KEYS if self.is_small else self.step_keys
+        return max(1, min(most, int(self._room * self._records_per_key)))
+
     def _width_for(self, held: Held) -> int:
         """Return of how many parts a step has room for all that they hold."""
-        keys = min(self.step_keys, self._room) // (held.keys + 1)
+        keys = self._step_records // (held.keys + 1)
         return max(1, min(SLICES_AT_ONCE, keys, SLICE_BYTES // (held.size + 1)))
 
     def _take(self, part: Part) -> bool:

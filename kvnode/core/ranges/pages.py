@@ -298,6 +298,7 @@ class Pages:
             if request.what is What.COLLECTIONS:  # which only entries tell of
                 every = {key: is_agreed for key, is_agreed in every if is_entry(key)}.items()
             part.rows = {key: Listed(key) if is_agreed else None for key, is_agreed in every}
+        page.trim(part)
         self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
         self._read_on()
 
@@ -360,6 +361,7 @@ class Pages:
             else:
                 assert isinstance(result, GetResult)
                 part.take_read(key, result, page.request.what)
+            page.trim(part)
             self._look_at_step(page)
         self._read_on()
 

@@ -29,6 +29,7 @@ def take(
     for part in made.parts:
         tell = TellSlice(1, Status.DONE, (), (), (), (), b"", looked)
         part.told, part.place, part.failure = {1: tell}, place, why
+        part.looked = looked
         part.rows = {row.key: row for row in rows}
     made.take_step()
 

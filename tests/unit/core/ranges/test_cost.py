@@ -1,0 +1,110 @@
+"""The cost of a listing follows the work that it asks for, counted in requests and records."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.bounds import PAGE_READS
+from kvnode.core.keys import encode_key
+from kvnode.core.spans.messages import AskSlice, TellSlice, What
+from kvnode.core.spans.naming import entries_of, keys_of
+from tests.support.listers import Cores
+from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
+
+both_directions = pytest.mark.parametrize("is_reverse", [False, True])
+
+
+def live(key):
+    return record(version("a1", b"job", key=key))
+
+
+def deleted(key):
+    return record(tombstone("a2", key=key))
+
+
+def expired(key):
+    return record(version("a1", b"job", key=key, expires_ms=77))
+
+
+def conflicting(key):
+    return record(version("a1", b"x", key=key), version("b1", b"y", key=key))
+
+
+def queue(states, *, is_reverse=False):
+    """Return a cluster with one entry per state in scan order, the span, and the keys."""
+    cluster = Cores(topology())
+    keys = [encode_key("default", b"queue", b"%05d" % number) for number in range(len(states))]
+    keys.sort(reverse=is_reverse)
+    for key, state in zip(keys, states, strict=True):
+        cluster.store(key, state(key))
+    return cluster, entries_of(DEFAULT, b"queue", is_reverse=is_reverse), keys
+
+
+def first_page(cluster, span, **changes):
+    cluster.sent.clear()
+    cluster.page(span, **changes)
+    return [row.key for row in cluster.answers.pop().listed]
+
+
+def sent(cluster, kind):
+    return [message for _, _, message in cluster.sent if isinstance(message, kind)]
+
+
+def slices(cluster):
+    return len({ask.id for ask in sent(cluster, AskSlice)})
+
+
+@both_directions
+def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
+    states = [live] * 199 + [deleted, expired] * 2_000 + [live] * 200
+    cluster, span, keys = queue(states, is_reverse=is_reverse)
+    for before, limit in ((0, 1), (0, 10), (0, 200), (9, 10), (199, 200)):
+        first = keys[199 - before]
+        rest = span._replace(end=first + b"\x00") if is_reverse else span._replace(start=first)
+        found = first_page(cluster, rest, what=What.ITEMS, limit=limit)
+        assert found == (keys[199 - before : 199] + keys[4_199:])[:limit]
+        assert slices(cluster) <= 6, (before, limit)
+
+
+@both_directions
+def test_a_limit_without_dead_entries_reads_only_that_many_records(is_reverse):
+    cluster, span, keys = queue([live] * 100, is_reverse=is_reverse)
+    assert first_page(cluster, span, limit=3) == keys[:3]
+    assert [tell.looked for tell in sent(cluster, TellSlice)] == [3, 3]
+
+
+@both_directions
+def test_small_pages_return_every_live_entry_once(is_reverse):
+    states = [live if number % 37 < 2 or number > 380 else deleted for number in range(400)]
+    cluster, span, keys = queue(states, is_reverse=is_reverse)
+    expected = [key for key, state in zip(keys, states, strict=True) if state is live]
+    for limit in (1, 2, 5):
+        assert [row.key for row in cluster.listed(span, limit=limit)] == expected
+
+
+def test_entries_beyond_the_limit_get_no_quorum_read():
+    cluster, span, keys = queue([deleted] * 300 + [conflicting] * 1_000)
+    assert first_page(cluster, span, limit=1) == [keys[300]]
+    assert len(cluster.sent) < 12 * PAGE_READS
+
+
+@both_directions
+def test_deletes_that_one_replica_missed_take_few_slices(is_reverse):
+    cluster, span, keys = queue([deleted] * 300 + [live] * 5, is_reverse=is_reverse)
+    stale = next(number for number, store in cluster.stores.items() if any(store.families))
+    for key in keys[:300]:
+        cluster.store(key, live(key), stale)
+    assert first_page(cluster, span, at=stale, limit=1) == [keys[300]]
+    assert slices(cluster) <= 4
+
+
+def test_a_limit_on_a_keyspace_of_tombstones_takes_about_as_many_slices_as_no_limit():
+    cluster = Cores(topology())
+    *gone, last = sorted(encode_key("default", b"%d" % number) for number in range(2_000))
+    for key in gone:
+        cluster.store(key, deleted(key))
+    cluster.store(last, live(last))
+    assert first_page(cluster, keys_of(DEFAULT)) == [last]
+    unlimited = slices(cluster)
+    assert first_page(cluster, keys_of(DEFAULT), limit=1) == [last]
+    assert slices(cluster) <= unlimited + 4
