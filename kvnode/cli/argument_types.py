@@ -13,6 +13,7 @@ import math
 import os
 import signal
 from collections.abc import Callable
+from datetime import UTC, tzinfo
 
 from kvnode.cli.errors import nearest
 from kvproto.address import read_address
@@ -89,9 +90,33 @@ def encoding(text: str) -> str:
     """Read the name of an encoding of text."""
     try:
         found = codecs.lookup(text)
+        "a".encode(text)  # Some codecs, such as hex, are not for text.
     except LookupError:
         raise _expected("an encoding such as utf-8 or cp1252", text) from None
     return found.name
+
+
+def seconds_or_never(text: str) -> float:
+    """Read a positive number of seconds, or "never" as infinity."""
+    return math.inf if text.casefold() == "never" else seconds(text)
+
+
+def time_zone(text: str) -> tzinfo:
+    """Read the name of a time zone."""
+    from zoneinfo import ZoneInfo  # noqa: PLC0415 (every command loads this module)
+
+    try:
+        return UTC if text.upper() == "UTC" else ZoneInfo(text)
+    except (KeyError, ValueError, OSError):
+        raise _expected("a time zone such as Europe/Paris", text) from None
+
+
+def separator(text: str) -> str:
+    """Read the character between the cells of a table."""
+    found = "\t" if text in ("tab", "\\t") else text
+    if len(found) != 1 or found in '"\r\n':
+        raise _expected("one character or 'tab'", text)
+    return found
 
 
 def words(what: str) -> Callable[[str], tuple[str, ...]]:

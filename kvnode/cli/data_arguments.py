@@ -11,7 +11,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
-from kvnode.cli.argument_types import Parser, encoding, key, seconds, whole
+from kvnode.cli.argument_types import (
+    Parser,
+    encoding,
+    key,
+    seconds,
+    seconds_or_never,
+    separator,
+    time_zone,
+    whole,
+)
 
 
 def _request(parser: Parser) -> None:
@@ -152,9 +161,35 @@ def _import(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
-    parser.add_argument("file", metavar="FILE", help="JSON Lines or CSV; - for standard input")
+    parser.add_argument("file", metavar="FILE", help="CSV, TSV or JSON; - for standard input")
+    parser.add_argument(
+        "--key", metavar="COLUMN",
+        help="the column with the keys; without --value, each row is stored as a JSON object",
+    )  # fmt: skip
+    parser.add_argument("--value", metavar="COLUMN", help="the column with the values")
+    parser.add_argument(
+        "--prefix", type=key, default=b"", metavar="P", help="put this before each key"
+    )
+    parser.add_argument(
+        "--ttl", type=seconds_or_never, metavar="SECONDS|never",
+        help="for rows without an expiry (default: the keyspace's TTL)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ignore-expiry", action="store_true", help="treat the columns expires and ttl as data"
+    )
+    parser.add_argument(
+        "--time-zone", type=time_zone, metavar="ZONE",
+        help="for expiry times that name none, such as UTC or Europe/Paris",
+    )  # fmt: skip
     parser.add_argument(
         "--encoding", type=encoding, metavar="E", help="of the file, if it is neither UTF-8 nor -16"
+    )
+    parser.add_argument(
+        "--separator", type=separator, metavar="C",
+        help="between the cells of a table (default: detect , ; | or tab)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--no-quotes", action="store_true", help="treat quotes in a table as ordinary characters"
     )
 
 
@@ -170,7 +205,7 @@ def _export(parser: Parser) -> None:
         "--out", metavar="FILE", help="write here, once all is told (default: standard output)"
     )
     parser.add_argument(
-        "--format", choices=("jsonl", "csv"), help="default: as FILE's name ends, else jsonl"
+        "--format", choices=("jsonl", "csv", "tsv"), help="default: by FILE's ending, else jsonl"
     )
 
 
@@ -204,11 +239,11 @@ COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
     "range": ("Print keys and values of a collection, in order.", "data.ranges:show", _range),
     "count": ("Count keys.", "data.listing:count", _count),
     "import": (
-        "Store the keys and values of a JSON Lines or CSV file.",
+        "Store the rows of a CSV, TSV or JSON file.",
         "exports.importing:import_rows",
         _import,
     ),
-    "export": ("Write keys and values as JSON Lines or CSV.", "exports.exporting:export", _export),
+    "export": ("Write keys and values as JSON, CSV or TSV.", "exports.exporting:export", _export),
     "load": ("Store every file below a folder.", "data.files:load", _files),
     "save": ("Write values as files: the way back of load.", "exports.saving:save", _save),
     "verify": ("Compare a folder with the store, byte by byte.", "data.files:verify", _files),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import math
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -20,50 +21,96 @@ def test_a_table_that_a_spreadsheet_saved_comes_in(trio: Nodes, tmp_path: Path) 
     status, told = trio.run("import", str(file))
 
     assert status == 0, told
-    assert told.startswith("imported 2 keys in ")
+    assert "imported 2 keys in " in told
     with trio.client() as client:
         assert client.get_many(["user:1", "user:2"]) == [b"Ada", b"007"]
 
 
 def test_nothing_of_a_file_with_a_bad_line_comes_in(trio: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
-    file.write_text('{"key": "good", "value": "1"}\n{"key": "bad", "value": 1}\n')
+    file.write_text('{"key": "good", "value": "1"}\n{"key": "bad", "value": null}\n')
 
     status, told = trio.run("import", str(file))
 
     assert status == 1
-    assert "line 2: value must be text in quotes, not 1" in told
+    assert "line 2: it has no value" in told
     with trio.client() as client:
         assert client.get("good") is None
 
 
-@pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv"])
+@pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv", "rows.tsv"])
 def test_what_was_exported_comes_in_as_it_was(trio: Nodes, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     with trio.client() as client:
-        client.create_keyspace(name[5:])
+        client.create_keyspace(name[5:], ttl=500)
         db = client.keyspace(name[5:])
         db.put_many({"text": "schön".encode(), "bytes": b"\xff\0", "007": b"=1+1", "empty": b""})
         db.put("brief", b"1", ttl=1_000)
+        db.put("permanent", b"x;=1+1;", ttl=math.inf)
+        db.collection("room").put("permanent", b"c", ttl=math.inf)
         db.collection("room").put_many({"1": b"a", b"\xfe": b"b"})
-        rows = sorted(db.rows())
+        rows, entries = sorted(db.rows()), list(db.collection("room").rows())
 
         status, told = trio.run("export", "--keyspace", name[5:], "--out", str(file))
         assert status == 0, told
-        assert "exported 7 keys" in told
+        assert "exported 9 keys" in told
+        assert ("key\tvalue" in file.read_text("utf-8")) == name.endswith(".tsv")
         client.drop_keyspace(name[5:])
-        client.create_keyspace(name[5:])
-        began = time.monotonic()
+        client.create_keyspace(name[5:], ttl=500)
         status, told = trio.run("import", "--keyspace", name[5:], str(file))
-        took_ms = 1_000 * (time.monotonic() - began)
         assert status == 0, told
 
-        again = sorted(db.rows())
-        assert [row[:2] for row in again] == [row[:2] for row in rows]
-        # Import turns an expiry time into a TTL, which shifts it by however long the write takes.
-        expiries = [row.expires_ms for row in rows]
-        assert [row.expires_ms for row in again] == pytest.approx(expiries, abs=took_ms)
-        assert list(db.collection("room").items()) == [(b"1", b"a"), (b"\xfe", b"b")]
+        assert sorted(db.rows()) == rows
+        assert list(db.collection("room").rows()) == entries
+
+
+@pytest.mark.slow
+def test_an_ordinary_table_is_stored_by_its_key_column(trio, tmp_path):
+    file = tmp_path / "airports.csv"
+    file.write_bytes(b'iata,name,expires\r\nA,old,\r\nA,"two\r\nlines",4102444800\r\n')
+
+    status, output = trio.run("import", str(file), "--key", "iata", "--prefix", "air:")
+
+    assert status == 0, output
+    assert "1 row replaced an earlier row" in output
+    with trio.client() as client:
+        [row] = client.rows("air:")
+    assert json.loads(row.value) == {"iata": "A", "name": "two\r\nlines", "expires": "4102444800"}
+    assert (row.key, row.expires_ms) == (b"air:A", 4_102_444_800_000)
+
+
+@pytest.mark.slow
+def test_large_values_keep_their_expiry_in_a_keyspace_with_a_default_ttl(trio, tmp_path):
+    file, value = tmp_path / "large.csv", "x" * 600_000
+    file.write_text(f"key,value,expires\na,{value},never\nb,{value},4102444800123\nc,{value},\n")
+    with trio.client() as client:
+        client.create_keyspace("large", ttl=500)
+
+        status, output = trio.run("import", str(file), "--keyspace", "large")
+
+        assert status == 0, output
+        assert "default TTL of 500 s" in output
+        db = client.keyspace("large")
+        assert [row.expires_ms for row in sorted(db.rows())[:2]] == [0, 4_102_444_800_123]
+        assert 0 < db.ttl("c") <= 500
+
+
+@pytest.mark.slow
+def test_an_export_follows_a_link_keeps_the_mode_and_writes_into_a_pipe(trio, tmp_path):
+    with trio.client() as client:
+        client.put("unix:1", b"1")
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "link").symlink_to("secret")
+    os.mkfifo(tmp_path / "pipe")
+
+    with os.fdopen(os.open(tmp_path / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        for name in ("link", "pipe"):
+            status, output = trio.run("export", "unix:", "--out", str(tmp_path / name))
+            assert status == 0, output
+        piped = reader.read()
+
+    assert piped == (tmp_path / "secret").read_bytes() == b'{"key": "unix:1", "value": "1"}\n'
+    assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
 
 
 def test_files_come_back_as_they_were_loaded(trio: Nodes, tmp_path: Path) -> None:

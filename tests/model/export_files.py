@@ -10,28 +10,36 @@ from datetime import datetime
 from pathlib import Path
 
 from tests.model.reference.copies import Contents
-from tests.model.reference.versions import Observation, expiry_at
+from tests.model.reference.versions import NEVER, Interval, Observation, expiry_at
 
 _CELL_MAX = 1 << 30
+_SEPARATORS = {".csv": ",", ".tsv": "\t"}
 
 
-def read_export(path: Path) -> Contents:
-    """Return the rows of a JSON Lines or CSV file, by collection."""
+def read_export(path: Path, unstated: Interval | None) -> Contents:
+    """Return the rows of a JSON Lines, CSV or TSV file, by collection.
+
+    A row that has no expiry time and does not say "never" gets the expiry `unstated`.
+    """
     csv.field_size_limit(_CELL_MAX)
     with path.open(encoding="utf-8-sig", newline="\n") as file:
-        if path.suffix == ".csv":
+        if path.suffix in _SEPARATORS:
             # No key or value of the steps begins with an apostrophe that needs no guard.
             lines = [
                 {name: cell.removeprefix("'") for name, cell in line.items()}
-                for line in csv.DictReader(file)
+                for line in csv.DictReader(file, delimiter=_SEPARATORS[path.suffix])
             ]
         else:
             lines = [json.loads(line) for line in file]
     contents = defaultdict(list)
     for line in lines:
-        expires = line.get("expires")
-        expires_ms = round(datetime.fromisoformat(expires).timestamp() * 1000) if expires else 0
-        row = Observation.of(_field(line, "value"), expiry_at(expires_ms))
+        if (expires := line.get("expires")) == "never":
+            expiry = NEVER
+        elif expires:
+            expiry = expiry_at(round(datetime.fromisoformat(expires).timestamp() * 1000))
+        else:
+            expiry = unstated
+        row = Observation.of(_field(line, "value"), expiry)
         contents[_field(line, "collection")].append((_field(line, "key"), row))
     return dict(contents)
 

@@ -12,7 +12,6 @@ KNOWN_FAULTS = {
     "restore-cannot-resume": "An interrupted restore cannot be run again: the keyspace is in use.",
     "backup-fails-on-drop": "A backup of all keyspaces fails if one is dropped meanwhile.",
     "counter-survives-drop": "A client adds its old total to a counter in a recreated keyspace.",
-    "import-shifts-expiry": "An import moves each expiry by the time that the write takes.",
     "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
     "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
 }

@@ -1,124 +1,186 @@
-"""CSV as spreadsheets read and write it: `key,value,expires,key_base64,value_base64`.
+"""Writes and reads tables: CSV, TSV and their relatives.
 
-Decides what is a header, and what separates cells. Laws: `read` inverts `Writer`, also after Excel,
-LibreOffice or an editor has saved the file again with its own separator, line ends, quotes, empty
-rows and a title above; what they changed beyond that is refused by its line. Tests:
-tests/unit/cli/exports/test_csv_table.py. Source: RFC 4180. Left out: encodings (`source`), and what
-a spreadsheet would take for a number or a formula (`spreadsheet`).
+`read` inverts `Writer`, also after a spreadsheet or an editor has saved the file again with its
+own separator, line ends and quotes. No cell that `Writer` writes becomes a formula, whether a
+spreadsheet splits the file at commas, semicolons or tabs.
+Tests: tests/unit/cli/exports/test_csv_table.py. Source: RFC 4180.
 """
 
 from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, zip_longest
-from typing import IO, Any
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import IO
 
-from kvnode.cli.exports.rows import BASE64, FIELDS, KEY, VALUE, BadLine, Row, fields_of, row_of
+from kvnode.cli.exports.columns import Columns, normalized
+from kvnode.cli.exports.csv_header import TITLE_LINES, Header, find_header, reader
+from kvnode.cli.exports.options import Notes, Options
+from kvnode.cli.exports.rows import FIELDS, BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.source import LINE_MAX
-from kvnode.cli.exports.spreadsheet import guarded, unguarded
+from kvnode.cli.exports.spreadsheet import guarded, hides_formula, unguarded
 
-_SEPARATORS = ",;\t|"
-_TITLE_LINES = 20
-"""Above the header, at most."""
 _CELL_MAX = 32_767
 """Characters that a spreadsheet keeps of a cell; the others it drops in silence."""
+_HEAD_CHARACTERS = 1 << 20
+"""The search for the header reads no further line after this much text."""
 _LOST = "\ufffd"
 _NOT_KEPT = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ufeff\ufffd-\uffff]|[ \t]\n")
 """What programs drop, or change, when they save a text."""
+_ROW_COUNT = re.compile(r"\(([0-9]+) rows?\)")
+"""The footer that psql prints."""
 
 
 class Writer:
     """Writes rows to a text file that was opened with newline=""."""
 
-    def __init__(self, file: IO[str]) -> None:
+    def __init__(self, file: IO[str], separator: str = ",") -> None:
         file.write("\ufeff")  # without it Excel takes UTF-8 for something else
-        self._table = csv.writer(file)
+        self._separator = separator
+        self._table = csv.writer(file, delimiter=separator)
         self._table.writerow(FIELDS)
 
     def write(self, row: Row) -> None:
         """Write one."""
-        fields = fields_of(row, _is_kept)
+        fields = fields_of(row, self._is_kept)
         self._table.writerow([guarded(fields.get(name, "")) for name in FIELDS])
 
+    def _is_kept(self, text: str) -> bool:
+        if _NOT_KEPT.search(text) or hides_formula(text, self._separator):
+            return False
+        return len(guarded(text)) != _CELL_MAX
 
-def _is_kept(text: str) -> bool:
-    return not _NOT_KEPT.search(text) and len(guarded(text)) != _CELL_MAX
 
-
-def read(lines: Iterable[str]) -> Iterator[Row]:
-    """Yield the row of each line; blank ones are none.
+def read(lines: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
+    """Yield the rows of a table whose lines still have their line ends.
 
     Raises: BadLine.
     """
     csv.field_size_limit(LINE_MAX)
     following = iter(lines)
-    for number, line in enumerate(islice(following, _TITLE_LINES), 1):
-        header = _header(line, number)
-        if header is not None:
-            separator, names = header
-            yield from _rows(csv.reader(following, delimiter=separator, strict=True), names, number)
-            return
-    raise BadLine(
-        1, f"no header: above the rows must stand `{KEY},{VALUE}`, or {', '.join(FIELDS)}"
-    )
+    head, unreadable = _head(following)
+    try:
+        header = find_header(head, options, notes) if any(map(str.strip, head)) else None
+    except BadLine as error:
+        raise unreadable or error from None
+    rest = _ending_with(unreadable, following)
+    if header is not None:
+        yield from _Table(header, options, notes).rows(chain(head[header.last_line :], rest))
+    elif any(map(str.strip, rest)):
+        raise BadLine(1, f"the first {len(head)} lines are blank; the header must be among them")
 
 
-def _header(line: str, number: int) -> tuple[str, list[str]] | None:
-    """Return what separates cells and the names of the columns, if this line tells them."""
-    for separator in _SEPARATORS:
-        names = [_name(cell) for cell in next(csv.reader([line], delimiter=separator), [])]
-        if {KEY, KEY + BASE64} & {*names} and {VALUE, VALUE + BASE64} & {*names}:
-            _check_names(names, number)
-            return separator, names
-    return None
+def _head(lines: Iterator[str]) -> tuple[list[str], BadLine | None]:
+    """Return the lines that may contain the header, and the error if one of them is unreadable."""
+    head: list[str] = []
+    try:
+        for line in lines:
+            head.append(line)
+            if len(head) == TITLE_LINES or sum(map(len, head)) > _HEAD_CHARACTERS:
+                break
+    except BadLine as error:
+        return head, error
+    return head, None
 
 
-def _name(cell: str) -> str:
-    return "_".join(cell.replace("-", " ").casefold().split())
+def _ending_with(error: BadLine | None, lines: Iterator[str]) -> Iterator[str]:
+    yield from lines
+    if error is not None:
+        raise error
 
 
-def _check_names(names: Sequence[str], number: int) -> None:
-    for name in filter(None, names):
-        if name not in FIELDS:
-            raise BadLine(number, f"column {name!r} is none of {', '.join(FIELDS)}: remove it")
-        if names.count(name) > 1:
-            raise BadLine(number, f"two columns are called {name!r}")
+class _Table:
+    """Reads the lines below a header."""
 
-
-def _rows(table: Any, names: Sequence[str], above: int) -> Iterator[Row]:
-    """Args: `table`: a csv.reader; `above`: how many lines came before."""
-    while True:
-        line = above + table.line_num + 1
+    def __init__(self, header: Header, options: Options, notes: Notes) -> None:
+        self._header = header
+        self._names = header.names
+        self._options = options
+        self._notes = notes
+        self._has_export_header = set(FIELDS) <= set(map(normalized, self._names))
         try:
-            cells = next(table)
-        except StopIteration:
-            return
+            self._columns = Columns(self._names, options, notes)
+        except BadRow as error:
+            raise BadLine(header.first_line, str(error)) from None
+
+    def rows(self, lines: Iterable[str]) -> Iterator[Row]:
+        """Yield the rows. Raises: BadLine."""
+        header, count = self._header, 0
+        table = reader(
+            lines, header.separator, self._options, strict=True, skipinitialspace=header.is_spaced
+        )
+        line = header.last_line + 1
+        try:
+            for cells in table:
+                if self._is_data(cells, count):
+                    yield self._columns.row(self._record(cells))
+                    count += 1
+                line = header.last_line + table.line_num + 1
+        except BadRow as error:
+            raise BadLine(line, str(error)) from None
         except csv.Error as error:
-            raise BadLine(line, f"it is no row of a table ({error})") from None
-        if any(cell.strip() for cell in cells):
-            yield row_of(_fields(cells, names, line), line)
+            advice = "if quotes are ordinary characters in this file, pass --no-quotes"
+            raise BadLine(line, f"a quoted cell is malformed ({error}); {advice}") from None
+
+    def _is_data(self, cells: list[str], rows_above: int) -> bool:
+        """Return False for a blank row, psql's footer and the header of a concatenated file."""
+        if not any(map(str.strip, cells)):
+            return False
+        if len(cells) == 1 and (footer := _ROW_COUNT.fullmatch(cells[0])):
+            return footer[1] != str(rows_above)
+        if cells[-1].strip() != self._header.cells[-1].strip() or (
+            [normalized(cell).strip('"') for cell in cells]
+            != list(map(normalized, self._header.cells))
+        ):
+            return True
+        if self._options.is_export and not self._has_export_header:
+            self._notes.add("a row that equals the header was imported like any other")
+            return True  # `key,value` is also a valid row.
+        self._notes.add("rows that repeat the header were not imported")
+        return False
+
+    def _record(self, cells: list[str]) -> dict[str, str]:
+        width = len(self._names)
+        if any(map(str.strip, cells[width:])):
+            advice = "a text with a separator in it must be in quotes"
+            raise BadRow(f"it has {len(cells)} cells and the header {width}: {advice}")
+        if len(cells) == 1 < width:
+            found = f"it has 1 cell and the header {width}: {cells[0][:40]!r}"
+            raise BadRow(f"{found} is not a row with the separator {self._header.separator!r}")
+        if len(cells) < width:
+            self._notes.add("some rows are shorter than the header; their last cells are empty")
+            cells += [""] * (width - len(cells))
+        record = dict(zip(self._names, cells, strict=False))
+        for name in self._columns.used:
+            record[name] = self._text(record[name], name)
+        return record
+
+    def _text(self, cell: str, name: str) -> str:
+        """Return the text of a cell. Raises: BadRow, if an export was damaged by saving it."""
+        if cell == r"\N":
+            self._notes.add(r"\N and other backslash escapes were not decoded; use COPY … CSV")
+        if damage := _damage(cell):
+            if self._options.is_export:
+                raise BadRow(f"{name} {damage}; --key and --value import the cells as they are")
+            self._notes.add(f"a cell of column {name!r} {damage}")
+        if not self._options.is_export:
+            return cell
+        text = unguarded(cell)
+        if self._has_export_header:
+            if "\r" in cell:
+                self._notes.add("carriage returns in cells were kept; the export itself had none")
+        elif len(text) < len(cell):
+            self._notes.add(
+                "the apostrophe before cells such as '007 was removed, as in an export;"
+                " --key and --value import the cells as they are"
+            )
+        return text
 
 
-def _fields(cells: Sequence[str], names: Sequence[str], line: int) -> dict[str, str]:
-    fields = dict.fromkeys(filter(None, names), "")  # of a short row the last cells are empty
-    for name, cell in zip_longest(names, cells[: len(names)], fillvalue=""):
-        if name:
-            fields[name] = unguarded(_whole(cell, name, line))
-        elif cell.strip():
-            raise BadLine(line, f"{cell[:40]!r} stands in a column without a name")
-    if any(cell.strip() for cell in cells[len(names) :]):
-        told = f"it has {len(cells)} cells and the header {len(names)}"
-        raise BadLine(line, f"{told}: a text with a separator in it must be in quotes")
-    return fields
-
-
-def _whole(cell: str, name: str, line: int) -> str:
-    """Return a cell that nothing was lost of. Raises: BadLine."""
+def _damage(cell: str) -> str | None:
     if len(cell) == _CELL_MAX:
-        told = f"{name} has {_CELL_MAX:,} characters, where spreadsheets cut a cell"
-        raise BadLine(line, f"{told}: export as JSON Lines, which none will")
+        return f"has {_CELL_MAX:,} characters, where spreadsheets cut a cell"
     if _LOST in cell:
-        raise BadLine(line, f"{name} has a {_LOST} where a character was lost as it was saved")
-    return cell
+        return f"has a {_LOST} where a character was lost as it was saved"
+    return None

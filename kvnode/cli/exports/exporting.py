@@ -1,4 +1,4 @@
-"""`export`: a keyspace's keys and values as JSON Lines or CSV, to a file or a pipe.
+"""`export`: a keyspace's keys and values as JSON Lines, CSV or TSV, to a file or a pipe.
 
 Laws: a file is whole or not there; each key stands in it once; what cannot be told in a line is
 named, and the others are there. Tests: tests/unit/cli/exports/test_exporting.py,
@@ -8,6 +8,7 @@ tests/cluster/test_exports.py. Left out: what is listed (kvclient), and how a ro
 from __future__ import annotations
 
 import io
+import math
 import sys
 import time
 from collections.abc import Iterator
@@ -26,7 +27,8 @@ from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.progress import Progress, progress
 from kvnode.storage.durable import writing
 
-CSV_ENDINGS = (".csv", ".tsv")
+_SEPARATORS = {"csv": ",", "tsv": "\t"}
+"""The table formats, each named as the ending of its files."""
 
 
 class Missing(NamedTuple):
@@ -40,14 +42,16 @@ def export(arguments: Arguments) -> int:
     """Write all keys that begin with a prefix, and all in collections whose keys do."""
     began, told, missing = time.monotonic(), 0, 0
     with target.client(arguments) as client, _written(arguments.out) as file:
-        name = arguments.out or ""
-        is_csv = (arguments.format or name).casefold().endswith(("csv", *CSV_ENDINGS))
+        kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
-        sheet = Sheet(file, is_csv=is_csv)
+        settings = client.topology.keyspaces.get(arguments.keyspace)
+        # A row without an expiry would get the default TTL when it is imported here again.
+        says_never = settings is not None and settings.ttl_ms > 0
+        sheet = Sheet(file, _SEPARATORS.get(kind))
         with progress("exported", noun="keys") as shown:
             for row in rows_of(keyspace, arguments.prefix, arguments.timeout):
                 if isinstance(row, Row):
-                    sheet.write(row)
+                    sheet.write(row._replace(ttl_s=math.inf) if says_never else row)
                     told += 1
                 else:
                     missing += 1
@@ -110,11 +114,11 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
 
 
 class Sheet:
-    """Where rows go."""
+    """Writes rows as a table with a separator, or without one as JSON Lines."""
 
-    def __init__(self, file: BinaryIO, *, is_csv: bool) -> None:
+    def __init__(self, file: BinaryIO, separator: str | None) -> None:
         self._text = io.TextIOWrapper(file, "utf-8", newline="")
-        self.write = csv_table.Writer(self._text).write if is_csv else self._as_json
+        self.write = csv_table.Writer(self._text, separator).write if separator else self._as_json
 
     def _as_json(self, row: Row) -> None:
         self._text.write(json_lines.spelled(row))

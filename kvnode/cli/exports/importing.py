@@ -1,10 +1,9 @@
-"""`import`: the rows of a file or a pipe into a keyspace.
+"""`import`: stores the rows of a file or a pipe in a keyspace.
 
-Laws: nothing is stored of a file in which any line is wrong; of a pipe, what stands above that
-line; rows of one key are stored in their order; memory is bounded by what is under way, however
-long the file is; whatever ends it, what was stored is told. Tests:
-tests/unit/cli/exports/test_importing.py, tests/cluster/test_exports.py. Left out: what a row is
-(`rows`), and files of rows (`source`).
+A file is checked completely before anything is stored; from a pipe, the rows above a bad line are
+stored. Many rows are written at once, but the last row of a key always wins. Memory is bounded by
+the writes in flight, plus 8 bytes per key. However the import ends, it reports what was stored.
+Tests: tests/unit/cli/exports/test_importing.py, tests/cluster/test_exports.py.
 """
 
 from __future__ import annotations
@@ -13,18 +12,21 @@ import asyncio
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
 from typing import BinaryIO, Protocol
 
 import kvclient
+from kvclient.lifetime import TTL
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loading, Store, Tally, report
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.exports import csv_table, json_lines
+from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
-from kvnode.cli.exports.source import is_json, lines_of, text_of
+from kvnode.cli.exports.seen_keys import SeenKeys
+from kvnode.cli.exports.source import Source
 from kvnode.cli.progress import Progress, progress
 from kvproto.parts import PART_BYTES, whole
 
@@ -41,7 +43,10 @@ class Imported(Tally):
     """What came of the rows so far."""
 
     expired: int = 0
-    """Had before they came in."""
+    """Rows whose expiry time had passed."""
+    repeated: int = 0
+    """Rows with the key of an earlier row. The key is counted only once."""
+    notes: Notes = field(default_factory=Notes)
 
 
 def import_rows(arguments: Arguments) -> int:
@@ -54,21 +59,25 @@ def import_rows(arguments: Arguments) -> int:
     return _import(sys.stdin.buffer, arguments)
 
 
-def rows_of(file: BinaryIO, encoding: str | None) -> Iterator[Row]:
-    """Yield the rows of a file, JSON Lines or CSV. Raises: BadLine."""
-    read = json_lines.read if is_json(file) else csv_table.read
-    text = text_of(file, encoding)
-    try:
-        yield from read(lines_of(text))
-    finally:
-        text.detach()  # the file is the caller's
+def rows_of(file: BinaryIO, options: Options, notes: Notes) -> Iterator[Row]:
+    """Return the rows of a JSON file or a table. The iterator raises BadLine."""
+    source = Source(file, options.encoding)
+    if source.is_json:
+        return json_lines.read(source.chunks(), options, notes)
+    return csv_table.read(source.lines(), options, notes)
+
+
+def _rows(file: BinaryIO, arguments: Arguments, notes: Notes) -> Iterator[Row]:
+    flags = {flag.name: getattr(arguments, flag.name) for flag in fields(Options)}
+    return rows_of(file, Options(**flags), notes)
 
 
 def _import(file: BinaryIO, arguments: Arguments) -> int:
     count = 0
     if file.seekable():
-        count = sum(1 for _ in rows_of(file, arguments.encoding))  # a bad line ends it here
-        file.seek(0)
+        start = file.tell()
+        count = sum(1 for _ in _rows(file, arguments, Notes()))  # a bad line ends it here
+        file.seek(start)
     addresses = target.reachable(arguments)
     began = time.monotonic()
     tally = Imported()
@@ -82,9 +91,13 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
 
 
 def _tell(tally: Imported, began: float) -> int:
+    for note in tally.notes.texts:
+        print(f"note: {note}", file=sys.stderr)
     report(tally, (_FAILED,))
     done = terminal.count(tally.files, "key")
     late = f", {tally.expired:,} had expired" if tally.expired else ""
+    if tally.repeated:
+        late += f", {terminal.count(tally.repeated, 'row')} replaced an earlier row of the same key"
     took = terminal.seconds(time.monotonic() - began)
     print(f"imported {done} in {took}: {tally.count(_FAILED):,} failed{late}")
     return FAILED if tally.count(_FAILED) else 0
@@ -101,8 +114,30 @@ async def _through(
         target.refuse_another(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         loading = Loading(keyspace.stored(), jobs=_PARTS, shown=shown)
-        importing = Importing(keyspace, loading, tally, shown)
-        await importing.run(rows_of(file, arguments.encoding))
+        settings = client.topology.keyspaces.get(arguments.keyspace)
+        rows = _rows(file, arguments, tally.notes)
+        default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
+        rows = with_ttl(rows, arguments.ttl, default_ms, tally.notes)
+        await Importing(keyspace, loading, tally, shown).run(rows)
+
+
+def with_ttl(
+    rows: Iterator[Row], ttl_s: float | None, default_ms: int, notes: Notes
+) -> Iterator[Row]:
+    """Give rows without an expiry the TTL of --ttl, or note that they get the keyspace's."""
+    note = (
+        f"rows without an expiry got the keyspace's default TTL of {default_ms // 1000:,} s;"
+        " --ttl never stores them without one"
+    )
+    for row in rows:
+        if row.expires_ms or row.ttl_s:
+            yield row
+        elif ttl_s is not None:
+            yield row._replace(ttl_s=ttl_s)
+        else:
+            if default_ms:
+                notes.add(note)
+            yield row
 
 
 class Collections(Protocol):
@@ -125,6 +160,9 @@ class Importing:
         self._rows = self._bytes = 0
         """Under way."""
         self._room = asyncio.Event()
+        self._seen = SeenKeys()
+        self._next: dict[tuple[bytes, bytes], Row | None] = {}
+        """For each key that is being written, the latest row that waits for that write."""
 
     async def run(self, rows: Iterator[Row]) -> None:
         """Store all of them. Raises: BadLine, once those above it are stored."""
@@ -133,14 +171,33 @@ class Importing:
             async with asyncio.TaskGroup() as group:
                 try:
                     for row in rows:
-                        await self._enter(row)
-                        group.create_task(self._one(row))
+                        await self._admit(row, group)
                 except BadLine as error:
                     bad = error
         except ExceptionGroup as several:
             raise several.exceptions[0] from None
         if bad is not None:
             raise bad
+
+    async def _admit(self, row: Row, group: asyncio.TaskGroup) -> None:
+        """Start the write of a row, or queue it behind the write of the same key."""
+        name = (row.collection, row.key)
+        if 0 < row.expires_ms <= time.time() * 1000:
+            self._tally.expired += 1
+            # An expired row replaces an earlier row of the file, but not what the keyspace had.
+            if not self._seen.contains(*name):
+                self._shown.file_done()
+                return
+        await self._enter(row)
+        is_new = self._seen.add(*name)
+        self._tally.repeated += not is_new
+        if name not in self._next:
+            self._next[name] = None
+            group.create_task(self._write_key(row, is_new=is_new))
+            return
+        if (superseded := self._next[name]) is not None:
+            self._leave(superseded)
+        self._next[name] = row
 
     async def _enter(self, row: Row) -> None:
         """Wait for room. Raises: CommandError, if nothing succeeds any more."""
@@ -153,32 +210,42 @@ class Importing:
         self._rows += 1
         self._bytes += size
 
-    async def _one(self, row: Row) -> None:
-        size = len(row.key) + len(row.value)
+    def _leave(self, row: Row) -> None:
+        self._rows -= 1
+        self._bytes -= len(row.key) + len(row.value)
+        self._room.set()
+        self._shown.file_done()
+
+    async def _write_key(self, row: Row, *, is_new: bool) -> None:
+        """Write a row, and then the rows of the same key that arrive meanwhile."""
+        name = (row.collection, row.key)
+        await self._write(row, is_new=is_new)
+        while (following := self._next.pop(name)) is not None:
+            self._next[name] = None
+            await self._write(following, is_new=False)
+
+    async def _write(self, row: Row, *, is_new: bool) -> None:
         try:
             await self._store(row)
         except FATAL:
             raise
         except kvclient.KVError as error:
             self._tally.note(_FAILED, row.key, str(error))
+        else:
+            self._tally.failures_in_a_row = 0
+            if is_new:
+                self._tally.succeed(len(row.value))
         finally:
-            self._rows -= 1
-            self._bytes -= size
-            self._room.set()
-            self._shown.file_done()
+            self._leave(row)
 
     async def _store(self, row: Row) -> None:
-        ttl = row.expires_ms / 1000 - time.time() if row.expires_ms else 0.0
-        if ttl < 0:
-            self._tally.expired += 1
-            return
+        ttl: TTL = kvclient.ExpiresAt(row.expires_ms) if row.expires_ms else row.ttl_s or None
         if row.collection:
-            await self._keyspace.collection(row.collection).put(row.key, row.value, ttl=ttl or None)
+            await self._keyspace.collection(row.collection).put(row.key, row.value, ttl=ttl)
         elif len(row.value) > PART_BYTES:
-            await self._loading.in_parts(row.key, _Held(row.value), ttl or None)
+            await self._loading.in_parts(row.key, _Held(row.value), ttl)
         else:
-            await self._loading.store.put(row.key, whole(row.value), ttl=ttl or None)
-        self._tally.succeed(len(row.value))
+            await self._loading.store.put(row.key, whole(row.value), ttl=ttl)
 
 
 class _Held:

@@ -1,7 +1,8 @@
-"""JSON Lines: an object a line, `{"key": "user:1", "value": "Ada"}`.
+"""Writes JSON Lines, and reads JSON objects: one per line, pretty-printed, or in an array.
 
-Laws: `read` inverts `spelled`, whatever the bytes; a line that is no such object is refused by its
-number and the cause. Tests: tests/unit/cli/exports/test_json_lines.py. Source: jsonlines.org.
+`read` inverts `spelled` for any bytes. It decodes one object at a time, so its memory depends on
+the largest object and not on the file, even if a whole array is on one line.
+Tests: tests/unit/cli/exports/test_json_lines.py. Source: jsonlines.org.
 """
 
 from __future__ import annotations
@@ -9,52 +10,153 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Iterator
+from functools import lru_cache, partial
 from typing import Any
 
-from kvnode.cli.exports.rows import FIELDS, BadLine, Row, fields_of, row_of
+from kvnode.cli.exports.columns import Columns
+from kvnode.cli.exports.json_values import decode_at, quoted
+from kvnode.cli.exports.options import Notes, Options
+from kvnode.cli.exports.rows import BadLine, BadRow, Row, fields_of
+from kvnode.cli.exports.source import LINE_MAX
 
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
 """What no text has. Spelled in JSON it would take six times its room."""
-_quoted = json.JSONEncoder(ensure_ascii=False).encode
+_TOKEN = re.compile("[^ \t\r\n\ufeff]")
+"""Concatenated files have byte order marks between their objects."""
+_LONGEST_TOKEN = len(r"\ud83d\ude00")
+"""A syntax error this close to the end of the buffer may only mean that a token is cut in two."""
 
 
 def spelled(row: Row) -> str:
     """Return a row as a line, with its end."""
     # Its fields are texts: to spell each alone takes a third of the time of an object.
-    fields = [f'"{name}": {_quoted(text)}' for name, text in fields_of(row, _is_text).items()]
+    fields = [f'"{name}": {quoted(text)}' for name, text in fields_of(row, _is_text).items()]
     return f"{{{', '.join(fields)}}}\n"
-
-
-def read(lines: Iterable[str]) -> Iterator[Row]:
-    """Yield the row of each line; blank ones are none.
-
-    Raises: BadLine.
-    """
-    for number, line in enumerate(lines, 1):
-        if line.strip():
-            yield row_of(_fields(line, number), number)
 
 
 def _is_text(text: str) -> bool:
     return text.isprintable() or not _NOISE.search(text)  # the former is soon told
 
 
-def _fields(line: str, number: int) -> dict[str, str]:
+def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:
+    """Yield a row for each object in a text that arrives in chunks of any size.
+
+    Raises: BadLine.
+    """
+    scanner = _Scanner(iter(chunks))
+    columns_for = lru_cache(partial(Columns, options=options, notes=notes))
     try:
-        found = json.loads(line)
-    except (ValueError, RecursionError) as error:
-        why = getattr(error, "msg", "it is nested too deeply")
-        raise BadLine(number, f"it is not JSON ({why}): each line must be an object") from None
-    if not isinstance(found, dict):
-        raise BadLine(number, 'it is no object: {"key": …, "value": …}')
-    known = {name: value for name, value in found.items() if value is not None}
-    for name, value in known.items():
-        _check(name, value, number)
-    return known
+        for record in scanner.objects():
+            try:
+                columns = columns_for(tuple(record))
+            except BadRow as error:
+                raise BadRow(f"{error}{'' if scanner.item else _nesting_advice(record)}") from None
+            yield columns.row(record)
+    except (BadRow, RecursionError) as error:
+        why = str(error) if isinstance(error, BadRow) else "the JSON is nested too deeply"
+        item = f"item {scanner.item:,} of the array: " if scanner.item else ""
+        raise BadLine(scanner.line, item + why) from None
 
 
-def _check(name: str, value: Any, number: int) -> None:
-    if name not in FIELDS:
-        raise BadLine(number, f"{name!r} is none of {', '.join(FIELDS)}")
-    if not isinstance(value, str):
-        raise BadLine(number, f"{name} must be text in quotes, not {json.dumps(value)[:40]}")
+def _nesting_advice(record: dict[str, Any]) -> str:
+    for name, value in record.items():
+        if isinstance(value, list) and value and isinstance(value[0], dict):
+            return f". If the rows are in {name[:40]!r}, extract that array first, as with jq"
+    return ""
+
+
+class _Scanner:
+    """Finds the objects at the top level of a text, or directly inside top-level arrays."""
+
+    def __init__(self, chunks: Iterator[str]) -> None:
+        self._chunks = chunks
+        self._text = ""
+        self._index = 0
+        self._line = 1
+        """The line on which `_text` begins."""
+        self._start = 0
+        self._unreadable: BadLine | None = None
+        self.item = 0
+        """The number of the current object in its array, or 0 outside an array."""
+
+    @property
+    def line(self) -> int:
+        """The line on which the current object begins, or on which the syntax error is."""
+        return self._line + self._text.count("\n", 0, self._start)
+
+    def objects(self) -> Iterator[dict[str, Any]]:
+        """Yield each object. Raises: BadRow, BadLine."""
+        while first := self._peek():
+            if first == "[":
+                yield from self._array()
+            else:
+                yield self._object()
+
+    def _array(self) -> Iterator[dict[str, Any]]:
+        self._index += 1
+        following = self._peek()
+        while following != "]":
+            self.item += 1
+            yield self._object()
+            following = self._peek()
+            if following == ",":
+                self._index += 1
+            elif following != "]":
+                found = repr(following) if following else "the end of the file"
+                raise BadRow(f"invalid JSON: expected ',' or ']' after it, found {found}")
+        self._index += 1
+        self.item = 0
+
+    def _object(self) -> dict[str, Any]:
+        if (first := self._peek()) != "{":
+            text = self._text[self._index : self._index + 20].partition("\n")[0]
+            found = repr(text) if first else "the end of the file"
+            raise BadRow(f'expected a JSON object such as {{"key": …, "value": …}}, found {found}')
+        while True:
+            try:
+                record: dict[str, Any]
+                record, self._index = decode_at(self._text, self._index)
+            except json.JSONDecodeError as error:
+                is_cut = error.pos + _LONGEST_TOKEN >= len(self._text)
+                offset, why = error.pos - self._index, error.msg
+            else:
+                return record
+            if not (is_cut or why.startswith("Unterminated string")) or not self._read_more():
+                self._start = min(self._index + offset, len(self._text.rstrip()))
+                raise BadRow(f"invalid JSON: {why.removesuffix(' at').removesuffix(' starting')}")
+
+    def _peek(self) -> str:
+        """Skip white space and return the next character, or "" at the end of the text."""
+        while not (found := _TOKEN.search(self._text, self._index)):
+            self._index = len(self._text)
+            if not self._read_more():
+                return ""
+        self._start = self._index = found.start()
+        return found[0]
+
+    def _read_more(self) -> bool:
+        """Drop the text before the index and add to the rest; return False at the end.
+
+        The rest is at least doubled, so that the attempts to decode one large object take linear
+        time in total.
+        """
+        pieces = [self._text[self._index :]]
+        kept, added = len(pieces[0]), 0
+        if kept > LINE_MAX:
+            raise BadRow(f"an object has more than {LINE_MAX:,} characters")
+        try:
+            for chunk in self._chunks:
+                pieces.append(chunk)
+                added += len(chunk)
+                if added > kept or kept + added > LINE_MAX:
+                    break
+        except BadLine as error:  # The objects before the unreadable byte come first.
+            self._unreadable = error
+        if not added:
+            if self._unreadable is not None:
+                raise self._unreadable
+            return False
+        self._line += self._text.count("\n", 0, self._index)
+        self._text = "".join(pieces)
+        self._start = self._index = 0
+        return True

@@ -1,27 +1,29 @@
-"""A row of an export: one key, its value, and until when it lives.
+"""A row of an export or an import: one key, its value and its expiry.
 
-Decides what is told as text and what as base64, and how times are spelled. Laws: what was spelled
-is read back as the same bytes and the same millisecond; what cannot be read names its line and the
-cause. Tests: tests/unit/cli/exports/test_rows.py.
+This module decides which fields of a row are written as text and which as base64. `columns` reads
+them back. Tests: tests/unit/cli/exports/test_columns.py.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping
-from datetime import UTC, datetime, timedelta
+import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 from kvnode.cli.errors import CommandError
-from kvnode.core.bounds import KEY_BYTES_MAX
+from kvnode.cli.exports import expiry
 
-KEY, VALUE, EXPIRES, COLLECTION = "key", "value", "expires", "collection"
+KEY, VALUE, EXPIRES, COLLECTION, TTL = "key", "value", "expires", "collection", "ttl"
 BASE64 = "_base64"
 FIELDS = (
     KEY, VALUE, EXPIRES, COLLECTION, KEY + BASE64, VALUE + BASE64, COLLECTION + BASE64
 )  # fmt: skip
+"""The columns of an export."""
 
-_BORN = datetime(1970, 1, 1, tzinfo=UTC)
+
+class BadRow(Exception):
+    """A row that cannot be imported. The reader of the file turns it into a `BadLine`."""
 
 
 class BadLine(CommandError):
@@ -32,14 +34,16 @@ class BadLine(CommandError):
 
 
 class Row(NamedTuple):
-    """One key."""
+    """One key. With neither `expires_ms` nor `ttl_s`, an import gives it the default TTL."""
 
     key: bytes
     value: bytes
     expires_ms: int = 0
-    """Since 1970; 0: never."""
+    """The expiry time in milliseconds since 1970, or 0 if the row has none."""
     collection: bytes = b""
     """That the key is in; empty: none."""
+    ttl_s: float = 0.0
+    """Seconds from the write, infinity for "never", or 0. `expires_ms` overrides it."""
 
 
 def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:
@@ -55,26 +59,10 @@ def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:
         else:
             fields[name + BASE64] = base64.b64encode(data).decode()
     if row.expires_ms:
-        fields[EXPIRES] = _instant(row.expires_ms)
+        fields[EXPIRES] = expiry.format_time(row.expires_ms)
+    elif row.ttl_s == math.inf:
+        fields[EXPIRES] = expiry.NEVER
     return fields
-
-
-def row_of(fields: Mapping[str, str], line: int) -> Row:
-    """Return the row that these fields tell, all of them in FIELDS.
-
-    Raises: BadLine.
-    """
-    key = _data(fields, KEY, line)
-    value = _data(fields, VALUE, line)
-    if not key:
-        raise BadLine(line, "it has no key")
-    collection = _data(fields, COLLECTION, line) or b""
-    if (size := len(key) + len(collection)) > KEY_BYTES_MAX:
-        raise BadLine(line, f"a key has at most {KEY_BYTES_MAX:,} bytes, this one {size:,}")
-    if value is None:
-        raise BadLine(line, "it has no value")
-    expires_ms = _expires_ms(fields.get(EXPIRES, "").strip(), line)
-    return Row(key, value, expires_ms, collection)
 
 
 def _text(data: bytes) -> str | None:
@@ -82,45 +70,3 @@ def _text(data: bytes) -> str | None:
         return data.decode()
     except UnicodeDecodeError:
         return None
-
-
-def _data(fields: Mapping[str, str], name: str, line: int) -> bytes | None:
-    text, coded = fields.get(name), fields.get(name + BASE64)
-    if text and coded:
-        raise BadLine(line, f"it has both {name} and {name}{BASE64}: leave one of them empty")
-    if not coded:
-        return None if text is None else _encoded(text, name, line)
-    try:
-        return base64.b64decode("".join(coded.split()), validate=True)
-    except ValueError:  # binascii.Error is one
-        raise BadLine(line, f"{name}{BASE64} is not base64") from None
-
-
-def _encoded(text: str, name: str, line: int) -> bytes:
-    try:
-        return text.encode()
-    except UnicodeEncodeError:
-        raise BadLine(line, f"its {name} has half of a character") from None
-
-
-def _instant(expires_ms: int) -> str:
-    try:
-        at = _BORN + timedelta(milliseconds=expires_ms)
-    except OverflowError:
-        return str(expires_ms)  # past the year 9999
-    return f"{at:%Y-%m-%dT%H:%M:%S}.{at.microsecond // 1000:03}Z"
-
-
-def _expires_ms(text: str, line: int) -> int:
-    if not text:
-        return 0
-    if text.isdecimal() and text.isascii():
-        return int(text)
-    try:
-        at = datetime.fromisoformat(text)
-    except ValueError:
-        at = None
-    if at is None or at.tzinfo is None:
-        meant = "2026-12-31T23:59:59Z, or milliseconds since 1970"
-        raise BadLine(line, f"expires is {text!r} and must look like {meant}")
-    return (at - _BORN) // timedelta(milliseconds=1)

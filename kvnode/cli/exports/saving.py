@@ -11,6 +11,7 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from typing import Protocol
 
 import kvclient
@@ -117,9 +118,11 @@ class Saving:
     async def _written(self, place: bytes, pieces: AsyncIterator[bytes]) -> int:
         """Write a file; return its size."""
         size = 0
-        with writing(place) as file:
+        with ExitStack() as stack:
+            file = stack.enter_context(writing(place))
             async for piece in pieces:
                 await asyncio.to_thread(file.write, piece)
                 self._shown.bytes_done(len(piece))
                 size += len(piece)
+            await asyncio.to_thread(stack.pop_all().close)  # The syncs must not block other files.
         return size

@@ -1,7 +1,7 @@
-"""Files of rows as people really have them: which format, and in which encoding.
+"""Decodes an import file, and recognises from its first bytes whether it is JSON or a table.
 
-Laws: UTF-8 and UTF-16, with any kind of line ends, give the same lines; what is neither is refused
-by its line, with what would help; a line has a bound. Tests: tests/unit/cli/exports/test_source.py.
+UTF-8, UTF-16 and UTF-32 give the same text. A byte that is invalid in the encoding is refused with
+its line number. Tests: tests/unit/cli/exports/test_source.py.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import codecs
 import io
 import re
 from collections.abc import Iterator
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.rows import BadLine
@@ -21,60 +21,111 @@ LINE_MAX = 2 * VALUE_MAX + (1 << 20)
 """Characters."""
 
 _MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, whose mark it begins with
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
 }
-_ERRORS = {"utf-16": "strict"}
-_HEAD_BYTES = 512
+_UNPACK = "decompress it, or pipe it into `kvnode import -`"
+_BINARY_FORMATS = {
+    b"PK\x03\x04": "a ZIP archive or a workbook (.xlsx, .ods): unpack it, or save it as CSV",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook (.xls): save it as CSV",
+    b"\x1f\x8b": f"compressed with gzip: {_UNPACK}",
+    b"\x28\xb5\x2f\xfd": f"compressed with zstd: {_UNPACK}",
+    b"\xfd7zXZ\0": f"compressed with xz: {_UNPACK}",
+    b"SQLite format 3\0": "an SQLite database: write a table with `sqlite3 -header -csv`",
+}
+_HEAD_BYTES = 4_096
+_CHUNK_CHARACTERS = 1 << 16
+_JSON = re.compile(r'\s*(\{|\[\s*([]["{0-9-]|\Z))')
+"""A table can begin with a bracket too, as in `[id],[name]`."""
 _FOREIGN = re.compile("[\udc80-\udcff]")
 """What stands for a byte that has no meaning in the encoding."""
 
 
-def text_of(source: BinaryIO, encoding: str | None = None) -> io.TextIOWrapper:
-    """Return a file as text; without an encoding in that which its first bytes tell."""
-    head = _head(source)
-    told = next((name for mark, name in _MARKS.items() if head.startswith(mark)), "utf-8")
-    if encoding is None and told == "utf-8" and b"\0" in head:
-        raise CommandError("this is no text: neither JSON Lines nor CSV")
-    chosen = encoding or told
-    return io.TextIOWrapper(source, chosen, errors=_ERRORS.get(chosen, "surrogateescape"))
+class Source:
+    """The text of a file or a pipe, from its current position. The file stays open."""
 
+    def __init__(self, file: BinaryIO, encoding: str | None = None) -> None:
+        """Raises: CommandError, if the file is not text."""
+        head = file.read(_HEAD_BYTES)
+        mark = next((mark for mark in _MARKS if head.startswith(mark)), b"")
+        self._encoding = _MARKS[mark] if mark else _unmarked_encoding(head, encoding)
+        head = head.removeprefix(mark)
+        self.is_json = bool(_JSON.match(head.decode(self._encoding, "replace")))
+        self._text = io.TextIOWrapper(
+            io.BufferedReader(_Rewound(head, file)),
+            self._encoding,
+            errors="strict"
+            if self._encoding.startswith(("utf-16", "utf-32"))
+            else "surrogateescape",
+            newline=None if self.is_json else "",  # A line end in a quoted cell is data.
+        )
 
-def is_json(source: BinaryIO) -> bool:
-    """Say whether a file begins as JSON Lines do; no CSV does.
-
-    An empty file is JSON Lines without rows: `export` writes one when no key matches.
-    """
-    head = _head(source)
-    begin = head.replace(b"\0", b"")
-    for mark in _MARKS:
-        begin = begin.removeprefix(mark)
-    return not head or begin.lstrip().startswith(b"{")
-
-
-def _head(source: BinaryIO) -> bytes:
-    assert isinstance(source, io.BufferedReader)
-    return source.peek(_HEAD_BYTES)[:_HEAD_BYTES]
-
-
-def lines_of(text: io.TextIOWrapper) -> Iterator[str]:
-    """Yield the lines. Raises: BadLine."""
-    number = 0
-    while True:
-        number += 1
+    def lines(self) -> Iterator[str]:
+        """Yield the lines with their line ends. Raises: BadLine."""
+        number = 1
         try:
-            line = text.readline(LINE_MAX + 1)
-        except UnicodeDecodeError as error:
-            raise BadLine(number, f"from there on it is not {error.encoding}") from None
-        if not line:
-            return
-        if len(line) > LINE_MAX:
-            raise BadLine(number, f"it has more than {LINE_MAX:,} characters")
-        if not line.isascii() and (found := _FOREIGN.search(line)):
-            byte = ord(found[0]) - 0xDC00
-            told = f"byte {byte:02X} is not {text.encoding.upper()}"
-            raise BadLine(
-                number, f"{told}: save it as UTF-8, or name what it is (--encoding cp1252)"
-            )
-        yield line
+            while line := self._text.readline(LINE_MAX + 1):
+                if len(line) > LINE_MAX:
+                    raise BadLine(number, f"it has more than {LINE_MAX:,} characters")
+                if not line.isascii() and (found := _FOREIGN.search(line)):
+                    raise self._invalid_byte(found[0], number)
+                yield line
+                number += 1
+        except UnicodeError:
+            raise self._undecodable(number) from None
+
+    def chunks(self) -> Iterator[str]:
+        """Yield the text in pieces of bounded size. Raises: BadLine."""
+        number = 1
+        try:
+            while chunk := self._text.read(_CHUNK_CHARACTERS):
+                if not chunk.isascii() and (found := _FOREIGN.search(chunk)):
+                    yield (valid := chunk[: found.start()])
+                    raise self._invalid_byte(found[0], number + valid.count("\n"))
+                yield chunk
+                number += chunk.count("\n")
+        except UnicodeError:
+            raise self._undecodable(number) from None
+
+    def _invalid_byte(self, escaped: str, line: int) -> BadLine:
+        what = f"byte {ord(escaped) - 0xDC00:02X} is not {self._encoding.upper()}"
+        return BadLine(line, f"{what}: save it as UTF-8, or name what it is (--encoding cp1252)")
+
+    def _undecodable(self, line: int) -> BadLine:
+        return BadLine(line, f"this or a later line is not valid {self._encoding}")
+
+
+def _unmarked_encoding(head: bytes, named: str | None) -> str:
+    """Return the encoding of a file without a byte order mark. Raises: CommandError."""
+    for magic, what in _BINARY_FORMATS.items():
+        if head.startswith(magic):
+            raise CommandError(f"the file is not text; it is {what}")
+    if named not in (None, "utf-16"):
+        return named
+    # A header or a JSON text begins with ASCII, in which every other byte of UTF-16 is zero.
+    if re.match(rb"([^\0]\0){2}", head):
+        return "utf-16-le"
+    if re.match(rb"(\0[^\0]){2}", head):
+        return "utf-16-be"
+    if named is None and b"\0" in head.partition(b"\n")[0]:
+        raise CommandError("the file is not text: line 1 contains a NUL byte")
+    return named or "utf-8"
+
+
+class _Rewound(io.RawIOBase):
+    """A stream that returns the bytes already taken from a file, and then the rest of the file."""
+
+    def __init__(self, head: bytes, file: BinaryIO) -> None:
+        self._head = io.BytesIO(head)
+        self._file = file
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._head.read(len(buffer)) or self._file.read(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)

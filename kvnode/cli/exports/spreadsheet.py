@@ -24,6 +24,17 @@ _MONTH = re.compile(
 _TRUTH = re.compile("true|false|wahr|falsch|vrai|faux|vero|falso|verdadero", re.IGNORECASE)
 _PLAIN = frozenset('_{}[]<>/"!&*\\|;:~`^?')
 """Characters besides letters that no number, day or formula begins with."""
+_FORMULA_AFTER = re.compile(r"""([,;\t\n])[ "]*[-=+@\uff0d\uff1d\uff0b\uff20]""")
+"""A possible end of a cell, and then a sign that begins a formula, also in its full-width form."""
+
+
+def hides_formula(text: str, separator: str) -> bool:
+    """Return whether a formula appears when the file is split at another character than its own.
+
+    Quotes do not prevent that: a program that expects another separator does not see them at the
+    start of a cell. It also takes a line end within them for the end of the row.
+    """
+    return any(found[1] != separator for found in _FORMULA_AFTER.finditer(text))
 
 
 def guarded(text: str) -> str:

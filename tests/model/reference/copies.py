@@ -8,9 +8,6 @@ from tests.model.reference.listings import Rows, Selection, check_rows
 from tests.model.reference.model import Attempt, Model, Place
 from tests.model.reference.versions import (
     ABSENT,
-    CLOCK_LAG_S,
-    NEVER,
-    Interval,
     KeyState,
     Observation,
     Version,
@@ -35,7 +32,10 @@ def check_contents(
 
 
 def import_contents(model: Model, keyspace: str, contents: Contents, attempt: Attempt) -> None:
-    """Apply an import. A row that has expired leaves its key unchanged."""
+    """Apply an import.
+
+    A row that has expired leaves its key unchanged. An expiry of None means the default TTL.
+    """
     for name, rows in contents.items():
         place = Place(keyspace, name)
         for key, row in rows:
@@ -46,15 +46,13 @@ def import_contents(model: Model, keyspace: str, contents: Contents, attempt: At
 def _imported(
     model: Model, place: Place, key: bytes, row: Observation, attempt: Attempt
 ) -> Iterable[Version]:
-    if row.expiry in (None, NEVER):
+    if row.expiry is None:
         yield from model.versions_of(place.keyspace, row.value, None, attempt)
         return
     expiry, during = row.expiry, attempt.during
     if expiry.start <= during.end:
         yield from model.state(place, key).current
     if expiry.end >= during.start:
-        if model.layout.avoids("import-shifts-expiry"):
-            expiry = Interval(expiry.start - CLOCK_LAG_S, expiry.end + during.end - during.start)
         yield Version(row.value, expiry, was_retried=attempt.was_retried)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
 from dataclasses import dataclass
@@ -14,13 +15,14 @@ from tests.model.reference.copies import Contents, check_contents, import_conten
 from tests.model.reference.layout import Claim
 from tests.model.reference.listings import Selection, check_rows
 from tests.model.reference.model import Attempt, Place
-from tests.model.reference.versions import Interval, Observation
+from tests.model.reference.versions import NEVER, Interval, Observation, expiry_at
 from tests.model.steps.base import draw_keyspace, scenario, step
 from tests.model.steps.jobs import CommandStep, FinishCommand, draw_ending
 from tests.model.steps.keys import Get, Sleep, Touch
 from tests.model.steps.keyspaces import CreateKeyspace, DropKeyspace
 
 _FILE_PREFIX = "file/"
+_YEAR_2100_S = 4_102_444_800
 _FILE_SIZES = (0, 100, 200_000, 524_288, 524_289, 700_000, 5_000_000)
 
 
@@ -89,9 +91,9 @@ class Export(ReadingCommand):
         path = world.files / self.file
         has_gaps = not attempt.is_acknowledged and world.layout.may_keep_siblings(self.keyspace)
         if attempt.is_acknowledged or (path.exists() and not has_gaps):
-            contents = read_export(path)
+            contents = read_export(path, unstated=NEVER)
             check_contents(world.model, self.keyspace, self.prefix.encode(), contents, attempt)
-            world.exports[self.file] = contents
+            world.exports[self.file] = read_export(path, unstated=None)
 
     def update_layout(self, layout):
         super().update_layout(layout)
@@ -110,8 +112,44 @@ class Import(WritingCommand):
 
     def prepare(self, world):
         if self.file not in world.exports:  # The export was interrupted.
-            (world.files / self.file).write_text('{"key": "x", "value": "", "expires": "1"}\n')
+            (world.files / self.file).write_text("")
         return ["import", self.file, "--keyspace", self.keyspace]
+
+
+@step()
+class ImportTable(WritingCommand):
+    """Imports a table in which each key has two rows, with Unix seconds or "never" as expiry."""
+
+    tag: int = 0
+    count: int = 20
+    is_json: bool = False
+
+    def _records(self):
+        expiries = ("never", "", _YEAR_2100_S)
+        return [
+            {
+                "id": number % self.count,
+                "text": f"{self.tag}\r\n{number}",
+                "expires": expiries[number % 3],
+            }
+            for number in range(2 * self.count)
+        ]
+
+    def contents(self, world):
+        expiries = {"never": NEVER, "": None, _YEAR_2100_S: expiry_at(1000 * _YEAR_2100_S)}
+        rows = [
+            (b"row:%d" % one["id"], Observation.of(one["text"].encode(), expiries[one["expires"]]))
+            for one in self._records()
+        ]
+        return {b"": rows}
+
+    def prepare(self, world):
+        records = self._records()
+        lines = ['{id};"{text}";{expires}\r\n'.format(**one) for one in records]
+        text = json.dumps(records) if self.is_json else "ID;Text;Expires\r\n" + "".join(lines)
+        (world.files / "table").write_bytes(text.encode("utf-8-sig"))
+        columns = ["--key", "id", "--value", "text", "--prefix", "row:"]
+        return ["import", "table", *columns, "--keyspace", self.keyspace]
 
 
 @step()
@@ -168,13 +206,20 @@ class Save(ReadingCommand):
 
 @scenario()
 def export_and_import(rng, layout):
-    file = f"export{len(layout.exports)}.{rng.choice(('jsonl', 'csv'))}"
+    file = f"export{len(layout.exports)}.{rng.choice(('jsonl', 'csv', 'tsv'))}"
     prefix = rng.choice(("", "", "", "k", "file/"))
     export = Export(keyspace=draw_keyspace(rng, layout), file=file, prefix=prefix)
     if not export.is_possible(layout):
         return None
     load = Import(keyspace=draw_keyspace(rng, layout), file=file)
     return [export, *draw_ending(rng, may_continue=False), load, *draw_ending(rng)]
+
+
+@scenario()
+def import_a_table(rng, layout):
+    keyspace, tag = draw_keyspace(rng, layout), values.draw_tag(rng)
+    table = ImportTable(keyspace=keyspace, tag=tag, is_json=rng.random() < 0.5)
+    return [table, *draw_ending(rng)] if table.is_possible(layout) else None
 
 
 @scenario()

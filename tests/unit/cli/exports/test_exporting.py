@@ -70,11 +70,13 @@ def test_a_cluster_that_is_gone_ends_it() -> None:
         told([kvclient.Unavailable("nobody is there")])
 
 
-@pytest.mark.parametrize("is_csv", [True, False])
-def test_a_sheet_leaves_its_file_open(is_csv: bool) -> None:
+@pytest.mark.parametrize(
+    ("separator", "start"), [(",", "\ufeffkey,"), ("\t", "\ufeffkey\t"), (None, '{"key": "a"')]
+)
+def test_a_sheet_leaves_its_file_open(separator: str | None, start: str) -> None:
     file = io.BytesIO()
-    sheet = Sheet(file, is_csv=is_csv)
+    sheet = Sheet(file, separator)
     sheet.write(Row(b"a", b"1"))
     sheet.end()
 
-    assert file.getvalue().startswith(b"\xef\xbb\xbfkey,value" if is_csv else b'{"key": "a"')
+    assert file.getvalue().decode().startswith(start)

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
+import random
 import time
+from argparse import ArgumentTypeError
 from collections.abc import Iterable, Iterator
 
 import pytest
 
 import kvclient
+from kvnode.cli.argument_types import seconds_or_never, separator, time_zone
 from kvnode.cli.data.files import GIVE_UP_AFTER, Loading
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports import importing
-from kvnode.cli.exports.importing import Imported, Importing, rows_of
+from kvnode.cli.exports.importing import Imported, Importing, rows_of, with_ttl
+from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
 from kvproto import parts
@@ -31,7 +36,7 @@ def stored(store: Memory, rows: Iterable[Row]) -> Imported:
     return tally
 
 
-def test_rows_are_stored_with_what_is_left_of_their_lives() -> None:
+def test_rows_are_stored_with_their_exact_expiry() -> None:
     store = Memory()
     now_ms = int(time.time() * 1000)
 
@@ -39,7 +44,7 @@ def test_rows_are_stored_with_what_is_left_of_their_lives() -> None:
 
     assert store.values == {b"a": b"1", b"b": b"2"}
     assert store.ttls[b"a"] is None
-    assert 80 < (store.ttls[b"b"] or 0) <= 90
+    assert store.ttls[b"b"] == kvclient.ExpiresAt(now_ms + 90_000)
     assert (tally.files, tally.expired, tally.problems) == (2, 1, {})
 
 
@@ -114,9 +119,80 @@ def test_a_cluster_that_is_gone_ends_it_soon() -> None:
 def test_the_first_line_tells_the_format(text: str) -> None:
     file = io.BufferedReader(io.BytesIO(text.encode()))
 
-    assert list(rows_of(file, None)) == [Row(b"a", b"1")]
+    assert list(rows_of(file, Options(), Notes())) == [Row(b"a", b"1")]
     assert file.seek(0) == 0  # still open
 
 
 def test_an_export_without_keys_can_be_imported() -> None:
-    assert list(rows_of(io.BufferedReader(io.BytesIO(b"")), None)) == []
+    assert list(rows_of(io.BufferedReader(io.BytesIO(b"")), Options(), Notes())) == []
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_last_row_of_a_key_wins_however_long_the_writes_take(seed):
+    rng = random.Random(seed)
+
+    class Uneven(Memory):
+        async def put(self, key, value, /, *, ttl=None):
+            for _ in range(rng.randrange(5)):
+                await asyncio.sleep(0)
+            await super().put(key, value, ttl=ttl)
+
+    store = Uneven()
+    rows = [Row(b"%d" % rng.randrange(700), b"%d" % number) for number in range(3_000)]
+
+    tally = stored(store, rows)
+
+    assert store.values == {row.key: row.value for row in rows}
+    assert (tally.files, tally.repeated) == (len(store.values), 3_000 - len(store.values))
+
+
+def test_a_small_row_replaces_an_earlier_large_one():
+    store = Memory()
+
+    stored(store, [Row(b"k", bytes(parts.PART_BYTES + 1)), Row(b"k", b"small")])
+
+    assert store.values[b"k"] == b"small"
+
+
+def test_an_expired_row_replaces_an_earlier_row_but_not_an_existing_key():
+    store = Memory()
+    store.values[b"existing"] = b"kept"
+
+    tally = stored(store, [Row(b"k", b"1"), Row(b"k", b"2", 5), Row(b"existing", b"3", 5)])
+
+    assert store.ttls == {b"k": kvclient.ExpiresAt(5)}
+    assert store.values[b"existing"] == b"kept"
+    assert tally.expired == 2
+
+
+def test_the_ttl_flag_applies_only_to_rows_without_an_expiry():
+    own = [Row(b"a", b"", 5), Row(b"b", b"", ttl_s=9)]
+    notes = Notes()
+
+    rows = list(with_ttl(iter([*own, Row(b"c", b"")]), seconds_or_never("never"), 60_000, notes))
+
+    assert rows == [*own, Row(b"c", b"", ttl_s=math.inf)]
+    assert notes.texts == []
+
+
+def test_the_use_of_the_default_ttl_is_noted():
+    notes = Notes()
+
+    assert list(with_ttl(iter([Row(b"c", b"")]), None, 60_000, notes)) == [Row(b"c", b"")]
+    assert "default TTL of 60 s" in notes.texts[0]
+
+
+@pytest.mark.parametrize("parse", [seconds_or_never, time_zone, separator])
+@pytest.mark.parametrize("text", ["", "Europe", "-1"])
+def test_a_wrong_flag_value_is_a_usage_error(parse, text):
+    with pytest.raises(ArgumentTypeError, match="expected"):
+        parse(text)
+
+
+def test_the_rows_of_a_pipe_above_an_unreadable_line_are_returned():
+    for content in (b"key,value\na,1\nb,\xff\n", b'{"key": "a", "value": 1}\n{"key": "\xff'):
+        rows = rows_of(io.BytesIO(content), Options(), Notes())
+
+        assert next(rows) == Row(b"a", b"1")
+        with pytest.raises(BadLine, match="byte FF"):
+            next(rows)

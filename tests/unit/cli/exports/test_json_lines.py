@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
+import json
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.cli.exports.json_lines import read, spelled
+from kvnode.cli.exports import json_lines
+from kvnode.cli.exports.json_lines import spelled
+from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
+from tests.unit.cli.exports.reading import read
 
 texts = st.text().map(lambda text: text.encode(errors="replace"))
 rows = st.builds(
@@ -15,6 +21,7 @@ rows = st.builds(
     st.binary(min_size=1, max_size=9) | texts.filter(lambda data: 0 < len(data) < 4096),
     st.binary() | texts,
     st.integers(0, 2**62),
+    ttl_s=st.just(0.0),
 )
 
 
@@ -23,25 +30,78 @@ def test_rows_come_back_as_they_were(several: list[Row]) -> None:
     lines = [spelled(row) for row in several]
 
     assert all(line.count("\n") == 1 for line in lines)
-    assert list(read(lines)) == several
+    assert read("".join(lines)) == several
 
 
 def test_blank_lines_and_nulls_are_nothing() -> None:
     lines = ["\n", '{"value": "v", "key": "k", "expires": null}\r\n', "  "]
 
-    assert list(read(lines)) == [Row(b"k", b"v")]
+    assert read("".join(lines)) == [Row(b"k", b"v")]
 
 
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ('{"key": "k", "value": "v"', "is not JSON"),
-        ("[" * 100_000, "is not JSON"),
-        ('["k", "v"]', "is no object"),
-        ('{"key": "k", "value": 5}', "value must be text in quotes, not 5"),
-        ('{"key": "k", "val": "5"}', "'val' is none of key, value"),
+        ('{"key": "k", "value": "v"\n', "invalid JSON: Expecting ','"),
+        ('{"a":' * 100_000, "nested too deeply"),
+        ('["k", "v"]', "item 1 of the array: expected a JSON object"),
+        ('[{"key": 1, "value": 1}, {"key": 2}]', "item 2 of the array: there is no column 'value'"),
+        ('[{"key": 1, "value": 1}', "found the end of the file"),
+        ('[{"key": 1, "value": 1},]', "expected a JSON object"),
+        ('{"key": "k", "value": NaN}', "NaN is not valid JSON"),
+        ('{"key": "k", "value": 1, "value": 2}', "'value' twice"),
+        ('{"key": "k", "val": "5"}', "found: key, val"),
+        ('{"count": 1, "rows": [{"key": 1}]}', "the rows are in 'rows'"),
     ],
+    ids=lambda text: text[:40],
 )
 def test_a_wrong_line_is_refused_by_its_number(line: str, why: str) -> None:
     with pytest.raises(BadLine, match=f"line 2: .*{why}"):
-        list(read(["\n", line]))
+        read("\n" + line)
+
+
+OBJECTS = [{"id": 1, "tags": ["é😀", None, True], "at": {"x": -1.5e-9}}, {"id": 'b"]}'}]
+
+
+@pytest.mark.parametrize("size", [1, 7, 1_000])
+@pytest.mark.parametrize(
+    "text",
+    [
+        json.dumps(OBJECTS),
+        json.dumps(OBJECTS, indent=2, ensure_ascii=False),
+        "\n".join(json.dumps(one, indent=2) for one in OBJECTS),
+        "[]\n" + "\n\ufeff".join(json.dumps([one]) for one in OBJECTS),
+    ],
+    ids=["array", "indented array", "indented objects", "concatenated arrays"],
+)
+def test_every_layout_gives_the_same_rows_wherever_the_chunks_end(text, size):
+    chunks = [text[start : start + size] for start in range(0, len(text), size)]
+
+    assert list(json_lines.read(chunks, Options(key="id"), Notes())) == [
+        Row(b"1", '{"id":1,"tags":["é😀",null,true],"at":{"x":-1.5e-09}}'.encode()),
+        Row(b'b"]}', b'{"id":"b\\"]}"}'),
+    ]
+
+
+@pytest.mark.parametrize("value", ["1.10", "1e400", "9" * 5_000, "false", '{"a":[0.10,"1"]}', "[]"],
+                         ids=lambda text: text[:20])  # fmt: skip
+def test_a_value_that_is_not_a_string_is_stored_as_its_json(value):
+    assert read(f'{{"key": 7, "value": {value}}}') == [Row(b"7", value.encode())]
+
+
+def test_an_array_is_read_no_further_than_the_rows_that_were_taken():
+    chunks = itertools.chain("[", itertools.repeat('{"key": "k", "value": 1},', 1_000))
+
+    taken = list(itertools.islice(json_lines.read(chunks, Options(), Notes()), 10))
+
+    assert len(taken) == 10
+    assert len(list(chunks)) > 980
+
+
+def test_a_syntax_error_is_located_without_reading_the_rest_of_the_file():
+    good = ['{"key": "k", "value": 1},\n'] * 100
+    chunks = iter(["[\n", *good, '{"key": "k",\n value: 1},\n', *good])
+
+    with pytest.raises(BadLine, match="line 103: item 101 of the array: invalid JSON"):
+        list(json_lines.read(chunks, Options(), Notes()))
+    assert len(list(chunks)) > 90

@@ -64,3 +64,19 @@ def test_nothing_is_written_outside_and_what_cannot_be_is_named(tmp_path: Path) 
     assert files(outside) == {}
     assert files(folder) == {b"good": b"1"}
     assert {key for key, _ in tally.problems["failed"]} == {b"p/" + name for name in names[:-1]}
+
+
+def test_a_link_is_followed_only_within_the_folder_and_a_mode_is_kept(tmp_path):
+    folder = tmp_path / "in"
+    folder.mkdir()
+    (folder / "secret").touch(0o600)
+    (folder / "near").symlink_to("secret")
+    (folder / "far").symlink_to(tmp_path / "outside")
+    (folder / "up").symlink_to(tmp_path)
+
+    tally = saved({b"p/near": b"1", b"p/far": b"2", b"p/up/new/x": b"3"}, folder)
+
+    assert (folder / "secret").read_bytes() == b"1"
+    assert (folder / "secret").stat().st_mode & 0o777 == 0o600
+    assert list(tmp_path.iterdir()) == [folder]
+    assert tally.count("failed") == 2

@@ -8,47 +8,55 @@ import pytest
 
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports import source
-from kvnode.cli.exports.source import is_json, lines_of, text_of
+from kvnode.cli.exports.rows import Row
+from kvnode.cli.exports.source import Source
+from tests.unit.cli.exports.reading import read
+
+ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+FILES = ["key,value\ngröße,€\n", '\n[\n{"key": "größe", "value": "€"}]\n']
 
 
-def opened(data: bytes) -> io.BufferedReader:
-    return io.BufferedReader(io.BytesIO(data))
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_any_usual_file_gives_the_same_lines(encoding: str, end: str) -> None:
-    data = f"größe{end}€{end}".encode(encoding)
-
-    assert list(lines_of(text_of(opened(data)))) == ["größe\n", "€\n"]
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_file_is_json_lines_if_it_begins_so(encoding: str) -> None:
-    assert is_json(opened('\r\n {"key": "a"}'.encode(encoding)))
-    assert not is_json(opened("key,value".encode(encoding)))
+@pytest.mark.parametrize("text", FILES)
+def test_any_usual_encoding_and_line_end_gives_the_same_rows(text, encoding, end):
+    assert read(text.replace("\n", end).encode(encoding)) == [Row("größe".encode(), "€".encode())]
 
 
-def test_another_encoding_is_refused_by_its_line_and_can_be_named() -> None:
-    data = "a\ngröße\n".encode("cp1252")
-
-    with pytest.raises(CommandError, match=r"line 2: byte F6 is not UTF-8: .*--encoding cp1252"):
-        list(lines_of(text_of(opened(data))))
-    assert list(lines_of(text_of(opened(data), "cp1252"))) == ["a\n", "größe\n"]
+@pytest.mark.parametrize("content", ["", "\ufeff", "\r\n \n", "[]"])
+def test_a_file_without_content_has_no_rows(content):
+    assert read(content) == []
 
 
-def test_what_is_no_text_is_refused() -> None:
-    with pytest.raises(CommandError, match="no text"):
-        text_of(opened(b"PK\x03\x04\x00\x00"))
+@pytest.mark.parametrize(("text", "line"), list(zip(FILES, (2, 3), strict=True)))
+def test_another_encoding_is_refused_by_its_line_and_can_be_named(text, line):
+    data = text.encode("cp1252")
+
+    with pytest.raises(CommandError, match=rf"line {line}: byte F6 is not UTF-8: .*--encoding"):
+        read(data)
+    assert read(data, encoding="cp1252") == read(text)
+
+
+def test_a_byte_order_mark_is_removed_when_the_encoding_is_named():
+    assert read(FILES[1].encode("utf-8-sig"), encoding="utf-8") == read(FILES[1])
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [(b"PK\x03\x04\0\0", "workbook"), (b"\x1f\x8b\x08\0", "gzip"), (b"\x7fELF\0\0", "NUL byte")],
+)
+def test_a_binary_file_is_refused_with_its_kind(data, cause):
+    with pytest.raises(CommandError, match=f"not text.*{cause}"):
+        read(data)
 
 
 def test_a_file_that_is_cut_short_is_refused() -> None:
     with pytest.raises(CommandError, match=r"line 1: .*utf-16"):
-        list(lines_of(text_of(opened("ab".encode("utf-16")[:-1]))))
+        read("ab".encode("utf-16")[:-1])
 
 
 def test_a_line_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "LINE_MAX", 3)
 
     with pytest.raises(CommandError, match="line 2: it has more than 3 characters"):
-        list(lines_of(text_of(opened(b"ab\nabcdef\n"))))
+        list(Source(io.BytesIO(b"ab\nabcdef\n")).lines())

@@ -1,0 +1,173 @@
+"""Turns a record of a file, which is a table row or a JSON object, into a key and a value.
+
+Without --key and --value, a record has the fields of an export. With either, it belongs to an
+ordinary table, in which only the chosen columns and `expires` and `ttl` have a meaning. An error
+about a column lists the columns that were found. Tests: tests/unit/cli/exports/test_columns.py.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvnode.cli.exports import expiry, json_values
+from kvnode.cli.exports.options import Notes, Options
+from kvnode.cli.exports.rows import BASE64, COLLECTION, EXPIRES, KEY, TTL, VALUE, BadRow, Row
+from kvnode.core.bounds import KEY_BYTES_MAX
+
+Record = Mapping[str, Any]
+_LISTED_MAX = 40
+"""The number of column names in one message."""
+
+
+def normalized(name: str) -> str:
+    """Return a column name without the differences in case and spacing that people make."""
+    return "_".join(name.replace("-", " ").replace("\ufeff", "").casefold().split())
+
+
+def missing_column(names: Sequence[str], options: Options) -> str | None:
+    """Return an error message if a required column is not among `names`."""
+    found = set(map(normalized, names))
+    if options.is_export:
+        found |= {name.removesuffix(BASE64) for name in found}
+    key = KEY if options.key is None else options.key
+    value = VALUE if options.is_export else options.value
+    if normalized(key) not in found:
+        absent, advice = key, "choose the key with --key COLUMN"
+    elif value is not None and normalized(value) not in found:
+        absent = value
+        advice = f"choose the value with --value COLUMN, or store whole rows with only --key {key}"
+    else:
+        return None
+    return f"there is no column {absent!r} (found: {_listed(names)}); {advice}"
+
+
+def _listed(names: Sequence[str]) -> str:
+    shown = [name[:40] if name.isprintable() else repr(name[:40]) for name in names[:_LISTED_MAX]]
+    more = f" and {len(names) - len(shown):,} more" if len(names) > len(shown) else ""
+    return (", ".join(shown) or "none") + more
+
+
+class Columns:
+    """The meaning of each column in records that have the same column names."""
+
+    def __init__(self, names: Sequence[str], options: Options, notes: Notes) -> None:
+        """Raises: BadRow, if a required column is missing or ambiguous."""
+        if problem := missing_column(names, options):
+            raise BadRow(problem)
+        self._options = options
+        self._notes = notes
+        self._stores_record = options.key is not None and options.value is None
+        wanted = {KEY: KEY if options.key is None else options.key}
+        if options.is_export:
+            coded = (KEY + BASE64, VALUE + BASE64, COLLECTION + BASE64)
+            wanted |= {role: role for role in (VALUE, COLLECTION, *coded)}
+        elif options.value is not None:
+            wanted[VALUE] = options.value
+        if not options.ignore_expiry:
+            chosen = set(map(normalized, wanted.values()))
+            wanted |= {role: role for role in (EXPIRES, TTL) if role not in chosen}
+        self._columns = {
+            role: column
+            for role, name in wanted.items()
+            if (column := _find(name, names)) is not None
+        }
+        self.used = list(names if self._stores_record else self._columns.values())
+        """The columns that `row` reads."""
+        for name in self.used:
+            if names.count(name) > 1:
+                raise BadRow(f"two columns are called {name!r} (found: {_listed(names)})")
+        self._add_notes(names)
+
+    def _add_notes(self, names: Sequence[str]) -> None:
+        if self._options.is_export:
+            if unused := [name for name in names if name not in self.used]:
+                self._notes.add(f"these columns were not imported: {_listed(unused)}")
+            return
+        for role in (EXPIRES, TTL):
+            if name := self._columns.get(role):
+                self._notes.add(f"column {name!r} sets the expiry; --ignore-expiry turns that off")
+
+    def row(self, record: Record) -> Row:
+        """Return the row to store. Raises: BadRow."""
+        if isinstance(self._cell(record, KEY), dict | list):
+            raise BadRow(f"the key in {self._name(KEY)!r} must be a string or a number")
+        key = self._data(record, KEY)
+        if not key:
+            raise BadRow(f"it has no key: {self._name(KEY)!r} is empty")
+        value = _utf8(record, "row") if self._stores_record else self._data(record, VALUE)
+        if value is None:
+            raise BadRow(f"it has no value: {self._name(VALUE)!r} is null or empty")
+        collection = self._data(record, COLLECTION) or b""
+        if collection:
+            collection = self._options.prefix + collection
+        else:
+            key = self._options.prefix + key
+        if (size := len(key) + len(collection)) > KEY_BYTES_MAX:
+            raise BadRow(f"a key has at most {KEY_BYTES_MAX:,} bytes, this one {size:,}")
+        expires_ms, ttl_s = self._expiry(record)
+        return Row(key, value, expires_ms, collection, ttl_s)
+
+    def _name(self, role: str) -> str:
+        return self._columns.get(role, role)
+
+    def _cell(self, record: Record, role: str) -> Any:
+        name = self._columns.get(role)
+        return None if name is None else record[name]
+
+    def _data(self, record: Record, role: str) -> bytes | None:
+        plain, coded = self._cell(record, role), self._cell(record, role + BASE64)
+        if coded in (None, ""):
+            return None if plain is None else _utf8(plain, role)
+        if plain not in (None, ""):
+            raise BadRow(f"it has both {role} and {role}{BASE64}: leave one of them empty")
+        try:
+            return base64.b64decode("".join(_text(coded).split()), validate=True)
+        except ValueError:  # binascii.Error is one
+            raise BadRow(f"{role}{BASE64} is not base64") from None
+
+    def _expiry(self, record: Record) -> tuple[int, float]:
+        """Return the `expires_ms` and `ttl_s` of a row."""
+        given = [
+            (role, text)
+            for role in (EXPIRES, TTL)
+            if (cell := self._cell(record, role)) is not None and (text := _text(cell).strip())
+        ]
+        if not given:
+            return 0, 0.0
+        if len(given) > 1:
+            raise BadRow(f"it has both {EXPIRES} and {TTL}: leave one of them empty")
+        [(role, text)] = given
+        if expiry.is_never(text):
+            return 0, math.inf
+        try:
+            if role == TTL:
+                is_number = isinstance(self._cell(record, TTL), json_values.Number)
+                return 0, expiry.parse_ttl(text, is_json_number=is_number)
+            return expiry.parse_time(text, self._options.time_zone, self._notes), 0.0
+        except ValueError as error:
+            advice = "if the column is not an expiry, pass --ignore-expiry"
+            raise BadRow(f"{self._name(role)} {text[:40]!r} {error} ({advice})") from None
+
+
+def _find(wanted: str, names: Sequence[str]) -> str | None:
+    """Return the column with this name; another spelling will do if there is only one."""
+    if wanted in names:
+        return wanted
+    similar = [name for name in names if normalized(name) == normalized(wanted)]
+    if len(similar) > 1:
+        raise BadRow(f"two columns are called {wanted!r} (found: {_listed(names)})")
+    return similar[0] if similar else None
+
+
+def _text(cell: Any) -> str:
+    return cell if isinstance(cell, str) else json_values.encode(cell)
+
+
+def _utf8(cell: Any, role: str) -> bytes:
+    try:
+        return _text(cell).encode()
+    except UnicodeEncodeError:
+        raise BadRow(f"its {role} has half of a character (an unpaired surrogate)") from None

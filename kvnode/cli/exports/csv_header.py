@@ -1,0 +1,116 @@
+"""Finds the header of a table, and with it the character that separates the cells.
+
+The header is the first line that has the required columns; a title may precede it. If no line has
+them, the error lists the columns of the line that looks most like a header.
+Tests: tests/unit/cli/exports/test_csv_table.py.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from kvnode.cli.exports.columns import missing_column
+from kvnode.cli.exports.options import Notes, Options
+from kvnode.cli.exports.rows import BadLine
+
+TITLE_LINES = 20
+"""The number of lines in which the header is looked for."""
+_SEPARATORS = ",;\t|"
+_RULE = re.compile(r"[-+|: ─-╿]*(---|───)[-+|: ─-╿]*")
+"""The line under the header of a table that a database shell has drawn for people to read."""
+_JSON_LINE = re.compile(r'\[?\{\s*("[^"]*"\s*:|$)|\[\s*$')
+_SEPARATOR_LINE = re.compile(r'"?sep=.', re.IGNORECASE)
+"""Excel's way to name the separator."""
+
+
+class Header(NamedTuple):
+    """A line of a table, split into names."""
+
+    first_line: int
+    last_line: int
+    """Differs from `first_line` if a quoted name contains a line end."""
+    separator: str
+    cells: list[str]
+
+    @property
+    def names(self) -> list[str]:
+        """The column names up to the last one. A column without one is named by its position."""
+        names = [cell.strip() for cell in self.cells]
+        while names and not names[-1]:
+            names.pop()
+        return [name or f"column {number}" for number, name in enumerate(names, 1)]
+
+    @property
+    def is_spaced(self) -> bool:
+        """Whether a space follows each separator, as in `key, value`."""
+        return len(self.cells) > 1 and all(cell.startswith(" ") for cell in self.cells[1:])
+
+
+def reader(lines: Iterable[str], separator: str, options: Options, **dialect: Any) -> Any:
+    """Return a csv.reader."""
+    if options.no_quotes:
+        dialect["quoting"] = csv.QUOTE_NONE
+    return csv.reader(lines, delimiter=separator, **dialect)
+
+
+def find_header(head: Sequence[str], options: Options, notes: Notes) -> Header:
+    """Return the header among the first lines of a file, of which at least one is not blank.
+
+    Raises: BadLine.
+    """
+    candidates = list(_candidates(head, options))
+    fitting = [one for one in candidates if missing_column(one.names, options) is None]
+    if not fitting:
+        for number, line in enumerate(head[1:], 2):
+            if _JSON_LINE.match(line):
+                raise BadLine(1, f"JSON begins on line {number}; remove the text above it")
+    # A title can equal the name of the key column, so a line with one cell is the last resort.
+    header = min(
+        fitting,
+        key=lambda one: (len(one.names) == 1, one.first_line, -len(one.names)),
+        default=None,
+    ) or _likely_header(candidates)
+    if any(_RULE.fullmatch(line.strip()) for line in head[: header.last_line + 1]) and (
+        header.separator == "|" or len(header.names) == 1
+    ):
+        advice = "write CSV instead (`psql --csv`, `sqlite3 -header -csv`)"
+        raise BadLine(header.first_line, f"the table is padded with spaces for display; {advice}")
+    if problem := missing_column(header.names, options):
+        raise BadLine(header.first_line, f"{problem}. The first row must name the columns")
+    above = head[: header.first_line - 1]
+    if any(
+        line.strip(_SEPARATORS + ' "\r\n') and not _SEPARATOR_LINE.match(line) for line in above
+    ):
+        notes.add(f"the header is on line {header.first_line}; the text above was not imported")
+    if header.is_spaced:
+        notes.add("the header has a space after each separator, so such spaces were removed")
+    return header
+
+
+def _candidates(head: Sequence[str], options: Options) -> Iterator[Header]:
+    """Yield each line that is not blank, split at each possible separator."""
+    for above in range(len(head)):
+        for separator in options.separator or _SEPARATORS:
+            table = reader(head[above:], separator, options)
+            header = Header(above + 1, above + 1, separator, next(table, []))
+            header = header._replace(last_line=above + table.line_num)
+            if header.is_spaced:  # Read it again, because quotes may follow the spaces.
+                cells = next(reader(head[above:], separator, options, skipinitialspace=True))
+                header = header._replace(cells=[f" {cell}" for cell in cells])
+            if header.names:
+                yield header
+
+
+def _likely_header(candidates: Sequence[Header]) -> Header:
+    """Return the first line with the separator and the width that most lines have."""
+    split = [one for one in candidates if len(one.names) > 1]
+    shapes = Counter((one.separator, len(one.cells)) for one in split)
+    return max(
+        split or candidates,
+        key=lambda one: (shapes[one.separator, len(one.cells)], -one.first_line),
+        default=Header(1, 1, ",", []),
+    )

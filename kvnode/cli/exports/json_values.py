@@ -1,0 +1,52 @@
+"""Decodes and encodes JSON values without changing their numbers.
+
+A float would turn 1.10 into 1.1 and round a long id, so numbers stay the text that the file has.
+Tests: tests/unit/cli/exports/test_json_lines.py.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from typing import Any
+
+from kvnode.cli.exports.rows import BadRow
+
+quoted = json.JSONEncoder(ensure_ascii=False).encode
+"""Returns a string, a boolean or None as JSON."""
+
+
+class Number(str):
+    """A JSON number as it was written."""
+
+    __slots__ = ()
+
+
+def encode(value: Any) -> str:
+    """Return a decoded value as compact JSON."""
+    if isinstance(value, Number):
+        return value
+    if isinstance(value, dict):
+        fields = [f"{quoted(name)}:{encode(item)}" for name, item in value.items()]
+        return f"{{{','.join(fields)}}}"
+    if isinstance(value, list):
+        return f"[{','.join([encode(item) for item in value])}]"
+    return quoted(value)
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise BadRow(f"an object has the field {name[:40]!r} twice")
+    return found
+
+
+def _refuse_constant(name: str) -> None:
+    raise BadRow(f"{name} is not valid JSON: write null, or put it in quotes")
+
+
+decode_at = json.JSONDecoder(
+    parse_float=Number, parse_int=Number, parse_constant=_refuse_constant, object_pairs_hook=_object
+).raw_decode
+"""Returns the value that begins at an index of a text, and the index after it."""
