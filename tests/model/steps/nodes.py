@@ -254,7 +254,7 @@ def large_collection_misses_writes(rng, layout):
     place = {"keyspace": keyspace, "collection": values.LARGE_COLLECTION}
     layout.recent_keys.append({**place, "client": "a", "key": "k0"})
     count = min(layout.collection_max, rng.choice((5_000, 5_000, 5_000, 12_000, 30_000)))
-    node = rng.choice(layout.members)
+    node = rng.choice([member for member in layout.members if member != layout.leaving])
     return [
         *([Converge()] if layout.impaired or layout.is_moving or layout.claim else []),
         PutMany(**place, count=count, tag=values.draw_tag(rng)),
