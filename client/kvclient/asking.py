@@ -168,6 +168,8 @@ class Asker:
     def __init__(self, tls: TLS | None) -> None:
         """Args: `tls` is what nodes are shown; None: all is said in clear."""
         self.tls = tls
+        self.cluster_id = b""
+        """Once it is known, nodes of other clusters refuse the questions."""
 
     async def ask(
         self,
@@ -181,7 +183,9 @@ class Asker:
     ) -> T:
         """Return what a node answers. Raises: StreamEnded."""
         path, data = f"/kvnode.v1.{service}/{method}", request.SerializeToString()
-        data = await ask(address, path, data, timeout_s=timeout_s, tls=self.tls)
+        data = await ask(
+            address, path, data, timeout_s=timeout_s, tls=self.tls, cluster_id=self.cluster_id
+        )
         said: T = answer.FromString(data)  # type: ignore[attr-defined]
         return said
 

@@ -186,6 +186,7 @@ class Cluster:
     def _install(self, topology: Topology) -> None:
         if (session := self.engine.session) is not None:
             self.bind(session, topology)
+        self.asker.cluster_id = topology.cluster_id
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)

@@ -155,7 +155,9 @@ def _puts(
         context=_sparse([o.context for o in operations]),
         write_id=[o.write_id for o in operations],
         timestamp=[o.timestamp for o in operations],
-        expires_ms=_sparse([o.expires_ms for o in operations]),
+        # The node applies the default TTL: the one in the client's topology may be out of date.
+        expires_ms=_sparse([o.expires_ms if o.ttl_ms else 0 for o in operations]),
+        generation=_sparse([o.generation for o in operations]),
         w=_sparse([o.quorum for o in operations]),
         timeout_ms=_time_left(operations, now),
         flags=_sparse(flags),

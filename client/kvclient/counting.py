@@ -6,6 +6,7 @@ any, with deadlines of their own, but never leave themselves: a *carrier* does.
 
 Laws: each increment leaves in one carrier at most; one that has left is uncertain until its carrier
 is answered; what nodes may have of it stays in the total, and is certain with the next answer.
+A total belongs to one generation of a keyspace, and nodes refuse it in any other.
 Tests: tests/unit/client/test_counting.py.
 Source: docs/client.md; kvproto.tallies for why no increment counts twice.
 Left out: the totals themselves (kvproto.tallies), attempts (`attempts`).
@@ -13,14 +14,16 @@ Left out: the totals themselves (kvproto.tallies), attempts (`attempts`).
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Protocol
 
 from kvclient.clock import HybridClock
-from kvclient.errors import KVError
+from kvclient.errors import KVError, UnknownKeyspace
 from kvclient.lifetime import ExpiresAt, Lifetime
 from kvclient.operation import PUT_INCREMENT, Operation
+from kvclient.routing import Router
 from kvproto.tallies import Leaving, Tallies, Tally
 
 TALLIES = 16_384
@@ -41,24 +44,37 @@ class Counting:
     """The increments of one client."""
 
     def __init__(
-        self, engine: Engine, clock: HybridClock, random_bytes: Callable[[int], bytes]
+        self,
+        engine: Engine,
+        router: Router,
+        clock: HybridClock,
+        random_bytes: Callable[[int], bytes],
     ) -> None:
         self._engine = engine
+        self._router = router
         self._clock = clock
         self._random_bytes = random_bytes
         self._tallies: Tallies[Operation] = Tallies(most=TALLIES)
         self._back: list[Tally[Operation]] = []
         """Those whose carrier is back."""
+        self._refused: deque[Operation] = deque()
+        """Increments to send again, because their keyspace was dropped and created again."""
 
     def join(self, increment: Operation, now: float) -> None:
         """Take a caller's increment; it leaves at once if none of its counter is under way."""
         assert increment.by is not None
-        tally = self._tallies.of((increment.keyspace, increment.key))
+        increment.generation = self._router.generation_of(increment.keyspace)
+        # A keyspace that is not known yet has no generation to check. Its total is used only until
+        # the next topology arrives, which is with the first answer.
+        scope = increment.generation or -self._router.epoch
+        tally = self._tallies.of((increment.keyspace, scope, increment.key))
         tally.waiting.append((increment.by, increment))
         self._leave(tally, now)
 
     def go_on(self, now: float) -> None:
         """Have what waited for carriers that are back leave."""
+        while self._refused:
+            self.join(self._refused.popleft(), now)
         while self._back:
             tally = self._back.pop()
             if tally.under_way is None:
@@ -84,7 +100,7 @@ class Counting:
             flags=PUT_INCREMENT,
             ttl_ms=_longest((one.ttl_ms for one in leaving.riders), self._clock.wall_ms(now)),
         )
-        carrier.write_id = leaving.write_id
+        carrier.write_id, carrier.generation = leaving.write_id, first.generation
         carrier.deadline = max(increment.deadline for increment in leaving.riders)
         carrier.session = first.session
         carrier.waiter = _Arrival(partial(self._on_over, tally))
@@ -97,11 +113,20 @@ class Counting:
         self._back.append(tally)
         if error is None and carrier.latest:
             return
+        if isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
+            for increment in tally.end(may_count=False):
+                increment.may_have_applied = False
+                self._refused.append(increment)
+            return
         for increment in tally.end(may_count=error is None or error.outcome == "uncertain"):
             if not increment.is_done:
                 increment.seen, increment.shown = carrier.seen, carrier.shown
                 increment.detail, increment.timestamp = carrier.detail, carrier.timestamp
                 self._engine.finish(increment, error)
+
+    def _is_for_dropped_keyspace(self, carrier: Operation) -> bool:
+        """Return whether a newer keyspace has the name of the one that a write was meant for."""
+        return 0 < carrier.generation < self._router.generation_of(carrier.keyspace)
 
 
 def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:

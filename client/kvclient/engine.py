@@ -85,7 +85,7 @@ class Engine:
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
         self._losses = Losses(self.router, bounds, ask_for_hints=ask_for_hints, on_loss=on_loss)
-        self._counting = Counting(self, self.clock, random_bytes)
+        self._counting = Counting(self, self.router, self.clock, random_bytes)
         self._next_id = 1
         self._alarm_at = math.inf
         self._sweep_at = math.inf

@@ -71,6 +71,7 @@ class Operation:
         "expires_ms",
         "failure",
         "flags",
+        "generation",
         "id",
         "is_done",
         "is_put",
@@ -122,6 +123,8 @@ class Operation:
         self.by: int | None = None  # of a caller's increment: it leaves with others
         key_bytes = len(key) if isinstance(key, bytes) else len(key.collection) + len(key.key)
         self.size = OVERHEAD_BYTES + key_bytes + (len(value) if value else 0)
+        self.generation = 0
+        """Of a write that is valid in one generation of its keyspace only; 0: in any."""
         self.id = 0
         self.partition = 0
         self.began = self.deadline = self.sent_at = 0.0

@@ -62,6 +62,7 @@ def _places(cluster: Cluster, keyspace: str, hashed: bytes) -> list[str]:
 
 async def page_of(cluster: Cluster, request: pb.ListRequest, timeout_s: float) -> pb.ListResponse:
     """Return a page. Raises: KVError."""
+    request.cluster_id = cluster.cluster_id
 
     async def question(address: str, left_s: float) -> pb.ListResponse | KVError:
         request.timeout_ms = time_left_ms(left_s)

@@ -95,7 +95,10 @@ class Preparing:
         return session.write_ids
 
     def stamp_expiry(self, operation: Operation, now: float) -> None:
-        """Say when a write ends, by its own time to live or its keyspace's."""
+        """Say when a write ends, by its own time to live or its keyspace's.
+
+        An expiry by the keyspace's TTL is an estimate and is not sent: the node sets it.
+        """
         if operation.flags & PUT_DELETE:
             return
         if isinstance(operation.ttl_ms, ExpiresAt):

@@ -62,6 +62,8 @@ class Topology:
     Attributes:
         partitions: a power of two.
         walks: node numbers for each partition, in order of preference.
+        generations: for each keyspace, a number above 0 that changes when the keyspace is dropped
+            and created again.
     """
 
     cluster_id: bytes
@@ -71,6 +73,7 @@ class Topology:
     members: tuple[Member, ...]
     keyspaces: Mapping[str, KeyspaceSettings] = field(default_factory=dict)
     walks: tuple[tuple[int, ...], ...] = ()
+    generations: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def partition_bits(self) -> int:
@@ -195,6 +198,10 @@ class Router:
     def first_owners(self, operation: Operation) -> tuple[Lane, ...]:
         """Return the same, and nobody else where there are too few nodes. Costs a slice."""
         return self.owners_of[operation.partition][: self._n_of.get(operation.keyspace, 1)]
+
+    def generation_of(self, keyspace: str) -> int:
+        """Return the generation of a keyspace; 0 if the topology in use does not have it."""
+        return self.topology.generations.get(keyspace, 0) if self.topology else 0
 
     def r_of(self, keyspace: str) -> int:
         """Return how many owners a keyspace's reads ask."""

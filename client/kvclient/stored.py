@@ -31,11 +31,24 @@ class Saved(NamedTuple):
 
 
 class Stored:
-    """Gets and puts what stands under the very key."""
+    """Gets and puts what stands under the very key.
+
+    All writes through one instance go to one generation of the keyspace. If it is dropped and
+    created again they raise UnknownKeyspace, so that a load or a restore cannot succeed with half
+    of its data.
+    """
 
     def __init__(self, port: AsyncPort, name: str) -> None:
         self._port = port
         self._name = name
+        self._pinned = 0
+
+    async def _generation(self) -> int:
+        """Return the generation that the keyspace had at the first write; 0 while it is unknown."""
+        if not self._pinned:
+            cluster, _ = await self._port.connected(self._port.timeout_s)
+            self._pinned = cluster.topology.generations.get(self._name, 0)
+        return self._pinned
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return what is stored, or None."""
@@ -46,6 +59,7 @@ class Stored:
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store a value as it is."""
         operation = request.put(self._name, key, value, None, ttl=ttl)
+        operation.generation = await self._generation()
         await self._port.finish(operation, None, None, as_stored=True)
         answers.write_of(operation, self._port.names)
 
@@ -72,7 +86,9 @@ class Stored:
         """Write what `saved` told, of whatever keyspace and cluster, as it was; return how many of
         these keys were left out, as they have expired. Raises: KVError: send them again."""
         rows = [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in several]
-        asked = pb.RestoreRequest(keyspace=self._name, entries=rows)
+        asked = pb.RestoreRequest(
+            keyspace=self._name, entries=rows, generation=await self._generation()
+        )
         cluster, left_s = await self._port.connected(self._port.timeout_s)
         return await brought_back(cluster, asked, left_s)
 

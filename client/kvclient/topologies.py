@@ -28,6 +28,7 @@ def topology_of(message: pb.Topology) -> Topology:
             Member(m.id, m.number, m.address, m.rack, m.weight, m.state) for m in message.members
         ),
         keyspaces={keyspace.name: _settings(keyspace) for keyspace in message.keyspaces},
+        generations={keyspace.name: keyspace.life + 1 for keyspace in message.keyspaces},
         walks=tuple(tuple(walk[start : start + length]) for start in range(0, len(walk), length))
         if length
         else (),

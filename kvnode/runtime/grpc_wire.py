@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.bounds import CALLS_PENDING_MAX
 from kvnode.core.limits import Limits
+from kvproto.http2 import CLUSTER_HEADER
 from kvproto.messages import MESSAGE_BYTES_MAX
 from kvproto.status import Code, StreamEnded
 
@@ -60,6 +61,9 @@ def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
 def _request_bytes_max(limits: Limits) -> int:
     """Return how large a request may be: as a node's own frames, or a single value."""
     return max(limits.value_bytes, limits.frame_bytes) + _BESIDE_BYTES
+
+
+OTHER_CLUSTER = "this node belongs to another cluster"
 
 
 class Stream(Protocol):
@@ -134,13 +138,30 @@ def _foreign(method: StreamMethod) -> Callable[[Any, Any], Awaitable[None]]:
     return serve
 
 
+def _for_cluster(method: UnaryMethod, cluster_id: Callable[[], bytes]) -> UnaryMethod:
+    async def call(data: bytes, context: Any) -> bytes:
+        for name, value in context.invocation_metadata() or ():
+            if name == CLUSTER_HEADER and value != cluster_id().hex():
+                # For the caller, the node that it wants is not at this address.
+                await context.abort(grpc.StatusCode.UNAVAILABLE, OTHER_CLUSTER)
+        return await method(data, context)
+
+    return call
+
+
 def handlers(
     service: str,
     *,
     unary: Mapping[str, UnaryMethod] | None = None,
     streams: Mapping[str, StreamMethod] | None = None,
+    cluster_id: Callable[[], bytes] | None = None,
 ) -> grpc.GenericRpcHandler:
-    """Return the handlers of a service."""
+    """Return the handlers of a service.
+
+    With `cluster_id`, the unary methods refuse calls that name another cluster in their metadata.
+    """
+    if unary and cluster_id is not None:
+        unary = {name: _for_cluster(method, cluster_id) for name, method in unary.items()}
     methods: dict[str, Any] = {
         name: grpc.unary_unary_rpc_method_handler(method) for name, method in (unary or {}).items()
     } | {

@@ -142,6 +142,7 @@ class Connection:
         within_ms: int = 0,
         is_secured: bool = False,
         authorization: str = "",
+        cluster_id: bytes = b"",
     ) -> None:
         """Begin as a client: greet, and open the stream.
 
@@ -151,6 +152,7 @@ class Connection:
             within_ms: the server is told how long it has; 0: for ever.
             is_secured: whether the connection is encrypted.
             authorization: as HTTP has it; empty: nothing is said of who asks.
+            cluster_id: the cluster that the call is meant for; empty: any.
         """
         self._is_client = True
         self.out.append(PREFACE)
@@ -167,6 +169,8 @@ class Connection:
             headers["grpc-timeout"] = f"{within_ms}m"
         if authorization:
             headers["authorization"] = authorization
+        if cluster_id:
+            headers[CLUSTER_HEADER] = cluster_id.hex()
         self._say_headers(headers)
 
     def send(self, message: bytes) -> None:
@@ -400,6 +404,8 @@ class Connection:
 
 _FOREIGN = "whoever is there does not speak HTTP/2"
 _UNTOLD = "whoever is there speaks HTTP/2, and gave no gRPC status"
+CLUSTER_HEADER = "kvnode-cluster"
+"""The metadata in which a unary call names the cluster that it is meant for."""
 _KIND = "application/grpc"
 _WELL = "200"
 _ANSWER = {":status": _WELL, "content-type": _KIND}

@@ -10,6 +10,9 @@ to build and to parse than the operation itself.
 
 Failures of unary calls are gRPC statuses; the trailing metadata "kvnode-failure-bin" carries
 the encoded `Failure`. In a pipeline a failure is one `Failure` and the stream lives on.
+
+A unary call may name the cluster that it is meant for in the metadata "kvnode-cluster" (Topology.cluster_id in
+lower-case hex). A node of another cluster then does nothing and answers UNAVAILABLE.
 """
 
 from collections import abc as _abc
@@ -465,6 +468,7 @@ class ListRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     BARE_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """empty: "default" """
     collection: _builtins.bytes
@@ -492,6 +496,8 @@ class ListRequest(_message.Message):
     """likewise: see PipelineRequest; by the id 0"""
     bare: _builtins.bool
     """items without contexts, for who does not write"""
+    cluster_id: _builtins.bytes
+    """of a stream: a node of another cluster answers with UNAVAILABLE. Empty: any"""
     def __init__(
         self,
         *,
@@ -509,10 +515,11 @@ class ListRequest(_message.Message):
         timeout_ms: _builtins.int = ...,
         trace: _builtins.bytes = ...,
         bare: _builtins.bool = ...,
+        cluster_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -605,8 +612,11 @@ class RestoreRequest(_message.Message):
 
     KEYSPACE_FIELD_NUMBER: _builtins.int
     ENTRIES_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """empty: "default" """
+    generation: _builtins.int
+    """as in Puts"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListEntry]:
         """key, collection, value"""
@@ -616,10 +626,11 @@ class RestoreRequest(_message.Message):
         *,
         keyspace: _builtins.str = ...,
         entries: _abc.Iterable[Global___ListEntry] | None = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "keyspace", b"keyspace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "generation", b"generation", "keyspace", b"keyspace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -974,6 +985,7 @@ class Puts(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FLAGS_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1008,6 +1020,12 @@ class Puts(_message.Message):
 
     @_builtins.property
     def collection(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    @_builtins.property
+    def generation(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Keyspace.life + 1 of the keyspace that the write is meant for; 0: whichever has the name. If the keyspace has been
+        dropped and created again, the write fails with UNKNOWN_KEYSPACE. Nodes up to 0.2.0 ignore this column.
+        """
+
     def __init__(
         self,
         *,
@@ -1023,10 +1041,11 @@ class Puts(_message.Message):
         timeout_ms: _abc.Iterable[_builtins.int] | None = ...,
         flags: _abc.Iterable[_builtins.int] | None = ...,
         collection: _abc.Iterable[_builtins.bytes] | None = ...,
+        generation: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "context", b"context", "expires_ms", b"expires_ms", "flags", b"flags", "generation", b"generation", "id", b"id", "key", b"key", "keyspace", b"keyspace", "timeout_ms", b"timeout_ms", "timestamp", b"timestamp", "value", b"value", "w", b"w", "write_id", b"write_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

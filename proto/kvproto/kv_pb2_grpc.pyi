@@ -10,6 +10,9 @@ to build and to parse than the operation itself.
 
 Failures of unary calls are gRPC statuses; the trailing metadata "kvnode-failure-bin" carries
 the encoded `Failure`. In a pipeline a failure is one `Failure` and the stream lives on.
+
+A unary call may name the cluster that it is meant for in the metadata "kvnode-cluster" (Topology.cluster_id in
+lower-case hex). A node of another cluster then does nothing and answers UNAVAILABLE.
 """
 
 from collections import abc as _abc

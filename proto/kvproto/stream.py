@@ -268,11 +268,12 @@ class Dialled(Stream):
         is_single: bool,
         within_ms: int = 0,
         tls: TLS | None = None,
+        cluster_id: bytes = b"",
     ) -> None:
         """Begin a call; `dial` does the rest."""
         super().__init__(quiet_s=quiet_s, is_single=is_single)
         self._path, self._authority, self._within_ms = path, authority, within_ms
-        self._tls = tls
+        self._tls, self._cluster_id = tls, cluster_id
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Ask for the stream."""
@@ -283,6 +284,7 @@ class Dialled(Stream):
             within_ms=self._within_ms,
             is_secured=self._tls is not None,
             authorization="" if self._tls is None else self._tls.authorization,
+            cluster_id=self._cluster_id,
         )
         self._flush()
 
@@ -358,6 +360,7 @@ async def dial(
     is_single: bool = True,
     within_ms: int = 0,
     tls: TLS | None = None,
+    cluster_id: bytes = b"",
 ) -> Dialled:
     """Return a stream to a method at `host:port`.
 
@@ -369,6 +372,7 @@ async def dial(
         is_single: likewise.
         within_ms: what the server has to say all; 0: it lasts as long as both sides want.
         tls: what is shown there, and who is believed; None: all is said in clear.
+        cluster_id: the cluster that a unary call is meant for; empty: any.
 
     Raises: StreamEnded if nobody there speaks HTTP/2 within `timeout_s`, or proves to be meant.
     """
@@ -377,7 +381,13 @@ async def dial(
 
     async def reach(host: str) -> Dialled:
         stream = Dialled(
-            path, address, quiet_s=quiet_s, is_single=is_single, within_ms=within_ms, tls=tls
+            path,
+            address,
+            quiet_s=quiet_s,
+            is_single=is_single,
+            within_ms=within_ms,
+            tls=tls,
+            cluster_id=cluster_id,
         )
         speaks: asyncio.Protocol = stream
         if tls is not None:
@@ -448,7 +458,13 @@ def _unreached(error: Exception) -> Status:
 
 
 async def ask(
-    address: str, path: str, request: bytes, *, timeout_s: float, tls: TLS | None = None
+    address: str,
+    path: str,
+    request: bytes,
+    *,
+    timeout_s: float,
+    tls: TLS | None = None,
+    cluster_id: bytes = b"",
 ) -> bytes:
     """Return the answer of a method that takes one message and gives one.
 
@@ -467,6 +483,7 @@ async def ask(
                 is_single=False,
                 within_ms=max(1, int(1000 * timeout_s)),
                 tls=tls,
+                cluster_id=cluster_id,
             )
             try:
                 await stream.write(request)

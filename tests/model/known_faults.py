@@ -11,7 +11,6 @@ KNOWN_FAULTS = {
     "restore-applies-default-ttl": "A restore gives the keyspace's TTL to values that had none.",
     "restore-cannot-resume": "An interrupted restore cannot be run again: the keyspace is in use.",
     "backup-fails-on-drop": "A backup of all keyspaces fails if one is dropped meanwhile.",
-    "counter-survives-drop": "A client adds its old total to a counter in a recreated keyspace.",
     "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
     "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
 }

@@ -16,6 +16,7 @@ from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2, stream
 from kvproto.expiry import NEVER
 from kvproto.status import Code, StreamEnded, Unanswered
+from kvproto.tls import usual
 
 _METHOD = "/kvnode.v1.KV/Increment"
 
@@ -32,13 +33,21 @@ def incr(arguments: Arguments) -> int:
         request.key = arguments.key
     else:
         request.entry.collection, request.entry.key = arguments.collection, arguments.key
-    addresses = [member.address for member in target.topology(arguments).members]
+    topology = target.topology(arguments)
+    addresses = [member.address for member in topology.members]
     data, refusal = request.SerializeToString(), target.nobody(addresses, arguments)
     for address, status in ask.statuses(addresses).items():
         if isinstance(status, str):
             continue  # it is not there
         try:
-            asked = stream.ask(address, _METHOD, data, timeout_s=arguments.timeout)
+            asked = stream.ask(
+                address,
+                _METHOD,
+                data,
+                timeout_s=arguments.timeout,
+                tls=usual(),
+                cluster_id=topology.cluster_id,
+            )
             print(kv_pb2.IncrementResponse.FromString(asyncio.run(asked)).value)
         except StreamEnded as ended:
             refusal = _refusal(ended)

@@ -64,6 +64,7 @@ class ClusterService:
         """Return the gRPC handlers."""
         return handlers(
             "kvnode.v1.Cluster",
+            cluster_id=lambda: self._node.topology.cluster_id,
             unary={
                 "GetTopology": self._get_topology,
                 "GetStatus": self._get_status,

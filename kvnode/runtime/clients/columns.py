@@ -31,7 +31,7 @@ DIGESTS: tuple[tuple[str, Any], ...] = (
 PUTS: tuple[tuple[str, Any], ...] = (
     ("key", None), ("keyspace", 0), ("value", b""), ("context", b""), ("write_id", b""),
     ("timestamp", 0), ("expires_ms", 0), ("w", 0), ("timeout_ms", 0), ("flags", 0),
-    ("collection", b""),
+    ("collection", b""), ("generation", 0),
 )  # fmt: skip
 
 

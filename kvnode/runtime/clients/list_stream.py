@@ -19,7 +19,7 @@ from kvnode.runtime.clients.rights.permits import list_for_caller
 from kvnode.runtime.clients.unary import parse
 from kvnode.runtime.clients.validation import Refused, Validator, encode_failure
 from kvnode.runtime.clock import now_us
-from kvnode.runtime.grpc_wire import Stream
+from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
 from kvproto.traces import unpack
@@ -106,6 +106,8 @@ class ListStreams:
     async def _page_or_failure(self, asked: kv_pb2.ListRequest) -> tuple[kv_pb2.ListResponse, int]:
         """Return an answer, and the code of its failure; 0: it is a page."""
         try:
+            if asked.cluster_id not in (b"", self._validator.topology.cluster_id):
+                raise Refused(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
             if why := self._why_closed():
                 raise Refused(why, ErrorCode.UNAVAILABLE)
             request = list_for_caller(self._validator, asked, asked.timeout_ms)

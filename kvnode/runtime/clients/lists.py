@@ -160,6 +160,7 @@ def writes_of(
             flags = kv_pb2.PUT_EXPLICIT if len(live) > 1 or one.is_deleted else 0
             flags |= kv_pb2.PUT_DELETE if one.is_deleted else 0
             puts.flags.append(flags | (kv_pb2.IN_COLLECTION if entry.collection else 0))
+    puts.generation.extend([request.generation] * len(puts.id))
     puts.timeout_ms.extend([timeout_ms] * len(puts.id))
     writes, failures = validator.decode_puts(puts, [request.keyspace] if request.keyspace else [])
     if failures:

@@ -112,7 +112,12 @@ class ClientService:
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the gRPC handlers."""
-        return handlers(SERVICE, unary=self._unary.methods(), streams=self.streams)
+        return handlers(
+            SERVICE,
+            unary=self._unary.methods(),
+            streams=self.streams,
+            cluster_id=lambda: self.validator.topology.cluster_id,
+        )
 
     @property
     def why_closed(self) -> str:

@@ -149,9 +149,12 @@ class Validator:
         until_us = self._deadlines(columns.timeout_ms)
         for (
             op_id, key, space, value, context, wid, stamp, expires, w, timeout, flags, collection,
+            generation,
         ) in rows:  # fmt: skip
             expiry = requested_expiry(expires) if is_forwarded else expires
             try:
+                if generation:
+                    _check_generation(spaces[space], generation)
                 puts.append(
                     self._put(
                         op_id, spaces[space], key, collection,
@@ -225,6 +228,8 @@ class Validator:
         columns.timestamp.extend([put.timestamp for put in puts])
         columns.expires_ms.extend([_forwarded_expiry(put) for put in puts])
         columns.w.extend([put.w for put in puts])
+        if any(put.is_increment for put in puts):  # a writer's total is valid in one generation
+            columns.generation.extend([put.keyspace.life + 1 for put in puts])
 
     def _get(
         self, op_id: int, space: Keyspace, key: bytes, collection: bytes, context: bytes,
@@ -397,6 +402,13 @@ def _storage_key(space: Keyspace, key: bytes, collection: bytes, flags: int) -> 
         limit = f"{KEY_BYTES_MAX:,} bytes"
         raise Refused(f"a collection and the key in it must be at most {limit}, got {size:,}")
     return encode_key(space.name, collection, key, life=space.life)
+
+
+def _check_generation(keyspace: Keyspace, generation: int) -> None:
+    """Raises: Refused, if a write is meant for another keyspace of the same name."""
+    if generation != keyspace.life + 1:
+        text = f"keyspace {keyspace.name!r} was dropped and created again since this write began"
+        raise Refused(text, ErrorCode.UNKNOWN_KEYSPACE)
 
 
 def _check_numbers(name: str, asked: int, keyspace: Keyspace, flags: int) -> None:

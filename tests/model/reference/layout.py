@@ -61,8 +61,6 @@ class Layout:
         leaving: the member that is being removed.
         exports: the names of the export files.
         backup: the keyspaces in the latest backup.
-        counted: the pairs of client and keyspace in which the client has incremented a counter.
-        counted_before_drop: those pairs whose keyspace was dropped afterwards.
         has_mass_deletes: thousands of entries of a collection may be deleted or expired.
         recent_keys: the keys that the generator has chosen, so that later steps can reuse them.
     """
@@ -79,8 +77,6 @@ class Layout:
     claim: Claim | None = None
     exports: list[str] = field(default_factory=list)
     backup: dict[str, Settings] = field(default_factory=dict)
-    counted: set[tuple[str, str]] = field(default_factory=set)
-    counted_before_drop: set[tuple[str, str]] = field(default_factory=set)
     has_mass_deletes: bool = False
     recent_keys: list[dict[str, str]] = field(default_factory=list)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.model import clients, values
+from tests.model import values
 from tests.model.reference.counters import increment
 from tests.model.reference.versions import MISSING, Observation
 from tests.model.steps.base import KeyStep, draw_key, scenario, step
@@ -21,12 +21,6 @@ class Increment(KeyStep):
         by = rng.choice((1, 1, 7, 1_000, -3, 2**40))
         return cls(**draw_key(rng, layout, values.COUNTERS), by=by, ttl=values.draw_ttl(rng))
 
-    def is_possible(self, layout):
-        remembers = (self.client, self.keyspace) in layout.counted_before_drop
-        return super().is_possible(layout) and not (
-            remembers and layout.avoids("counter-survives-drop")
-        )
-
     def run(self, world):
         def call(db, timeout):
             if self.by < 0:
@@ -42,10 +36,6 @@ class Increment(KeyStep):
             increment(world.model, self.place, self.key_bytes, self.by, self.ttl, answer, attempt)
 
         world.caller.write(self.client, self.place, call, rule)
-
-    def update_layout(self, layout):
-        if self.client != clients.NEW:
-            layout.counted.add((self.client, self.keyspace))
 
 
 @step(per_round=3)

@@ -312,10 +312,6 @@ class Reconnect(Step):
     def run(self, world):
         world.clients.disconnect(self.client, keep_session=self.keeps_session)
 
-    def update_layout(self, layout):
-        for pairs in (layout.counted, layout.counted_before_drop):
-            pairs -= {pair for pair in pairs if pair[0] == self.client}
-
 
 @step()
 class Sleep(Step):

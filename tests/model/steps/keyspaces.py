@@ -189,7 +189,6 @@ class DropKeyspace(Step):
     def update_layout(self, layout):
         del layout.keyspaces[self.keyspace]
         layout.earlier.pop(self.keyspace, None)
-        layout.counted_before_drop |= {pair for pair in layout.counted if pair[1] == self.keyspace}
         if layout.claim is not None and layout.claim.covers_all:
             layout.backup.pop(self.keyspace, None)
 

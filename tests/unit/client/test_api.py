@@ -15,7 +15,6 @@ from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 from kvproto.token import partition_of, token
 from tests.unit.client.fakes import (
-    HOUR_MS,
     Break,
     FakeCluster,
     Hold,
@@ -179,7 +178,7 @@ def test_r_w_and_ttl_travel(db: kvclient.Client, cluster: FakeCluster) -> None:
     assert 15_000 < cluster.received[-1].timeout_ms < 30_000
     db.keyspace("brief").put("k", b"v")
     put = cluster.received[-1]
-    assert put.expires_ms == (put.timestamp >> 16) + HOUR_MS
+    assert put.expires_ms == 0  # the node applies the default TTL, which may have changed
 
 
 def test_a_stream_that_breaks_in_a_put_costs_a_retry_under_the_same_write_id(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from kvclient.errors import Unavailable, Uncertain
 from kvclient.operation import Operation
 from kvclient.retry import Code, Refusal
@@ -104,3 +106,41 @@ def test_closing_ends_increments_once_each(bench: Bench) -> None:
     assert sent.is_done
     assert waiting.is_done
     bench.engine._check()
+
+
+def set_generation(bench: Bench, generation: int) -> None:
+    router = bench.engine.router
+    known = router.topology
+    router.topology = replace(known, epoch=known.epoch + 1, generations={"default": generation})
+
+
+def test_a_total_is_not_carried_into_a_recreated_keyspace(bench: Bench) -> None:
+    set_generation(bench, 1)
+    add(bench, 50)
+    answer(bench, leaving(bench))
+    set_generation(bench, 7)
+    add(bench, 1)
+    carrier = leaving(bench)
+    assert (carrier.value, carrier.generation) == (b"1", 7)
+
+
+def test_increments_refused_for_a_dropped_keyspace_count_once_in_the_new_one(bench: Bench) -> None:
+    set_generation(bench, 1)
+    add(bench, 50)
+    answer(bench, leaving(bench))
+    sent, stale, queued = add(bench, 1), leaving(bench), add(bench, 2)
+    set_generation(bench, 7)  # the topology arrives with the refusal
+    accepted = []
+    carriers = [stale]
+    while carriers:
+        for carrier in carriers:
+            if carrier.generation == 7:
+                accepted.append(carrier.value)
+                answer(bench, carrier)
+            else:
+                del bench.lanes[0].unanswered[carrier.id]
+                refusal = Refusal(Code.UNKNOWN_KEYSPACE, "dropped")
+                bench.engine.on_refusal(bench.lanes[0], carrier, refusal, bench.now)
+        carriers = bench.lanes[0].take()
+    assert accepted == [b"1", b"3"]
+    assert [(each.is_done, each.error) for each in (sent, queued)] == [(True, None)] * 2

@@ -32,7 +32,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     answers: dict[str, Any] = {}
     asked: list[kv_pb2.IncrementRequest] = []
 
-    async def answer(address: str, path: str, request: bytes, *, timeout_s: float) -> bytes:
+    async def answer(address: str, path: str, request: bytes, **_: object) -> bytes:
         asked.append(kv_pb2.IncrementRequest.FromString(request))
         said = answers.pop(address)
         if isinstance(said, Exception):

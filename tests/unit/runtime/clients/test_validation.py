@@ -356,3 +356,20 @@ def test_parts_and_cards_never_expire_whichever_client_writes_them(expires_ms) -
     columns = puts(4, key=keys, expires_ms=[expires_ms] * 4)
     found, _ = validator(WIDE).decode_puts(columns, ["mortal"])
     assert [bool(one.expires_ms) for one in found] == [True, False, False, False]
+
+
+def test_a_write_for_another_generation_of_its_keyspace_is_refused() -> None:
+    known = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
+    found, failures = known.decode_puts(puts(4, generation=[0, 1, 2, 3]), [])
+    assert [one.id for one in found] == [1, 3]
+    assert {(one.code, one.outcome) for one in failures} == {
+        (ErrorCode.UNKNOWN_KEYSPACE, Outcome.NOT_APPLIED)
+    }
+
+
+def test_a_forwarded_increment_is_refused_in_a_recreated_keyspace() -> None:
+    message = peer_pb2.Forwards()
+    validator().encode_puts(message, [put(value=b"51", is_increment=True)])
+    recreated = validator(topology(keyspaces=[Keyspace(name="default", life=1)]))
+    found, (failure,) = recreated.decode_puts(message.puts, ["default"], is_forwarded=True)
+    assert (found, failure.code) == ([], ErrorCode.UNKNOWN_KEYSPACE)
