@@ -43,9 +43,10 @@ def ask_all(
     *,
     timeout_s: float = ANSWER_S,
     tls: TLS | None = None,
+    cluster_id: bytes = b"",
 ) -> dict[str, _Answer | str]:
     """Call `method` of /kvnode.v1.Cluster at all addresses at once; `tls` is what they are shown,
-    if not what is usual.
+    if not what is usual. With `cluster_id`, a node of another cluster counts as REFUSED.
 
     Returns: for each address the answer, or why there is none: SILENT, REFUSED or the error's text.
 
@@ -56,7 +57,11 @@ def ask_all(
 
     async def said(address: str) -> _Answer | str:
         try:
-            return parse(await ask(address, path, data, timeout_s=timeout_s, tls=shown))
+            return parse(
+                await ask(
+                    address, path, data, timeout_s=timeout_s, tls=shown, cluster_id=cluster_id
+                )
+            )
         except StreamEnded as ended:
             if ended.status.code in _STRANGE:
                 strangers.append(f"{address}: {ended}")

@@ -208,5 +208,8 @@ def test_a_client_writes_nothing_into_another_cluster_that_has_taken_the_ports(
         with pytest.raises(kvclient.Unavailable, match="this node is of another cluster") as caught:
             client.put("k", b"lost")
         assert caught.value.outcome == "not applied"
+        with pytest.raises(kvclient.Unavailable, match="belongs to another cluster"):
+            list(client.keys(timeout=1))
+        assert client.status() == {"n1": None}
     with nodes.client() as stranger:
         assert stranger.get("k") is None

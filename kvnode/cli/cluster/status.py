@@ -200,6 +200,8 @@ def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
     nodes = []
     for member in known.members:
         said = answers[member.address]
+        if isinstance(said, kv_pb2.Status) and said.cluster_id not in (b"", known.cluster_id):
+            said = ask.REFUSED  # a node of another cluster has the member's address
         status = said if isinstance(said, kv_pb2.Status) else None
         state = "down" if said == ask.REFUSED else judged(said, STARTING_S)
         pid, why = (status.pid, status.why) if status else (None, "")

@@ -27,7 +27,7 @@ def conflicts(arguments: Arguments) -> int:
     request = kv_pb2.ListConflictsRequest(
         keyspace=arguments.keyspace or "", limit=arguments.limit, state=arguments.state or ""
     )
-    pages, silent = _pages(members, request)
+    pages, silent = _pages(members, request, known.cluster_id)
     listed = merged_conflicts(pages)
     opened = [one for one in listed if one.is_open]
     settled = [one for one in listed if not one.is_open]
@@ -45,7 +45,7 @@ def conflicts(arguments: Arguments) -> int:
 
 
 def _pages(
-    members: dict[str, str], request: kv_pb2.ListConflictsRequest
+    members: dict[str, str], request: kv_pb2.ListConflictsRequest, cluster_id: bytes
 ) -> tuple[list[list[kv_pb2.Conflict]], list[str]]:
     """Return what each node lists, up to about the limit of each state, and who did not answer."""
     found: dict[str, list[kv_pb2.Conflict]] = {address: [] for address in members}
@@ -54,7 +54,7 @@ def _pages(
     while after:
         asked, after = after, {}
         for address, start in asked.items():
-            page = _page(address, request, start)
+            page = _page(address, request, start, cluster_id)
             if isinstance(page, str):
                 silent.append(members[address])
                 continue
@@ -65,13 +65,13 @@ def _pages(
 
 
 def _page(
-    address: str, asked: kv_pb2.ListConflictsRequest, start: bytes
+    address: str, asked: kv_pb2.ListConflictsRequest, start: bytes, cluster_id: bytes
 ) -> kv_pb2.ListConflictsResponse | str:
     request = kv_pb2.ListConflictsRequest()
     request.CopyFrom(asked)
     request.after = start
     parse = kv_pb2.ListConflictsResponse.FromString
-    return ask.ask_all([address], "ListConflicts", request, parse)[address]
+    return ask.ask_all([address], "ListConflicts", request, parse, cluster_id=cluster_id)[address]
 
 
 def _open_rows(conflict: Conflict) -> list[list[str]]:

@@ -31,7 +31,7 @@ def why_not_reaped(arguments: Arguments) -> int:
     members = {member.address: member.id for member in known.members}
     request = kv_pb2.WhyNotReapedRequest(keyspace=arguments.keyspace, key=arguments.key)
     parse = kv_pb2.WhyNotReapedResponse.FromString
-    answers = ask.ask_all(members, "WhyNotReaped", request, parse)
+    answers = ask.ask_all(members, "WhyNotReaped", request, parse, cluster_id=known.cluster_id)
     said = {members[at]: one for at, one in answers.items() if not isinstance(one, str)}
     for one in answers.values():
         if isinstance(one, str) and one.startswith(("NOT_FOUND", "INVALID_ARGUMENT")):

@@ -104,18 +104,23 @@ def repair(arguments: Arguments) -> int:
             raise UsageError(f"--partition: this cluster has 0 to {known.partitions - 1:,}")
     members = {member.address: member.id for member in known.members}
     if arguments.cancel:
-        return _cancel(members)
+        return _cancel(known.cluster_id, members)
     began = time.monotonic()
     start = kv_pb2.StartRepairRequest(partitions=sorted(set(arguments.partition)))
-    answers = _ask(members, "GetRepair" if arguments.watch else "StartRepair", start)
+    answers = _ask(
+        known.cluster_id, members, "GetRepair" if arguments.watch else "StartRepair", start
+    )
     if arguments.watch and all(one is None or one.state == "none" for one in answers.values()):
         raise CommandError("no repair is going on: `kvnode repair` begins one")
     with _shown(len(View.of(answers).lines)) as show:
-        view = _watched(members, answers, show, None if arguments.watch else start)
+        view = _watched(
+            known.cluster_id, members, answers, show, None if arguments.watch else start
+        )
     return _end(view, time.monotonic() - began, arguments)
 
 
 def _watched(
+    cluster_id: bytes,
     members: dict[str, str],
     answers: Answers,
     show: Show,
@@ -134,12 +139,12 @@ def _watched(
             return view
         time.sleep(POLL_S)
         if start and fresh:
-            _ask({address: members[address] for address in fresh}, "StartRepair", start)
-        answers = _ask(members, "GetRepair", kv_pb2.GetRepairRequest())
+            _ask(cluster_id, {address: members[address] for address in fresh}, "StartRepair", start)
+        answers = _ask(cluster_id, members, "GetRepair", kv_pb2.GetRepairRequest())
 
 
-def _cancel(members: dict[str, str]) -> int:
-    answers = _ask(members, "CancelRepair", kv_pb2.CancelRepairRequest())
+def _cancel(cluster_id: bytes, members: dict[str, str]) -> int:
+    answers = _ask(cluster_id, members, "CancelRepair", kv_pb2.CancelRepairRequest())
     view = View.of(answers)
     broken = [node for node, state in view.states.items() if state == "cancelled"]
     if not broken:
@@ -151,8 +156,8 @@ def _cancel(members: dict[str, str]) -> int:
     return 0
 
 
-def _ask(members: dict[str, str], method: str, request: _Message) -> Answers:
-    answers = ask.ask_all(members, method, request, kv_pb2.Repair.FromString)
+def _ask(cluster_id: bytes, members: dict[str, str], method: str, request: _Message) -> Answers:
+    answers = ask.ask_all(members, method, request, kv_pb2.Repair.FromString, cluster_id=cluster_id)
     said = {members[address]: answer for address, answer in answers.items()}
     return {node: None if isinstance(one, str) else one for node, one in said.items()}
 

@@ -10,7 +10,7 @@ Tests: tests/unit/core/quorum/test_coordinator.py; as whole clusters: tests/sim/
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import assert_never
 
@@ -230,6 +230,10 @@ class Coordinator:
         for op in self._ops.table.values():
             if isinstance(op, WriteOp):
                 self._writes.on_back(op, node)
+
+    def watch_touches(self, watcher: Callable[[StorageKey, bytes], None]) -> None:
+        """Call `watcher` with the key and each value of every touch that this node coordinates."""
+        self._writes.counters.on_touch = watcher
 
     def on_able_to_count(self, node: NodeNumber, *, is_able: bool) -> None:
         """A node has told whether it knows of counters."""

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from kvnode.core.bounds import COUNTER_GONE_MS, COUNTER_WRITERS_KEPT
+from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientGet,
     ClientPut,
@@ -56,7 +57,7 @@ Read = Callable[[ClientGet, Then], None]
 class Counters:
     """The questions of one node."""
 
-    __slots__ = ("_folds_at", "_forwards", "_ops", "_read", "_replica", "unable")
+    __slots__ = ("_folds_at", "_forwards", "_ops", "_read", "_replica", "on_touch", "unable")
 
     def __init__(
         self, ops: Operations, forwards: Forwards, replica: Replica, *, read: Read
@@ -68,6 +69,8 @@ class Counters:
         self._folds_at = Instant(0)
         self.unable: set[NodeNumber] = set()
         """Members that have told that they know of no counters."""
+        self.on_touch: Callable[[StorageKey, bytes], None] = lambda _key, _value: None
+        """Called with each value that is about to be touched."""
 
     def why_refused(self) -> str:
         """Return why nothing may be counted, or touched, at present; empty: it may. A node of a
@@ -113,6 +116,8 @@ class Counters:
         elif is_absence(found, self._ops.wall_ms):
             self._ops.answer(origin, PutResult(request.id, b"", (), 0, number=b"0"))
         else:
+            for version in found.versions:
+                self.on_touch(request.key, version.value)
             self._forwards.send_on(origin, request._replace(found=found), self._replica.number)
 
     def _fold(

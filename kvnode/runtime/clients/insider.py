@@ -15,6 +15,7 @@ from kvnode.runtime.clients.unary import Host, UnaryCall
 from kvnode.runtime.clients.validation import Refused, Validator
 from kvnode.runtime.clock import wall_ms
 from kvproto import kv_pb2
+from kvproto.expiry import NEVER, stored_expiry
 
 _TIMEOUT_MS = 5_000
 _UNSURE = (kv_pb2.PROVISIONAL, kv_pb2.STAND_INS)
@@ -38,18 +39,23 @@ class Insider:
         `r`: how many owners must say so, in whose place nobody may stand in; 0: what is usual in
         the keyspace. Raises: NotDone.
         """
-        request = kv_pb2.GetRequest(keyspace=keyspace, key=key, r=r)
-        try:
-            get = self._validator.get(1, request, _TIMEOUT_MS)
-        except Refused as exc:
-            raise NotDone(str(exc)) from exc
-        result = await self._run(ClientOps(SessionId(0), (get,), ()), len(key))
-        assert isinstance(result, GetResult)
+        result = await self._read(kv_pb2.GetRequest(keyspace=keyspace, key=key, r=r))
         if r and result.confidence in _UNSURE:
             raise NotDone(f"fewer than {r} owners have said what they hold")
         if result.detail is None or not result.detail.siblings:
             return () if result.value is None else (result.value,)
         return tuple(one.value for one in result.detail.siblings if not one.is_tombstone)
+
+    async def expires(self, keyspace: str, key: bytes) -> bool:
+        """Return whether a key has a value with an expiry. Raises: NotDone."""
+        result = await self._read(kv_pb2.GetRequest(keyspace=keyspace, key=key, explain=True))
+        siblings = result.detail.siblings if result.detail else ()
+        return any(stored_expiry(one.expires_ms) for one in siblings if not one.is_tombstone)
+
+    async def remove_expiry(self, keyspace: str, key: bytes) -> None:
+        """Touch a key so that its value never expires. Raises: NotDone."""
+        request = kv_pb2.PutRequest(keyspace=keyspace, key=key, ttl_ms=NEVER)
+        await self._write(request, is_touch=True)
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
         """Set a key. Raises: NotDone."""
@@ -59,7 +65,18 @@ class Insider:
         """Delete a key. Raises: NotDone."""
         await self._write(kv_pb2.DeleteRequest(keyspace=keyspace, key=key))
 
-    async def _write(self, request: kv_pb2.PutRequest | kv_pb2.DeleteRequest) -> None:
+    async def _read(self, request: kv_pb2.GetRequest) -> GetResult:
+        try:
+            get = self._validator.get(1, request, _TIMEOUT_MS)
+        except Refused as exc:
+            raise NotDone(str(exc)) from exc
+        result = await self._run(ClientOps(SessionId(0), (get,), ()), len(request.key))
+        assert isinstance(result, GetResult)
+        return result
+
+    async def _write(
+        self, request: kv_pb2.PutRequest | kv_pb2.DeleteRequest, *, is_touch: bool = False
+    ) -> None:
         now_ms = wall_ms()
         try:
             put = self._validator.put(
@@ -72,6 +89,7 @@ class Insider:
             )
         except Refused as exc:
             raise NotDone(str(exc)) from exc
+        put = put._replace(is_touch=is_touch)
         await self._run(ClientOps(SessionId(0), (), (put,)), request.ByteSize())
 
     async def _run(self, ops: ClientOps, size: int) -> Result:

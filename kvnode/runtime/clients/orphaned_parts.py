@@ -7,6 +7,9 @@ is a card (kvproto.parts) that says whose they are, and each pass of the scrub c
     not named                     -> the card says since when
     not named for long enough     -> the parts go, then the card
 
+Versions up to 0.2.0 stored parts with the keyspace's TTL. That expiry is removed in the background
+when the manifest is touched or the scrub reads it, so that the manifest cannot outlive its parts.
+
 Laws: parts are removed only if every owner of the value's key was asked, and none knew a value that
 names them, at two times with `KEEP_MS` between them and at every pass in between; one node
 acts for a card, as long as it is reached; a manifest of an older version, which made no cards, gets
@@ -72,6 +75,12 @@ class Store(Protocol):
     async def delete(self, keyspace: str, key: bytes) -> None:
         """Delete a key."""
 
+    async def expires(self, keyspace: str, key: bytes) -> bool:
+        """Return whether a key has a value with an expiry."""
+
+    async def remove_expiry(self, keyspace: str, key: bytes) -> None:
+        """Make a key's value permanent."""
+
 
 class _Seen(NamedTuple):
     """A card, or a manifest, that the scrub came by."""
@@ -118,6 +127,13 @@ class Leftovers:
             if not entry and (is_manifest or is_card_key(key)) and self._is_mine(name):
                 self._waiting.put_nowait(_Seen(keyspace, key))  # collections hold nothing in parts
 
+    def note_touch(self, name: StorageKey, value: bytes) -> None:
+        """This node coordinates a touch of a value."""
+        if value.startswith(MANIFEST_MARK) and self._accepts_work():
+            keyspace, key, entry = decode_key(name)
+            if not entry:
+                self._waiting.put_nowait(_Seen(keyspace, key))
+
     def _accepts_work(self) -> bool:
         return not (self._waiting.full() or self._is_paused())
 
@@ -132,6 +148,7 @@ class Leftovers:
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
         node.integrity.scrub.on_sound = made.note
+        node.coordinator.watch_touches(made.note_touch)
         return made
 
     async def run(self) -> None:
@@ -181,15 +198,27 @@ class Leftovers:
         log.info("leftovers_removed parts=%d", card.count)
 
     async def _adopt(self, seen: _Seen) -> None:
-        """Make a card for a manifest that has none."""
+        """Make a card for a manifest that has none, and remove the expiry of its parts."""
         for manifest in _manifests(await self._store.get(seen.keyspace, seen.key)):
             name = manifest.card(seen.key)
-            first = next(manifest.keys(seen.key))
-            if not await self._store.get(seen.keyspace, name) and await self._store.get(
-                seen.keyspace, first
-            ):
+            first = next(manifest.keys(seen.key), None)
+            if await self._store.get(seen.keyspace, name):
+                await self._keep_parts(seen, manifest, last=name)
+            elif first is not None and await self._store.get(seen.keyspace, first):
+                await self._keep_parts(seen, manifest, last=first)
                 card = Card(count=manifest.count, key=seen.key)
                 await self._store.put(seen.keyspace, name, card.encoded())
+
+    async def _keep_parts(self, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
+        """Remove the expiry of all parts if the key `last` has one.
+
+        That key is changed after all others, so that an interrupted attempt is repeated.
+        """
+        if await self._store.expires(seen.keyspace, last):
+            for part in manifest.keys(seen.key):
+                if part != last:
+                    await self._store.remove_expiry(seen.keyspace, part)
+            await self._store.remove_expiry(seen.keyspace, last)
 
 
 def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:

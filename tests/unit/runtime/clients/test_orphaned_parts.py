@@ -28,6 +28,7 @@ class Memory:
     def __init__(self, runner: asyncio.Runner) -> None:
         self._run = runner.run
         self.values: dict[bytes, tuple[bytes, ...]] = {}
+        self.expiring: set[bytes] = set()
         self.now_ms = 1_000_000
         self.is_mine = True
         self.silent = False
@@ -52,6 +53,12 @@ class Memory:
 
     async def delete(self, keyspace: str, key: bytes) -> None:
         self.values.pop(key, None)
+
+    async def expires(self, keyspace: str, key: bytes) -> bool:
+        return key in self.expiring
+
+    async def remove_expiry(self, keyspace: str, key: bytes) -> None:
+        self.expiring.discard(key)
 
     def load(self, key: bytes, value: bytes, *, has_card: bool = True) -> Manifest:
         """Store a value in parts of three bytes."""
@@ -236,3 +243,13 @@ def test_an_exception_while_collecting_parts_is_a_failure_of_the_cleanup_job(sto
     with pytest.raises(JobFailed) as failed:
         store._run(store.leftovers.run())
     assert failed.value.job is JobName.CLEANUP
+
+
+@pytest.mark.parametrize("has_card", [True, False])
+def test_a_touch_removes_the_expiry_that_an_older_version_gave_to_parts(store, has_card) -> None:
+    manifest = store.load(b"k", b"0123456789", has_card=has_card)
+    store.expiring = set(store.values)
+    store.is_mine = False  # the scrub of this node leaves the value to another one
+    store.leftovers.note_touch(encode_key("default", b"k"), manifest.encoded())
+    store.scrub()
+    assert store.expiring == {b"k"}
