@@ -82,7 +82,7 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
     began = time.monotonic()
     tally = Imported()
     try:
-        with progress("imported", files=count, noun="keys") as shown:
+        with progress("imported", files=count, noun="rows") as shown:
             asyncio.run(_through(arguments, addresses, file, tally, shown))
     except BaseException:
         _tell(tally, began)
