@@ -7,16 +7,19 @@ import time
 
 import pytest
 
+from tests.model.reference.layout import Layout
 from tests.model.replay import parse_steps
 from tests.model.runner import Runner
-from tests.model.steps.keys import Put
+from tests.model.steps.base import STEP_TYPES
+from tests.model.steps.keys import Put, PutMany
 from tests.support.scale import is_soak, lasting
 
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
 pytestmark = pytest.mark.timeout(3_600)
 
-QUICK_SEED = 15
-SLOW_SEEDS = (29, 52)
+QUICK_SEED = 9
+QUICK_COLLECTION = 3_000
+SLOW_SEEDS = (15, 48)
 
 
 def check(runner, steps, folder, name):
@@ -25,16 +28,39 @@ def check(runner, steps, folder, name):
         pytest.fail(f"{name}: {runner.report(result, folder)}", pytrace=False)
 
 
+def needs_anti_entropy(steps):
+    """Return whether only anti-entropy can repair the large collection after the kill.
+
+    That is so if every member is a replica: the killed node misses writes, and no hints are kept.
+    """
+    layout = Layout(Runner().avoided)
+    for step in steps:
+        if isinstance(step, PutMany) and step.count == QUICK_COLLECTION:
+            return layout.keyspaces[step.keyspace].n == len(layout.members)
+        step.update_layout(layout)
+    return False
+
+
+def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
+    """A new kind of step changes every sequence. If this fails, choose another QUICK_SEED."""
+    steps = Runner().steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
+    assert {type(step).__name__ for step in steps} == set(STEP_TYPES)
+    assert needs_anti_entropy(steps)
+
+
 def test_one_round_of_all_steps_agrees_with_the_model(tmp_path):
     runner = Runner(shrink_s=60)
-    check(runner, runner.steps_of(QUICK_SEED, collection_max=3_000), tmp_path, f"seed {QUICK_SEED}")
+    steps = runner.steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
+    check(runner, steps, tmp_path, f"seed {QUICK_SEED}")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fixed", SLOW_SEEDS)
 def test_further_fixed_seeds_agree_with_the_model(tmp_path, fixed):
     runner = Runner()
-    check(runner, runner.steps_of(fixed), tmp_path, f"seed {fixed}")
+    check(
+        runner, runner.steps_of(fixed, collection_max=QUICK_COLLECTION), tmp_path, f"seed {fixed}"
+    )
 
 
 @pytest.mark.slow

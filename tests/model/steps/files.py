@@ -21,6 +21,8 @@ from tests.model.steps.keys import Get, Sleep, Touch
 from tests.model.steps.keyspaces import CreateKeyspace, DropKeyspace
 
 _FILE_PREFIX = "file/"
+_LOADED_TTL_S = 12
+"""Long enough for a busy machine to load a file and touch it."""
 _FILE_SIZES = (0, 100, 200_000, 524_288, 524_289, 700_000, 5_000_000)
 
 
@@ -213,11 +215,11 @@ def renewed_large_value(rng, layout):
         return None
     file = {"keyspace": "brief", "key": values.FILES[0]}
     return [
-        CreateKeyspace(keyspace="brief", settings={"ttl": 2 * values.SHORT_TTL_S}),
+        CreateKeyspace(keyspace="brief", settings={"ttl": _LOADED_TTL_S}),
         Load(keyspace="brief", tag=values.draw_tag(rng), sizes=[700_000]),
         FinishCommand(),
         Touch(**file, ttl=3_600),
-        Sleep(seconds=2 * values.SHORT_TTL_S),
+        Sleep(seconds=_LOADED_TTL_S),
         Get(**file),
         DropKeyspace(keyspace="brief"),
     ]
