@@ -14,7 +14,7 @@ import pytest
 
 from kvnode.core.jobs.failures import JobName
 from tests.support.buggy_node import BAD_REPAIR, INVALID_SCAN, PROGRAM, bugs_of
-from tests.support.nodes import until
+from tests.support.nodes import finished, until
 
 DATA = {f"key{number}": b"value %d" % number for number in range(500)}
 
@@ -99,6 +99,15 @@ def test_every_node_keeps_its_data_and_serves_when_a_job_fails_on_all_of_them(no
         assert nodes.status(name).records >= len(DATA)
 
 
+@pytest.mark.slow
+def test_the_restart_after_a_failure_ignores_an_unfinished_edit_of_cluster_toml(nodes):
+    with (nodes.local.directory / "cluster.toml").open("a") as file:
+        file.write("\n[limits]\nhint_rat = 5\n")
+    with writing(nodes):
+        plant(nodes, JobName.CLEANUP)
+        wait_for_failure(nodes, JobName.CLEANUP)
+
+
 def test_a_failed_job_is_named_in_the_log_the_metrics_the_status_and_the_web_ui(nodes):
     with writing(nodes):
         plant(nodes, JobName.REAPING)
@@ -111,6 +120,8 @@ def test_a_failed_job_is_named_in_the_log_the_metrics_the_status_and_the_web_ui(
     _, metrics = nodes.page("n1", "/metrics")
     assert re.search(r'kvnode_background_job_failures{task="reaping"} [1-9]', metrics)
     assert 'kvnode_background_job_failures{task="handoff"} 0.0' in metrics
+
+    assert nodes.metric("n1", "alarms") >= 1
 
     status, text = nodes.run("status")
     assert status == 0
@@ -134,7 +145,7 @@ def test_the_pause_grows_while_a_job_keeps_failing_and_an_operators_restart_ends
             until(lambda name=name: len(logged_pauses(nodes, name, JobName.HANDOFF)) >= 2)
         remove(nodes, JobName.HANDOFF)
     pauses = [logged_pauses(nodes, name, JobName.HANDOFF)[:2] for name in nodes.ids]
-    assert pauses == [[10, 40], [11, 46], [13, 53]]
+    assert pauses == [[10, 40], [20, 50], [30, 60]]
 
     nodes.stop("n1")
     nodes.start("n1")
@@ -162,3 +173,16 @@ def test_anti_entropy_resumes_and_repairs_a_replica_once_its_bug_is_gone(nodes, 
     assert len({nodes.status(name).records for name in nodes.ids}) == 1
     assert nodes.local.pids() == pids
     assert_readable(nodes, missed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["repair", "wait-converged"])
+def test_a_command_that_waits_for_a_paused_job_names_it(nodes, command):
+    nodes.kill("n3")
+    with nodes.client() as db:
+        db.put("missed", b"x")
+    plant(nodes, JobName.ANTI_ENTROPY)
+    nodes.local.start(["n3"])
+    wait_for_failure(nodes, JobName.ANTI_ENTROPY)
+    with finished(nodes.command(command, "--data", str(nodes.local.directory))) as process:
+        assert any("Background job anti-entropy on n" in line for line in process.stdout)

@@ -17,6 +17,7 @@ import kvclient
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import description, target
+from kvnode.cli.job_warnings import warning_of_failed_jobs
 
 POLL_S = 0.25
 _MOST_POLL_S = 1.0
@@ -61,7 +62,7 @@ def await_all(client: kvclient.Client, arguments: Arguments) -> None:
         print("nothing moves")
         return
     found, pause_s = first, POLL_S
-    with _shown(first.copies) as tell:
+    with _shown(first.copies) as tell, warning_of_failed_jobs(arguments):
         while not found.is_over:
             tell(found)
             time.sleep(pause_s)

@@ -9,7 +9,6 @@ kvnode/cli/cluster/ring_picture.py.
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -19,7 +18,8 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
-from kvproto import failed_jobs, kv_pb2
+from kvnode.cli.job_warnings import JobWarnings
+from kvproto import kv_pb2
 
 STARTING_S = 10.0
 """A process this young that nobody answers for is starting; an older one is suspect."""
@@ -119,20 +119,8 @@ def status(arguments: Arguments) -> int:
             print(note)
         if moving and not moving.is_over:
             print(f"copies on their way to other nodes: {moving}")
-    for warning in job_warnings(nodes):
-        print(warning, file=sys.stderr)  # Also shown when the table goes to a pipe.
+    JobWarnings().show(node.status for node in nodes if node.status is not None)
     return 0
-
-
-def job_warnings(nodes: Sequence[Node]) -> list[str]:
-    """Return a line for each failed background job, followed by what to do."""
-    lines = [
-        failed_jobs.describe(node.id, failed)
-        for node in nodes
-        if node.status is not None
-        for failed in node.status.failed_jobs
-    ]
-    return [*lines, failed_jobs.ADVICE] if lines else []
 
 
 def _transfers(nodes: Sequence[Node]) -> Transfers | None:

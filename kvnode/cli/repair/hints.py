@@ -19,6 +19,7 @@ from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
+from kvnode.cli.job_warnings import warning_of_failed_jobs
 
 Ledgers = dict[str, tuple[kvclient.HintLedger, ...] | None]
 
@@ -101,7 +102,7 @@ def _ledger_json(each: kvclient.HintLedger) -> dict[str, object]:
 def wait(arguments: Arguments) -> int:
     """Wait until no hint is pending, nothing is unproven and all owners hold the same."""
     began = time.monotonic()
-    with target.client(arguments) as client, told() as tell:
+    with target.client(arguments) as client, told() as tell, warning_of_failed_jobs(arguments):
         client.wait_converged(arguments.timeout, watch=tell)
     print(f"converged in {terminal.seconds(time.monotonic() - began)}")
     return 0

@@ -20,6 +20,7 @@ from kvnode.cli import ask, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError, UsageError
+from kvnode.cli.job_warnings import warning_of_failed_jobs
 from kvproto import kv_pb2
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ def repair(arguments: Arguments) -> int:
     answers = _ask(members, "GetRepair" if arguments.watch else "StartRepair", start)
     if arguments.watch and all(one is None or one.state == "none" for one in answers.values()):
         raise CommandError("no repair is going on: `kvnode repair` begins one")
-    with _shown(len(View.of(answers).lines)) as show:
+    with _shown(len(View.of(answers).lines)) as show, warning_of_failed_jobs(arguments):
         view = _watched(members, answers, show, None if arguments.watch else start)
     return _end(view, time.monotonic() - began, arguments)
 

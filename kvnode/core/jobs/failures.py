@@ -16,6 +16,9 @@ from kvnode.core.messages import Instant
 FIRST_PAUSE_US = 10_000_000
 PAUSE_GROWTH = 4
 LONGEST_PAUSE_US = 3_600_000_000
+STAGGER_US = 10_000_000
+STAGGER_SLOTS = 8
+"""Neighbouring members retry this far apart, which is longer than a node takes to start."""
 PROBATION_US = 3_600_000_000
 """A job's failures are forgotten once it has run for this long without another one."""
 
@@ -58,7 +61,7 @@ JobFailures = Mapping[JobName, JobFailure]
 
 
 def after_failure(
-    previous: JobFailure | None, error: str, now: Instant, *, stagger: float
+    previous: JobFailure | None, error: str, now: Instant, *, position: int
 ) -> JobFailure:
     """Return a job's record after one more failure.
 
@@ -66,9 +69,10 @@ def after_failure(
         previous: The job's record so far, if it has one.
         error: A description of the exception.
         now: The monotonic time.
-        stagger: A number from 0 to 1 that differs between nodes. It lengthens the pause by up to
-            half, so that nodes which failed together do not retry, and restart, together.
+        position: The node's index among the members. It lengthens the pause, so that nodes which
+            failed together do not retry, and restart, together.
     """
     earlier = previous.failures if previous is not None and previous.is_recent(now) else 0
     pause_us: int = min(FIRST_PAUSE_US * PAUSE_GROWTH**earlier, LONGEST_PAUSE_US)
-    return JobFailure(earlier + 1, Instant(now + pause_us + int(pause_us * stagger / 2)), error)
+    stagger_us = position % STAGGER_SLOTS * STAGGER_US
+    return JobFailure(earlier + 1, Instant(now + pause_us + stagger_us), error)

@@ -32,8 +32,9 @@ def inherited_failures() -> JobFailures:
 def record_failure(node: Node, failed: JobFailed) -> None:
     """Log a job's failure, and arrange for the restarted process to pause the job."""
     now, cause = now_us(), failed.__cause__ or failed
+    position = sum(member.number < node.number for member in node.topology.members)
     failure = after_failure(
-        node.jobs.failures.get(failed.job), _describe(cause), now, stagger=_stagger(node)
+        node.jobs.failures.get(failed.job), _describe(cause), now, position=position
     )
     os.environ[_VARIABLE] = json.dumps({**node.jobs.failures, failed.job: failure})
     log.error(
@@ -51,9 +52,3 @@ def _describe(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     where = f" at {Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else ""
     return f"{type(error).__name__}{where}"
-
-
-def _stagger(node: Node) -> float:
-    """Return the node's position among the members, as a number from 0 to 1."""
-    members = node.topology.members
-    return sum(member.number < node.number for member in members) / len(members)

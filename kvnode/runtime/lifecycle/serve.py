@@ -34,11 +34,12 @@ from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey, ClusterKeyError
 from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
 from kvnode.runtime.lifecycle.faults import asked_for
+from kvnode.runtime.lifecycle.inherited_config import config_text, pass_on
 from kvnode.runtime.lifecycle.log_lines import shape_output
 from kvnode.runtime.lifecycle.logs import begin_logging
 from kvnode.runtime.lifecycle.signals import SIGNALS, end_later, interruptible
 from kvnode.runtime.lifecycle.systemd import keep_told
-from kvnode.runtime.settings.config import ClusterConfig, load
+from kvnode.runtime.settings.config import ClusterConfig, parse
 from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault, is_loopback
 from kvnode.storage.folder import DataFolder, FolderError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
@@ -89,7 +90,8 @@ def run(options: ServeOptions) -> int:
 
 def _run(options: ServeOptions) -> int:
     with interruptible():  # the operator's files may be pipes, whose reads can block forever
-        config = load(options.config)
+        text = config_text(options.config)
+        config = parse(text, str(options.config))
         birth = load_cluster_key(options.config.parent)
         listen = _listen_address(options, config)
         gate = _gate_of(options, config)
@@ -105,7 +107,7 @@ def _run(options: ServeOptions) -> int:
         shape_output(options.log)
         SIGNALS.reopen = file.reopenIfNeeded
         _warn(options, config, listen)
-        return _serve(options, config, birth, folder, listen, gate)
+        return _serve(options, config, birth, folder, listen, gate, text)
     finally:
         folder.close()
 
@@ -117,6 +119,7 @@ def _serve(
     folder: DataFolder,
     listen: str,
     gate: Gate | None,
+    text: str,
 ) -> int:
     os.environ.setdefault("GRPC_EXPERIMENTS", _GRPC_EXPERIMENTS)  # read when gRPC is loaded
     import uvloop  # noqa: PLC0415 (after the refusals, which should be quick)
@@ -151,7 +154,7 @@ def _serve(
     gc.freeze()  # modules and settings never die: keep the collector off them
     gc.enable()  # kvnode.cli.cluster.serve had it wait until here
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_until_told(server, folder))
+        return runner.run(_until_told(server, folder, text))
 
 
 def _open_more_files() -> None:
@@ -164,7 +167,7 @@ def _open_more_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-async def _until_told(server: object, folder: DataFolder) -> int:
+async def _until_told(server: object, folder: DataFolder, text: str) -> int:
     from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
     from kvnode.runtime.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415
@@ -185,13 +188,13 @@ async def _until_told(server: object, folder: DataFolder) -> int:
             raise root from None
         if is_damage(root):
             log.error("alarm store_is_damaged why=%s", " ".join(str(root).split()))
-            _begin_anew(partial(folder.ask_rebuild, str(root)))  # which rebuilds the store
+            _begin_anew(text, partial(folder.ask_rebuild, str(root)))  # which rebuilds the store
         elif isinstance(root, BeginAnew):
             log.info("begins_anew why=%s", root)
-            _begin_anew()
+            _begin_anew(text)
         elif isinstance(root, JobFailed):
             record_failure(server.node, root)
-            _begin_anew()
+            _begin_anew(text)
         elif isinstance(root, StorageFenced):
             note_failed_sync(folder.store_path, server.node.topology, str(root))
         log.critical("crashed", exc_info=exc)
@@ -207,14 +210,16 @@ def is_damage(exc: BaseException) -> bool:
     return isinstance(exc, StorageDamaged) or isinstance(exc.__cause__, StorageDamaged)
 
 
-def _begin_anew(note: Callable[[], None] = lambda: None) -> None:
+def _begin_anew(text: str, note: Callable[[], None] = lambda: None) -> None:
     """Replace this process by a new start of the same command, for which something is noted.
 
     Not within this process: nothing of the old life (threads, sockets, caches) is left to trust.
+    `text` is the content of cluster.toml, which the new start uses instead of reading the file.
     Returns only if even that is not possible.
     """
     try:
         note()
+        pass_on(text)
         logging.shutdown()
         for opened in list(Path("/dev/fd").iterdir()):
             if int(opened.name) > _STDERR:

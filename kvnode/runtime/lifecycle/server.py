@@ -110,7 +110,8 @@ class Server:
         self._listen = listen
         self._overrides = overrides
         self._watchdog = Watchdog(self._on_away, away_s=limits.silence_ms / 1_000)
-        self._alarms = 0
+        # Each job failure was logged as an alarm just before the process restarted itself.
+        self._alarms = sum(failure.failures for failure in node.jobs.failures.values())
         self._site = site
         self.readiness = site.readiness
         self._validator = (Validator if site.gate is None else Judge)(

@@ -185,6 +185,24 @@ def address_fault(address: str) -> str | None:
 # --- files ----------------------------------------------------------------------------------------
 
 
+def read_text(path: Path) -> str:
+    """Return the text of a configuration file. Raises: ConfigError."""
+    try:
+        raw = path.read_bytes()
+    except FileNotFoundError:
+        raise ConfigError(f"file not found: {path}") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
+    if raw[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in raw[:2]:
+        raise ConfigError(f"{path}: is UTF-16 text: save it as UTF-8")
+    try:
+        return raw.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = raw.count(b"\n", 0, error.start) + 1
+        column = error.start - raw.rfind(b"\n", 0, error.start)
+        raise ConfigError(f"{path}:{line}:{column}: not UTF-8 text") from error
+
+
 @dataclass(frozen=True, slots=True)
 class Source:
     """A parsed file, and the lines of its tables and keys."""
@@ -196,21 +214,7 @@ class Source:
     @classmethod
     def read(cls, path: Path) -> Source:
         """Read and parse a file. Raises: ConfigError."""
-        try:
-            raw = path.read_bytes()
-        except FileNotFoundError:
-            raise ConfigError(f"file not found: {path}") from None
-        except OSError as error:
-            raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
-        if raw[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in raw[:2]:
-            raise ConfigError(f"{path}: is UTF-16 text: save it as UTF-8")
-        try:
-            content = raw.decode("utf-8-sig")
-        except UnicodeDecodeError as error:
-            line = raw.count(b"\n", 0, error.start) + 1
-            column = error.start - raw.rfind(b"\n", 0, error.start)
-            raise ConfigError(f"{path}:{line}:{column}: not UTF-8 text") from error
-        return cls.parse(content, str(path))
+        return cls.parse(read_text(path), str(path))
 
     @classmethod
     def parse(cls, content: str, file: str) -> Source:

@@ -49,5 +49,5 @@ def test_what_was_acknowledged_before_a_sync_that_failed_is_in_doubt(
     folder = DataFolder.open(tmp_path, cluster_id="c", node_id="n1")
     folder.store_path.mkdir()
     with contextlib.closing(folder), pytest.raises(SystemExit, match="70"):
-        asyncio.run(_until_told(Failing(durability), folder))
+        asyncio.run(_until_told(Failing(durability), folder, ""))
     assert known_damage(folder.store_path) == told
