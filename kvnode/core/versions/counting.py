@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from kvnode.core.bounds import COUNTER_WRITER_MS
+from kvnode.core.bounds import COUNTER_WRITER_MS, EXPIRES_MS_MAX
 from kvnode.core.versions.counted import count_of, is_counter
 from kvnode.core.versions.counter import (
     Base,
@@ -186,7 +186,9 @@ def _gives_expiry(count: Count, request: Write) -> bool:
     A late attempt of an increment that is already counted does not: a put or a touch may have
     removed the expiry since.
     """
-    if not request.expires_ms or (count.base is not None and count.base.expires_ms):
+    # Nodes up to 0.2.0 store a client's "never" as the largest expiry.
+    has_expiry = count.base is not None and 0 < count.base.expires_ms < EXPIRES_MS_MAX
+    if has_expiry or not request.expires_ms:
         return False
     writer, number = split_id(request.write_id)
     known = count.totals.of.get(writer)

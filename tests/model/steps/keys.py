@@ -25,22 +25,33 @@ def require_quorum(world, keyspace):
 
 @step(per_round=30)
 class Put(KeyStep):
+    """Puts a value. With `is_exact`, it names an absolute expiry time, or "never" without a TTL."""
+
     tag: int = 0
     size: int = 12
     ttl: float | None = None
+    is_exact: bool = False
 
     @classmethod
     def draw(cls, rng, layout):
         tag, size, ttl = values.draw_tag(rng), values.draw_size(rng), values.draw_ttl(rng)
-        return cls(**draw_key(rng, layout), tag=tag, size=size, ttl=ttl)
+        return cls(**draw_key(rng, layout), tag=tag, size=size, ttl=ttl, is_exact=tag % 4 == 1)
 
     def run(self, world):
         key, value = self.key_bytes, values.value_bytes(self.tag, self.size)
+        seconds = math.inf if self.is_exact and self.ttl is None else self.ttl
+
+        def put(db, timeout):
+            ttl = seconds
+            if self.is_exact and self.ttl is not None:
+                ttl = kvclient.ExpiresAt(math.ceil(1_000 * (time.time() + self.ttl)))
+            return db.put(key, value, ttl=ttl, timeout=timeout)
+
         world.caller.write(
             self.client,
             self.place,
-            lambda db, timeout: db.put(key, value, ttl=self.ttl, timeout=timeout),
-            lambda _, attempt: world.model.put(self.place, key, value, self.ttl, attempt),
+            put,
+            lambda _, attempt: world.model.put(self.place, key, value, seconds, attempt),
         )
         require_quorum(world, self.keyspace)
 

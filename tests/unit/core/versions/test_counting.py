@@ -147,13 +147,14 @@ NOTHING_ELSEWHERE = Heard(Count(), True)
     "earlier",
     [
         [increment(1, 5, WRITER + 1)],
+        [put(value=b"5", expires_ms=2**64 - 1)],
         [put(value=b"5", ms=50)],  # by a clock that is ahead of the increment's
         [
             increment(1, 9, WRITER + 1, expires_ms=WALL_MS - 1, beside=NOTHING_ELSEWHERE),
             increment(2, 14, WRITER + 1, beside=NOTHING_ELSEWHERE),
         ],
     ],
-    ids=["counted", "put", "restarted-after-expiry"],
+    ids=["counted", "never-on-an-old-node", "put", "restarted-after-expiry"],
 )
 def test_an_increment_with_a_ttl_gives_one_to_a_counter_without_expiry(earlier) -> None:
     owner = Owner()
