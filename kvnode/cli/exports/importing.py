@@ -35,6 +35,7 @@ _BYTES = 32 << 20
 """Under way at once."""
 _PARTS = 16
 """Of large values, under way at once."""
+_PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 1.0
 _FAILED = "failed"
 
 
@@ -118,7 +119,7 @@ async def _through(
         rows = _rows(file, arguments, tally.notes)
         default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
         rows = with_ttl(rows, arguments.ttl, default_ms, tally.notes)
-        await Importing(keyspace, loading, tally, shown).run(rows)
+        await Importing(keyspace, loading, tally, shown, timeout_s=arguments.timeout).run(rows)
 
 
 def with_ttl(
@@ -151,8 +152,15 @@ class Importing:
     """Stores rows, many at once."""
 
     def __init__(
-        self, keyspace: Collections, loading: Loading, tally: Imported, shown: Progress
+        self,
+        keyspace: Collections,
+        loading: Loading,
+        tally: Imported,
+        shown: Progress,
+        *,
+        timeout_s: float,
     ) -> None:
+        self._timeout_s = timeout_s
         self._keyspace = keyspace
         self._loading = loading
         self._tally = tally
@@ -226,7 +234,7 @@ class Importing:
 
     async def _write(self, row: Row, *, is_new: bool) -> None:
         try:
-            await self._store(row)
+            await self._store_with_backoff(row)
         except FATAL:
             raise
         except kvclient.KVError as error:
@@ -237,6 +245,21 @@ class Importing:
                 self._tally.succeed(len(row.value))
         finally:
             self._leave(row)
+
+    async def _store_with_backoff(self, row: Row) -> None:
+        """Store a row, and retry while the nodes are overloaded, up to the timeout.
+
+        A waiting row keeps its place among the rows in flight, which slows the import down.
+        """
+        deadline, pause = time.monotonic() + self._timeout_s, 0.0
+        while True:
+            try:
+                return await self._store(row)
+            except kvclient.Overloaded as error:
+                pause = max(error.retry_after, min(2 * pause, _PAUSE_MAX_S), _PAUSE_MIN_S)
+                if time.monotonic() + pause > deadline:
+                    raise
+            await asyncio.sleep(pause)
 
     async def _store(self, row: Row) -> None:
         ttl: TTL = kvclient.ExpiresAt(row.expires_ms) if row.expires_ms else row.ttl_s or None

@@ -25,12 +25,12 @@ from kvproto import parts
 from tests.unit.cli.memory_store import Memory
 
 
-def stored(store: Memory, rows: Iterable[Row]) -> Imported:
+def stored(store: Memory, rows: Iterable[Row], timeout_s: float = 600) -> Imported:
     tally, shown = Imported(), Lines("imported", 0)
 
     async def run() -> None:
         loading = Loading(store, jobs=4, shown=shown)
-        await Importing(store, loading, tally, shown).run(iter(rows))
+        await Importing(store, loading, tally, shown, timeout_s=timeout_s).run(iter(rows))
 
     asyncio.run(run())
     return tally
@@ -196,3 +196,29 @@ def test_the_rows_of_a_pipe_above_an_unreadable_line_are_returned():
         assert next(rows) == Row(b"a", b"1")
         with pytest.raises(BadLine, match="byte FF"):
             next(rows)
+
+
+class Busy(Memory):
+    """Refuses the first 300 writes."""
+
+    refusals = 300
+
+    async def put(self, key, value, /, *, ttl=None):
+        self.refusals -= 1
+        if self.refusals >= 0:
+            raise kvclient.Overloaded("too much work", retry_after=0.001)
+        await super().put(key, value, ttl=ttl)
+
+
+def test_rows_are_retried_while_the_nodes_are_overloaded():
+    store = Busy()
+
+    tally = stored(store, (Row(b"%d" % i, b"") for i in range(200)))
+
+    assert (len(store.values), tally.files, tally.problems) == (200, 200, {})
+
+
+def test_a_row_fails_if_the_overload_outlasts_the_timeout():
+    tally = stored(Busy(), [Row(b"a", b"")], timeout_s=0)
+
+    assert tally.problems == {"failed": [(b"a", "too much work")]}
