@@ -10,12 +10,14 @@ protobuf and mmh3, and nothing of the node.
 
 from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient
 from kvclient.aiocollection import AsyncCollection
+from kvclient.aiotyped import AsyncTypedCollection, AsyncTypedKeyspace
 from kvclient.api import Client, Keyspace, SessionClient
 from kvclient.bounds import Bounds
 from kvclient.collection import Collection
 from kvclient.convergence import Convergence, Difference, HintLedger
 from kvclient.errors import (
     CorruptData,
+    DecodeError,
     InvalidRequest,
     KVError,
     MultipleValues,
@@ -48,6 +50,7 @@ from kvclient.results import (
 from kvclient.routing import KeyspaceSettings, Member, Topology
 from kvclient.session import Session
 from kvclient.transfers import Transfer, Transfers
+from kvclient.typed import TypedCollection, TypedKeyspace
 from kvclient.users import Right, User
 from kvproto.tls import TLS
 
@@ -57,6 +60,8 @@ __all__ = [
     "AsyncCollection",
     "AsyncKeyspace",
     "AsyncSessionClient",
+    "AsyncTypedCollection",
+    "AsyncTypedKeyspace",
     "Bounds",
     "Client",
     "Collection",
@@ -64,6 +69,7 @@ __all__ = [
     "Conflict",
     "Convergence",
     "CorruptData",
+    "DecodeError",
     "Difference",
     "ExpiresAt",
     "Explain",
@@ -95,6 +101,8 @@ __all__ = [
     "Topology",
     "Transfer",
     "Transfers",
+    "TypedCollection",
+    "TypedKeyspace",
     "Unauthenticated",
     "Unavailable",
     "Uncertain",

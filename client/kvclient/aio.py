@@ -14,16 +14,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from types import TracebackType
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from kvclient import request
 from kvclient.admin import AsyncUpkeep
 from kvclient.aiocollection import AsyncCollection
 from kvclient.aiokeys import AsyncKeys
 from kvclient.aioport import AsyncPort
+from kvclient.aiotyped import AsyncTypedKeyspace
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.changing import AsyncChanges
 from kvclient.credentials import TLSOption, make_tls
+from kvclient.formats import JSON, TEXT
 from kvclient.listing import Watch
 from kvclient.request import Key
 from kvclient.results import Conflict, Metrics, Status
@@ -45,6 +47,20 @@ class AsyncKeyspace(AsyncKeys):
         It need not be made, and is there as long as anything is in it.
         """
         return AsyncCollection(self._port, self._name, self._session, key)
+
+    def as_text(self) -> AsyncTypedKeyspace[str]:
+        """Return a view of this keyspace whose values are str, stored as UTF-8.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedKeyspace(self, TEXT)
+
+    def as_json(self) -> AsyncTypedKeyspace[Any]:
+        """Return a view of this keyspace whose values are Python objects, stored as JSON.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedKeyspace(self, JSON)
 
     def keys(
         self,

@@ -8,12 +8,14 @@ Source: docs/client.md. Left out: item access, which cannot be awaited.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any
 
-from kvclient import answers, request
+from kvclient import request
 from kvclient.aiokeys import AsyncKeys
 from kvclient.aioport import AsyncPort
-from kvclient.batches import Results
+from kvclient.aiotyped import AsyncTypedCollection
 from kvclient.collection import AT_ONCE
+from kvclient.formats import JSON, TEXT
 from kvclient.listing import Watch
 from kvclient.request import Key
 from kvclient.rows import AsyncListing
@@ -33,6 +35,20 @@ class AsyncCollection(AsyncKeys):
         """What it is called in its keyspace."""
         return self._collection
 
+    def as_text(self) -> AsyncTypedCollection[str]:
+        """Return a view of this collection whose values are str, stored as UTF-8.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedCollection(self, TEXT)
+
+    def as_json(self) -> AsyncTypedCollection[Any]:
+        """Return a view of this collection whose values are Python objects, stored as JSON.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedCollection(self, JSON)
+
     def range(
         self,
         start: Key | None = None,
@@ -47,6 +63,7 @@ class AsyncCollection(AsyncKeys):
     ) -> AsyncListing[tuple[bytes, bytes]]:
         """Return keys with their values from `start` on, before `end`, in order: of their bytes.
 
+        None means no bound, and an empty `end` matches nothing.
         The last fifty: `async for key, value in room.range(reverse=True, limit=50)`. What is read
         is what is in the range. One that is there all the while is told once; one that comes or
         goes meanwhile may be told. The time-out is that of each page. `cursor`: of an earlier
@@ -59,7 +76,11 @@ class AsyncCollection(AsyncKeys):
         return self._items_of(asked, request.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
-        """Return all keys with their values, in order; or those that begin with `prefix`."""
+        """Return all keys with their values, in order; or those that begin with `prefix`.
+
+        The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
+        `delete_range`. Pass it by keyword.
+        """
         return self.range(prefix=prefix)
 
     def keys(
@@ -104,6 +125,7 @@ class AsyncCollection(AsyncKeys):
     ) -> int:
         """Delete the keys of a range, each for itself; return how many there were.
 
+        None means no bound, and an empty `end` deletes nothing.
         What is put meanwhile may stay. After an error what was deleted is: ask again for the rest.
         The time-out is that of each thousand.
 
@@ -112,11 +134,7 @@ class AsyncCollection(AsyncKeys):
         deleted = 0
         listed = self.keys(start, end, prefix=prefix, timeout=timeout)
         while keys := [key async for key in _some(listed)]:
-            deletes = request.deletes(self._name, keys, w, collection=self._collection)
-            results = Results(lambda one: answers.write_of(one, self._port.names))
-            async for part in self._port.finish_all(deletes, timeout, self._session):
-                results.take(part)
-            deleted += len(results.all())
+            deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
     def _asked(

@@ -146,8 +146,13 @@ class AsyncPort(Survivor):
             await self.fill([operation], timeout)
 
     async def finish_steps(
-        self, steps: updating.Steps, timeout: float | None, session: Session | None
-    ) -> bytes | None:
+        self,
+        steps: updating.Steps[updating.ResultT],
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> updating.ResultT:
         """Finish operations one after another, within one time-out; return what comes of them."""
         loop = asyncio.get_running_loop()
         until = loop.time() + request.timeout_seconds(timeout, self.timeout_s)
@@ -155,9 +160,10 @@ class AsyncPort(Survivor):
             try:
                 operation = next(steps)
             except StopIteration as done:
-                value: bytes | None = done.value
+                value: updating.ResultT = done.value
                 return value
-            await self.finish(operation, max(LEAST_S, until - loop.time()), session)
+            left_s = max(LEAST_S, until - loop.time())
+            await self.finish(operation, left_s, session, as_stored=as_stored)
 
     async def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
         """Return a page of a listing. Raises: KVError."""

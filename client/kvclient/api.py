@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from types import TracebackType
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from kvclient import request
 from kvclient.admin import Upkeep
@@ -23,6 +23,7 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvclient.changing import Changes
 from kvclient.collection import Collection
 from kvclient.credentials import TLSOption, make_tls
+from kvclient.formats import JSON, TEXT
 from kvclient.keys import Keys
 from kvclient.listing import Watch
 from kvclient.port import Port
@@ -31,6 +32,7 @@ from kvclient.results import Conflict, Metrics, Status
 from kvclient.routing import Topology, parse_seeds
 from kvclient.rows import Listing
 from kvclient.session import Session
+from kvclient.typed import TypedKeyspace
 from kvclient.users import Users
 from kvclient.view import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, SessionOption, make_session
 from kvproto import kv_pb2 as pb
@@ -45,6 +47,20 @@ class Keyspace(Keys):
         It need not be made, and is there as long as anything is in it.
         """
         return Collection(self._port, self._name, self._session, key)
+
+    def as_text(self) -> TypedKeyspace[str]:
+        """Return a view of this keyspace whose values are str, stored as UTF-8.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return TypedKeyspace(self, TEXT)
+
+    def as_json(self) -> TypedKeyspace[Any]:
+        """Return a view of this keyspace whose values are Python objects, stored as JSON.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return TypedKeyspace(self, JSON)
 
     def keys(
         self,

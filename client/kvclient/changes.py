@@ -10,9 +10,12 @@ Left out: whether this cluster can be changed so, which its nodes say; asking th
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from kvclient import request
 from kvclient.bounds import TTL_S
 from kvclient.errors import InvalidRequest
+from kvclient.lifetime import ttl_seconds
 from kvproto import kv_pb2 as pb
 
 _REPLICAS = 255
@@ -27,7 +30,7 @@ def keyspace_settings(
     w: int | None,
     sloppy: bool | None,
     resolve: str | None,
-    ttl: float | None,
+    ttl: float | timedelta | None,
     durability: str | None,
 ) -> pb.KeyspaceSettings:
     """Return what a keyspace is to be like; None: as it is, or as usual."""
@@ -84,11 +87,10 @@ def _word(name: str, word: str | None) -> str | None:
     return word.strip().lower()
 
 
-def _ttl_ms(ttl: float | None) -> int | None:
+def _ttl_ms(ttl: float | timedelta | None) -> int | None:
     if ttl is None:
         return None
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float):
-        raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
+    ttl = ttl_seconds(ttl)
     if not (0 <= ttl <= TTL_S and ttl == int(ttl)):
         text = f"a keyspace's ttl must be whole seconds, or 0 for none, got {ttl:g}"
         raise InvalidRequest(text)

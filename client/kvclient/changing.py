@@ -8,6 +8,7 @@ Left out: what can be asked for (`changes`, `plans`), and having it made (`makin
 # ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from kvclient import changes, plans, request
@@ -38,7 +39,7 @@ class Changes:
         w: int | None = None,
         sloppy: bool | None = None,
         resolve: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -61,7 +62,7 @@ class Changes:
         w: int | None = None,
         sloppy: bool | None = None,
         resolve: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -126,7 +127,7 @@ class AsyncChanges:
         w: int | None = None,
         sloppy: bool | None = None,
         resolve: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -149,7 +150,7 @@ class AsyncChanges:
         w: int | None = None,
         sloppy: bool | None = None,
         resolve: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:

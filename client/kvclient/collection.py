@@ -9,15 +9,17 @@ Source: docs/client.md.
 from __future__ import annotations
 
 from itertools import islice
+from typing import Any
 
-from kvclient import answers, request
-from kvclient.batches import Results
+from kvclient import request
+from kvclient.formats import JSON, TEXT
 from kvclient.keys import Keys
 from kvclient.listing import Watch
 from kvclient.port import Port
 from kvclient.request import Key
 from kvclient.rows import Listing
 from kvclient.session import Session
+from kvclient.typed import TypedCollection
 from kvproto import kv_pb2 as pb
 
 AT_ONCE = 1_000
@@ -36,6 +38,20 @@ class Collection(Keys):
         """What it is called in its keyspace."""
         return self._collection
 
+    def as_text(self) -> TypedCollection[str]:
+        """Return a view of this collection whose values are str, stored as UTF-8.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return TypedCollection(self, TEXT)
+
+    def as_json(self) -> TypedCollection[Any]:
+        """Return a view of this collection whose values are Python objects, stored as JSON.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return TypedCollection(self, JSON)
+
     def range(
         self,
         start: Key | None = None,
@@ -50,6 +66,7 @@ class Collection(Keys):
     ) -> Listing[tuple[bytes, bytes]]:
         """Return keys with their values from `start` on, before `end`, in order: of their bytes.
 
+        None means no bound, and an empty `end` matches nothing.
         The last fifty: `for key, value in room.range(reverse=True, limit=50)`. What is read is what
         is in the range. One that is there all the while is told once; one that comes or goes
         meanwhile may be told. The time-out is that of each page. `cursor`: of an earlier listing of
@@ -62,7 +79,11 @@ class Collection(Keys):
         return self._items_of(asked, request.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> Listing[tuple[bytes, bytes]]:
-        """Return all keys with their values, in order; or those that begin with `prefix`."""
+        """Return all keys with their values, in order; or those that begin with `prefix`.
+
+        The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
+        `delete_range`. Pass it by keyword.
+        """
         return self.range(prefix=prefix)
 
     def keys(
@@ -107,19 +128,16 @@ class Collection(Keys):
     ) -> int:
         """Delete the keys of a range, each for itself; return how many there were.
 
+        None means no bound, and an empty `end` deletes nothing.
         What is put meanwhile may stay. After an error what was deleted is: ask again for the rest.
         The time-out is that of each thousand.
 
         Raises: PartialFailure with those of the last thousand.
         """
         deleted = 0
-        listed = self.keys(start, end, prefix=prefix, timeout=timeout)
+        listed = iter(self.keys(start, end, prefix=prefix, timeout=timeout))
         while keys := list(islice(listed, AT_ONCE)):
-            deletes = request.deletes(self._name, keys, w, collection=self._collection)
-            results = Results(lambda one: answers.write_of(one, self._port.names))
-            for part in self._port.finish_all(deletes, timeout, self._session):
-                results.take(part)
-            deleted += len(results.all())
+            deleted += len(self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
     def _asked(

@@ -128,6 +128,18 @@ class CorruptData(KVError):
     default_retry_safe = True
 
 
+class DecodeError(KVError):
+    """A text or JSON view read a value that is not in its format, or a key that is not UTF-8.
+
+    The data is not damaged: the view's `raw` returns it as bytes.
+
+    Attributes:
+        key: The key concerned.
+    """
+
+    key: bytes = b""
+
+
 class Unauthenticated(KVError):
     """The cluster does not know who is calling."""
 
@@ -166,14 +178,14 @@ class MultipleValues(KVError):
     """The keyspace keeps concurrent values, and there are several; merge them with `context`.
 
     Attributes:
-        values: the values, newest first.
+        values: the values, newest first; decoded if a text or JSON view read them.
         context: put the merged value with it, and it replaces them all.
         key: whose they are, where a listing met them.
     """
 
     def __init__(self, values: tuple[bytes, ...], context: bytes) -> None:
         super().__init__(f"{len(values)} concurrent values; merge them and put with the context")
-        self.values = values
+        self.values: tuple[Any, ...] = values
         self.context = context
         self.key: bytes | None = None
 

@@ -19,7 +19,7 @@ from kvclient.listing import Walk, Watch
 from kvclient.request import Items, Key, Value
 from kvclient.results import Record, Row, WriteResult
 from kvclient.rows import Listing, is_whole
-from kvclient.updating import Change, Merge, updated
+from kvclient.updating import Change, Merge, put_keeping_ttl, updated
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
@@ -79,15 +79,41 @@ class Keys(Counters, Expiry):
         value: Value,
         *,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         context: bytes | None = None,
         w: int | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
-        """Set a key. With a context, replace exactly what that has seen. `ttl` is in seconds."""
+        """Store a value, and return once w replicas have acknowledged it.
+
+        Args:
+            key: The key, as str or bytes.
+            value: The value to store.
+            ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
+                `ExpiresAt`. Defaults to the keyspace's TTL, if any.
+            keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
+                only if the key is absent. The expiry is read first and is not locked, so a TTL
+                that another client sets between the read and the write can be overwritten.
+            context: From an earlier `get_record`. The write then replaces only the versions that
+                the read returned; concurrent writes remain as siblings.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The write's context and timestamp, and the nodes that acknowledged it.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
         operation = request.put(
             self._name, key, value, w, ttl=ttl, context=context, collection=self._collection
         )
-        self._port.finish(operation, timeout, self._session)
+        if keep_ttl:
+            steps = put_keeping_ttl(operation)
+            self._port.finish_steps(steps, timeout, self._session, as_stored=True)
+        else:
+            self._port.finish(operation, timeout, self._session)
         return answers.write_of(operation, self._port.names)
 
     def delete(
@@ -110,6 +136,7 @@ class Keys(Counters, Expiry):
         *,
         merge: Merge,
         ttl: TTL = None,
+        keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> bytes | None:
         """Change a key's value beside others who do, so that no change is lost; return what stands
@@ -119,12 +146,23 @@ class Keys(Counters, Expiry):
             key: whose.
             change: called once, with the value or None, returns the new one, or None to delete it.
             merge: makes one value of several that came about at once: what has all that they had.
-            ttl: of the new value, in seconds.
+            ttl: The TTL of the new value, as for `put`.
+            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
+                the key is absent. A merge of concurrent values gets the latest of their expiries.
+                A `touch` between the read and the write is overwritten.
             timeout: for all of it, in seconds.
 
         Raises: Uncertain if it is changed and may stand beside another change; KVError.
         """
-        steps = updated(self._name, key, change, merge=merge, ttl=ttl, collection=self._collection)
+        steps = updated(
+            self._name,
+            key,
+            change,
+            merge=merge,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            collection=self._collection,
+        )
         return self._port.finish_steps(steps, timeout, self._session)
 
     def put_many(
@@ -135,15 +173,50 @@ class Keys(Counters, Expiry):
         w: int | None = None,
         timeout: float | None = None,
     ) -> list[WriteResult]:
-        """Set many keys, each for itself; of whatever length, also what a generator gives.
+        """Store many values. Each write succeeds or fails by itself.
 
-        Without a time-out each has the client's, from when its turn comes.
+        Args:
+            items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
+            ttl: The TTL of the items that have none of their own, or None as theirs; see `put`.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout,
+                counted from when its turn comes.
 
-        Raises: PartialFailure with each key's result.
+        Returns:
+            The result of each write, in the order of `items`.
+
+        Raises:
+            PartialFailure: Some writes failed. `results` has each key's result or error.
         """
         puts = request.puts(self._name, items, w, ttl=ttl, collection=self._collection)
         results = Results(lambda put: answers.write_of(put, self._port.names))
         for part in self._port.finish_all(puts, timeout, self._session):
+            results.take(part)
+        return results.all()
+
+    def delete_many(
+        self, keys: Iterable[Key], *, w: int | None = None, timeout: float | None = None
+    ) -> list[WriteResult]:
+        """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
+
+        Args:
+            keys: An iterable of any length, such as a list, a generator or a listing of keys.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout,
+                counted from when its turn comes.
+
+        Returns:
+            The result of each delete, in the order of `keys`.
+
+        Raises:
+            PartialFailure: Some deletes failed. `results` has each key's result or error.
+            TypeError: `keys` is a single key, or contains something that is not a key.
+            InvalidRequest: A key is empty or too long, or `w` is out of range. After this error
+                or a TypeError nothing was deleted, except earlier keys of an iterator.
+        """
+        deletes = request.deletes(self._name, keys, w, collection=self._collection)
+        results = Results(lambda delete: answers.write_of(delete, self._port.names))
+        for part in self._port.finish_all(deletes, timeout, self._session):
             results.take(part)
         return results.all()
 

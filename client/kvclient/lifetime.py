@@ -2,6 +2,7 @@
 
     None            the keyspace's default TTL, if it has one
     seconds         counted from when the write is sent
+    timedelta       the same as its number of seconds
     math.inf        no expiry, even in a keyspace with a default TTL
     ExpiresAt(ms)   exactly this expiry time, however long the write takes
 
@@ -11,6 +12,7 @@ Tests: tests/unit/client/test_lifetime.py.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
@@ -44,8 +46,21 @@ class ExpiresAt:
 
 NO_EXPIRY = ExpiresAt(0)
 
-TTL: TypeAlias = float | ExpiresAt | None
+TTL: TypeAlias = float | timedelta | ExpiresAt | None
 """The `ttl` argument of a write."""
 
 Lifetime: TypeAlias = int | ExpiresAt
 """A checked `ttl`: milliseconds (0 for the keyspace's default), or an absolute expiry time."""
+
+
+def ttl_seconds(ttl: float | timedelta) -> float:
+    """Return a duration that was given as a TTL in seconds. The caller checks its range.
+
+    Raises:
+        TypeError: `ttl` is neither a number nor a timedelta.
+    """
+    if isinstance(ttl, timedelta):
+        return ttl.total_seconds()
+    if isinstance(ttl, bool) or not isinstance(ttl, int | float):
+        raise TypeError(f"ttl must be a number of seconds or a timedelta, got {type(ttl).__name__}")
+    return ttl

@@ -168,17 +168,23 @@ class Port(Survivor):
             self.fill([operation], timeout)
 
     def finish_steps(
-        self, steps: updating.Steps, timeout: float | None, session: Session | None
-    ) -> bytes | None:
+        self,
+        steps: updating.Steps[updating.ResultT],
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> updating.ResultT:
         """Finish operations one after another, within one time-out; return what comes of them."""
         until = time.monotonic() + request.timeout_seconds(timeout, self.timeout_s)
         while True:
             try:
                 operation = next(steps)
             except StopIteration as done:
-                value: bytes | None = done.value
+                value: updating.ResultT = done.value
                 return value
-            self.finish(operation, max(LEAST_S, until - time.monotonic()), session)
+            left_s = max(LEAST_S, until - time.monotonic())
+            self.finish(operation, left_s, session, as_stored=as_stored)
 
     def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
         """Return a page of a listing. Raises: KVError."""

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from kvclient.bounds import KEY_BYTES, KEYSPACE_BYTES, TIMEOUT_S, TTL_S, VALUE_BYTES
 from kvclient.errors import InvalidRequest
-from kvclient.lifetime import NO_EXPIRY, TTL, ExpiresAt, Lifetime
+from kvclient.lifetime import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient.names import Entry, Name
 from kvclient.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Operation
 from kvclient.tracing import of_request
@@ -48,13 +48,19 @@ def gets(
 
     What can be read twice is checked first, as a whole.
     """
-    _require_several(keys, "keys must be an iterable of keys")
+    keys = _checked_keys(keys, collection)
+    asked = 0 if r is None else quorum("r", r)
+    return ((key, _get(keyspace, collection, key, asked)) for key in keys)
+
+
+def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
+    """Return the keys of a batch. All are checked now, unless they can be read only once."""
+    require_several(keys, "keys must be an iterable of keys")
     if not isinstance(keys, Iterator):
         keys = list(keys)
         for key in keys:
             _name_of(collection, key)
-    asked = 0 if r is None else quorum("r", r)
-    return ((key, _get(keyspace, collection, key, asked)) for key in keys)
+    return keys
 
 
 def puts(
@@ -64,7 +70,7 @@ def puts(
 
     An item is (key, value) or (key, value, ttl). An item without a TTL, or with None, gets `ttl`.
     """
-    _require_several(items, "items must be a mapping or pairs")
+    require_several(items, "items must be a mapping or pairs")
     pairs: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
     if not isinstance(pairs, Iterator):
         pairs = list(pairs)
@@ -92,7 +98,9 @@ def _item(item: Iterable[Any], default: Lifetime) -> tuple[Key, Value, Lifetime]
 def deletes(
     keyspace: str, keys: Iterable[Key], w: int | None, *, collection: bytes = b""
 ) -> Iterator[tuple[Key, Operation]]:
-    """Yield the deletes of a batch with their keys."""
+    """Yield the deletes of a batch with their keys, checked as in `gets`."""
+    keys = _checked_keys(keys, collection)
+    quorum("w", w)
     return ((key, delete(keyspace, key, w, collection=collection)) for key in keys)
 
 
@@ -136,12 +144,13 @@ def row_limit(limit: int | None) -> int | None:
 
 def _part_bytes(part: Key | None) -> bytes:
     """Return a prefix or a bound of a range as bytes. Unlike a key, it may be empty."""
-    if part is None or (isinstance(part, str | bytes) and not part):
+    if part is None:
         return b""
-    return key_bytes(part)
+    is_empty = part == (b"" if isinstance(part, bytes) else "")
+    return b"" if is_empty else key_bytes(part)
 
 
-def _require_several(given: object, complaint: str) -> None:
+def require_several(given: object, complaint: str) -> None:
     """Raises: TypeError for a text: each of its characters would be taken for one."""
     if isinstance(given, str | bytes):
         raise TypeError(f"{complaint}, got {type(given).__name__}")
@@ -226,8 +235,7 @@ def ttl_milliseconds(ttl: TTL) -> Lifetime:
         return ttl
     if ttl == math.inf:
         return NO_EXPIRY
-    if isinstance(ttl, bool) or not isinstance(ttl, int | float):
-        raise TypeError(f"ttl must be a number of seconds, got {type(ttl).__name__}")
+    ttl = ttl_seconds(ttl)
     if math.isnan(ttl) or not 0 < ttl <= TTL_S:
         raise InvalidRequest(f"ttl must be above 0 and at most {TTL_S:g} s, got {ttl:g}")
     return max(1, round(ttl * 1000))

@@ -23,7 +23,7 @@ def show(arguments: Arguments) -> int:
         room = cast("kvclient.Collection", place)  # its name is required
         bounds = (arguments.start, arguments.end)
         if arguments.delete:
-            deleted = room.delete_range(*bounds, timeout=arguments.timeout)
+            deleted = _delete(room, arguments)
             print(f"deleted {terminal.count(deleted, 'key')}")
             return 0
         listing = room.range(
@@ -36,3 +36,18 @@ def show(arguments: Arguments) -> int:
         for key, value in listing:
             print(f"{terminal.printable(key)}\t{terminal.printable(value)}")
     return 0
+
+
+def _delete(room: kvclient.Collection, arguments: Arguments) -> int:
+    """Delete the keys that the same command prints without --delete, and return their number."""
+    if arguments.limit is None:
+        return room.delete_range(arguments.start, arguments.end, timeout=arguments.timeout)
+    keys = room.keys(
+        arguments.start,
+        arguments.end,
+        reverse=arguments.reverse,
+        limit=arguments.limit,
+        r=arguments.r,
+        timeout=arguments.timeout,
+    )
+    return len(room.delete_many(keys))

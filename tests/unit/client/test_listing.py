@@ -150,3 +150,44 @@ def test_pages_go_on_while_their_node_is_lost_and_comes_back(
         node.kill()
         assert len(list(room.keys())) == 10
         node.start()
+
+
+def test_a_second_loop_over_a_finished_listing_warns_at_that_loop(db):
+    for listing in (db.keys(), db.collection(ROOM).range(limit=4), db.as_text().items()):
+        assert list(listing)
+        with pytest.warns(RuntimeWarning, match="already read") as warned:
+            assert list(listing) == []
+        assert warned[0].filename == __file__
+
+
+def test_a_second_async_loop_over_a_finished_listing_warns(db, cluster):
+    async def main():
+        async with kvclient.AsyncClient(cluster.seeds) as client:
+            listing = client.keys()
+            assert len([key async for key in listing]) == 10
+            with pytest.warns(RuntimeWarning, match="already read"):
+                assert [key async for key in listing] == []
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("error")
+def test_continuing_a_listing_or_taking_chunks_of_its_iterator_does_not_warn(db):
+    listing = db.collection(ROOM).keys()
+    assert [next(listing), *itertools.islice(listing, 2), *listing] == NAMES
+    rows, chunks = iter(db.collection(ROOM).keys()), []
+    while chunk := list(itertools.islice(rows, 4)):
+        chunks.append(chunk)
+    assert (list(map(len, chunks)), rows.cursor) == ([4, 4, 2], "")
+    empty = db.collection(ROOM).keys(limit=0)
+    assert list(empty) == list(empty) == []
+
+
+def test_a_view_continues_a_listing_after_a_key_that_is_not_text(db, cluster):
+    for node in cluster.nodes:
+        node.on_list = lambda asked: page_of(asked, [b"a", b"b\xff", b"c"])
+    listing = db.collection(ROOM).as_text().keys()
+    assert next(listing) == "a"
+    with pytest.raises(kvclient.DecodeError) as raised:
+        next(listing)
+    assert (raised.value.key, list(listing)) == (b"b\xff", ["c"])

@@ -8,9 +8,10 @@ from collections.abc import Sequence
 
 import pytest
 
+from kvclient import request
 from kvclient.errors import InvalidRequest, Timeout, Unavailable, Uncertain
 from kvclient.operation import PUT_DELETE, PUT_EXPLICIT, Operation
-from kvclient.updating import Change, Steps, updated
+from kvclient.updating import Change, Steps, put_keeping_ttl, updated
 from kvproto import kv_pb2 as pb
 
 
@@ -124,4 +125,20 @@ def test_a_refused_merge_after_the_change_is_uncertain_and_not_unapplied():
     key.finish(next(steps))
     next(steps).error = Unavailable("too few replicas")
     with pytest.raises(Uncertain, match="too few replicas"):
+        next(steps)
+
+
+def test_siblings_too_large_to_merge_after_the_change_are_uncertain_and_not_unapplied():
+    key, steps = Key(), updated("carts", "k", adding("milk"), merge=union)
+    key.finish(next(steps))
+    key.finish(next(steps))
+    next(steps).detail = pb.Detail(siblings=[pb.Sibling(left_out=True), pb.Sibling()])
+    with pytest.raises(Uncertain, match="too large"):
+        next(steps)
+
+
+def test_a_put_that_keeps_the_ttl_writes_nothing_if_its_read_fails():
+    steps = put_keeping_ttl(request.put("carts", "k", b"v", None))
+    next(steps).error = Timeout("late")
+    with pytest.raises(Timeout):
         next(steps)

@@ -1,0 +1,436 @@
+"""Text and JSON views of a keyspace or a collection, for the async client.
+
+A view encodes the values that it is given, calls the object that it wraps, and decodes the result.
+It has no state of its own, so its guarantees are those of the wrapped object. The conversions are
+in `formats`.
+"""
+
+# ruff: noqa: ASYNC109 -- a timeout on every call is part of the interface
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Generic
+
+from kvclient.errors import PartialFailure
+from kvclient.formats import Format, T, TypedItems, decode_key, key_list
+from kvclient.lifetime import TTL
+from kvclient.request import Key
+from kvclient.results import WriteResult
+from kvclient.rows import AsyncListing
+
+if TYPE_CHECKING:
+    from kvclient.aio import AsyncKeyspace
+    from kvclient.aiocollection import AsyncCollection
+    from kvclient.aiokeys import AsyncKeys
+
+
+class AsyncTypedKeys(Generic[T]):
+    """The calls that the views of keyspaces and of collections have in common.
+
+    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` involve no encoded
+    value, and are the methods of the wrapped object.
+    """
+
+    def __init__(self, raw: AsyncKeys, value_format: Format[T]) -> None:
+        self._raw = raw
+        self._format = value_format
+        self.delete = raw.delete
+        self.delete_many = raw.delete_many
+        self.touch = raw.touch
+        self.ttl = raw.ttl
+        self.incr = raw.incr
+        self.decr = raw.decr
+        self.get_count = raw.get_count
+
+    async def get(
+        self,
+        key: Key,
+        *,
+        default: T | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Read and decode the value of a key.
+
+        Args:
+            key: The key, as str or bytes.
+            default: The result for an absent key. It distinguishes absence from a JSON null.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The decoded value, or `default`.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format.
+            MultipleValues: The key has siblings. The error's `values` are decoded.
+            KVError: The read failed.
+        """
+        with self._format.decoding_siblings(key):
+            stored = await self._raw.get(key, r=r, timeout=timeout)
+        return self._format.decode_found(key, stored, default)
+
+    async def put(
+        self,
+        key: Key,
+        value: T,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        context: bytes | None = None,
+        w: int | None = None,
+        timeout: float | None = None,
+    ) -> WriteResult:
+        """Encode and store a value.
+
+        Args:
+            key: The key, as str or bytes.
+            value: A str in a text view; in a JSON view, anything that `json.dumps` accepts.
+            ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
+                `ExpiresAt`. Defaults to the keyspace's TTL, if any.
+            keep_ttl: Keep the key's current expiry time; `ttl` then applies only if the key is
+                absent. This is a read followed by a write, and is not atomic.
+            context: Replace only the versions that the read with this context returned.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The write's context and timestamp, and the nodes that acknowledged it.
+
+        Raises:
+            TypeError: The format cannot represent a value of this type.
+            InvalidRequest: The value cannot be encoded (NaN, a lone surrogate) or is too large.
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        stored = self._format.encode(value)
+        return await self._raw.put(
+            key, stored, ttl=ttl, keep_ttl=keep_ttl, context=context, w=w, timeout=timeout
+        )
+
+    async def update(
+        self,
+        key: Key,
+        change: Callable[[T | None], T | None],
+        *,
+        merge: Callable[[Sequence[T]], T],
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Change a value, and merge the result with concurrent changes so that none is lost.
+
+        Args:
+            key: The key, as str or bytes.
+            change: Called once with the decoded value, or with None if the key is absent or holds
+                a JSON null. Returns the new value, or None to delete the key.
+            merge: Combines concurrent values, given newest first. Every client must compute the
+                same result from the same values.
+            ttl: The TTL of the new value, as for `put`.
+            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
+                the key is absent. A `touch` between the read and the write is overwritten.
+            timeout: Seconds for the whole call.
+
+        Returns:
+            The decoded value that the key has in the end, or None if it is absent.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format. Nothing was written.
+            TypeError: `change` or `merge` returned a value that the format cannot represent.
+            Uncertain: The change may have been applied, and may still have siblings.
+            KVError: Any other failure. Nothing was written.
+        """
+        stored = await self._raw.update(
+            key,
+            self._format.encode_change(key, change),
+            merge=self._format.encode_merge(key, merge),
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            timeout=timeout,
+        )
+        return self._format.decode_updated(key, stored)
+
+    async def put_many(
+        self,
+        items: TypedItems[T],
+        *,
+        ttl: TTL = None,
+        w: int | None = None,
+        timeout: float | None = None,
+    ) -> list[WriteResult]:
+        """Encode and store many values. Each write succeeds or fails by itself.
+
+        Args:
+            items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
+            ttl: The TTL of the items that have none of their own; see `put`.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout.
+
+        Returns:
+            The result of each write, in the order of `items`.
+
+        Raises:
+            PartialFailure: Some writes failed. `results` has each key's result or error.
+            TypeError: The format cannot represent a value of this type.
+            InvalidRequest: A key or value is invalid. After this error or a TypeError nothing was
+                written, except earlier items of an iterator.
+        """
+        return await self._raw.put_many(
+            self._format.encode_items(items), ttl=ttl, w=w, timeout=timeout
+        )
+
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        default: T | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> list[T | None]:
+        """Read and decode the values of many keys.
+
+        Args:
+            keys: An iterable of keys.
+            default: The result for each absent key.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout.
+
+        Returns:
+            The decoded values, in the order of `keys`.
+
+        Raises:
+            PartialFailure: Some keys could not be read or decoded. `results` has each key's
+                decoded value or error.
+        """
+        keys = key_list(keys)
+        try:
+            stored = await self._raw.get_many(keys, r=r, timeout=timeout)
+        except PartialFailure as failure:
+            raise self._format.decode_failure(failure.results, default) from None
+        return self._format.decode_batch(keys, stored, default)
+
+
+class AsyncTypedKeyspace(AsyncTypedKeys[T]):
+    """A keyspace whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The keyspace itself, for bytes and for calls such as `get_record`.
+        count: The keyspace's `count` method.
+    """
+
+    def __init__(self, raw: AsyncKeyspace, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+
+    def collection(self, key: Key) -> AsyncTypedCollection[T]:
+        """Return a view of a collection, in the same format.
+
+        Args:
+            key: The name of the collection, which need not exist yet.
+
+        Raises:
+            InvalidRequest: The name is empty or too long.
+        """
+        return AsyncTypedCollection(self.raw.collection(key), self._format)
+
+    def keys(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the keys, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[str, T]]:
+        """List the keys with their values, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def collections(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the collections that have entries, in no particular order.
+
+        Args:
+            prefix: List only the names that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of names as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+
+class AsyncTypedCollection(AsyncTypedKeys[T]):
+    """A collection whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The collection itself, for bytes and for calls such as `get_record`.
+        count: The collection's `count` method.
+        delete_range: The collection's `delete_range` method.
+    """
+
+    def __init__(self, raw: AsyncCollection, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+        self.delete_range = raw.delete_range
+
+    def range(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[str, T]]:
+        """List the keys of a range with their values, in the order of the keys' bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.range(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def keys(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the keys of a range, in the order of their bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(self, prefix: Key = b"") -> AsyncListing[tuple[str, T]]:
+        """List the keys with their values, in the order of the keys' bytes.
+
+        Args:
+            prefix: List only the keys that begin with this.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        return self.range(prefix=prefix)
