@@ -15,6 +15,7 @@ import kvclient
 NEW = "new"
 NAMES = ("a", "b", "async", NEW)
 TIMEOUT_S = 15.0
+_VIEWS = ("keyspace", "collection", "as_text")
 
 
 class EventLoop:
@@ -58,7 +59,7 @@ class Blocking:
 
         def call(*args: Any, **kwargs: Any) -> Any:
             result = self._loop.submit(_awaited(lambda: found(*args, **kwargs))).result()
-            is_async = name in ("keyspace", "collection") or isinstance(result, AsyncIterator)
+            is_async = name in _VIEWS or isinstance(result, AsyncIterator)
             return Blocking(result, self._loop) if is_async else result
 
         return call

@@ -169,6 +169,21 @@ class Model:
         """Apply a put without a context, or a delete if the value is None."""
         self.store(place, key, self.versions_of(place.keyspace, value, ttl, attempt), attempt)
 
+    def put_keeping_ttl(
+        self, place: Place, key: bytes, value: bytes, ttl: float | None, attempt: Attempt
+    ) -> None:
+        """Apply a put that has the expiry of the version it read, or `ttl` if it read none."""
+        fresh = self.versions_of(place.keyspace, value, ttl, attempt)
+        versions: list[Version] = []
+        for read in self.readable(place, key, attempt):
+            if read.is_any_number:
+                versions.append(fresh[0]._replace(expiry=Interval(0, math.inf)))
+            elif read.value is not None:
+                versions.append(fresh[0]._replace(expiry=read.expiry))
+            if read.may_be_absent(attempt.during):
+                versions += fresh
+        self.store(place, key, distinct(tuple(versions)), attempt)
+
     def store(
         self, place: Place, key: bytes, versions: tuple[Version, ...], attempt: Attempt
     ) -> None:

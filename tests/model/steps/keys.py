@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 import zlib
+from datetime import timedelta
 
 import kvclient
 from tests.model import clients, values
@@ -21,6 +22,17 @@ def require_quorum(world, keyspace):
     """Raise Failure if a write was acknowledged although fewer than w nodes are running."""
     if world.layout.must_refuse_writes(keyspace):
         raise Failure("no quorum", f"a write to {keyspace} succeeded without {world.layout.away}")
+
+
+def applied_keys(keys, result, attempt):
+    """Yield the keys of a batch whose write may have been applied, each with its own attempt."""
+    for key in keys:
+        if not isinstance(result, kvclient.PartialFailure):
+            yield key, attempt
+        elif key in result.results:
+            error = result.errors.get(key)
+            if error is None or error.outcome != "not applied":
+                yield key, attempt._replace(is_acknowledged=error is None)
 
 
 @step(per_round=30)
@@ -42,6 +54,30 @@ class Put(KeyStep):
             lambda db, timeout: db.put(key, value, ttl=self.ttl, timeout=timeout),
             lambda _, attempt: world.model.put(self.place, key, value, self.ttl, attempt),
         )
+        require_quorum(world, self.keyspace)
+
+
+@step(per_round=4)
+class PutKeepingTtl(KeyStep):
+    """Puts text through the text view with `keep_ttl`. `ttl` applies if the key is absent."""
+
+    tag: int = 0
+    ttl: float | None = None
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**draw_key(rng, layout), tag=values.draw_tag(rng), ttl=values.draw_ttl(rng))
+
+    def run(self, world):
+        key, text = self.key_bytes, f"k\xe9pt {self.tag}"
+
+        def call(db, timeout):
+            return db.as_text().put(key, text, ttl=self.ttl, keep_ttl=True, timeout=timeout)
+
+        def rule(_, attempt):
+            world.model.put_keeping_ttl(self.place, key, text.encode(), self.ttl, attempt)
+
+        world.caller.write(self.client, self.place, call, rule)
         require_quorum(world, self.keyspace)
 
 
@@ -217,7 +253,10 @@ class Conflict(KeyStep):
 
 @step(per_round=6)
 class PutMany(DataStep):
-    """Puts `count` keys that are numbered from `first` on, `stride` apart."""
+    """Puts `count` keys that are numbered from `first` on, `stride` apart.
+
+    Every second key has `own_ttl` as a TTL of its own, if that is set.
+    """
 
     first: int = 0
     count: int
@@ -225,12 +264,14 @@ class PutMany(DataStep):
     tag: int = 0
     size: int = 12
     ttl: float | None = None
+    own_ttl: float | None = None
 
     @classmethod
     def draw(cls, rng, layout):
         count, size = rng.choice(((3, 70_000), (20, 5_000), (50, 0), (150, 12), (400, 100)))
         first, tag, ttl = rng.randrange(100), values.draw_tag(rng), values.draw_ttl(rng)
-        return cls(**draw_place(rng, layout), first=first, count=count, tag=tag, size=size, ttl=ttl)
+        fields = {**draw_place(rng, layout), "own_ttl": values.draw_ttl(rng)}
+        return cls(**fields, first=first, count=count, tag=tag, size=size, ttl=ttl)
 
     def run(self, world):
         numbers = range(self.first, self.first + self.count * self.stride, self.stride)
@@ -239,27 +280,52 @@ class PutMany(DataStep):
             for number in numbers
         }
 
+        own_ttls = dict.fromkeys(list(items)[::2], self.own_ttl)
+        rows = [
+            (key, value, timedelta(seconds=ttl)) if (ttl := own_ttls.get(key)) else (key, value)
+            for key, value in items.items()
+        ]
+
         def rule(result, attempt):
-            results = result.results if isinstance(result, kvclient.PartialFailure) else None
-            for key, value in items.items():
-                outcome = attempt
-                if results is not None:
-                    error = results.get(key)
-                    if error is None or getattr(error, "outcome", None) == "not applied":
-                        continue
-                    outcome = attempt._replace(is_acknowledged=key not in result.errors)
-                world.model.put(self.place, key, value, self.ttl, outcome)
+            for key, outcome in applied_keys(items, result, attempt):
+                world.model.put(self.place, key, items[key], own_ttls.get(key) or self.ttl, outcome)
 
         world.caller.write(
             self.client,
             self.place,
-            lambda db, timeout: db.put_many(items, ttl=self.ttl, timeout=timeout),
+            lambda db, timeout: db.put_many(
+                rows if self.own_ttl else items, ttl=self.ttl, timeout=timeout
+            ),
             rule,
         )
 
     def update_layout(self, layout):
         if self.count > 1_000 and (self.ttl or layout.keyspaces[self.keyspace].ttl):
             layout.has_mass_deletes = True
+
+
+@step(per_round=3)
+class DeleteMany(DataStep):
+    """Deletes `count` keys that are numbered from `first` on."""
+
+    first: int = 0
+    count: int
+
+    @classmethod
+    def draw(cls, rng, layout):
+        return cls(**draw_place(rng, layout), first=rng.randrange(100), count=rng.choice((3, 60)))
+
+    def run(self, world):
+        numbers = range(self.first, self.first + self.count)
+        keys = [values.entry_name(number).encode() for number in numbers]
+
+        def rule(result, attempt):
+            for key, outcome in applied_keys(keys, result, attempt):
+                world.model.put(self.place, key, None, None, outcome)
+
+        world.caller.write(
+            self.client, self.place, lambda db, timeout: db.delete_many(keys, timeout=timeout), rule
+        )
 
 
 @step(per_round=6)
