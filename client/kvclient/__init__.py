@@ -8,12 +8,11 @@
 protobuf and mmh3, and nothing of the node.
 """
 
-from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient
-from kvclient.aiocollection import AsyncCollection
-from kvclient.aiotyped import AsyncTypedCollection, AsyncTypedKeyspace
-from kvclient.api import Client, Keyspace, SessionClient
+from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient, AsyncTypedKeyspace
+from kvclient.aiocollection import AsyncCollection, AsyncTypedCollection
+from kvclient.api import Client, Keyspace, SessionClient, TypedKeyspace
 from kvclient.bounds import Bounds
-from kvclient.collection import Collection
+from kvclient.collection import Collection, TypedCollection
 from kvclient.convergence import Convergence, Difference, HintLedger
 from kvclient.errors import (
     CorruptData,
@@ -50,7 +49,6 @@ from kvclient.results import (
 from kvclient.routing import KeyspaceSettings, Member, Topology
 from kvclient.session import Session
 from kvclient.transfers import Transfer, Transfers
-from kvclient.typed import TypedCollection, TypedKeyspace
 from kvclient.users import Right, User
 from kvproto.tls import TLS
 

@@ -18,14 +18,14 @@ from typing import Any, Literal, Self
 
 from kvclient import request
 from kvclient.admin import AsyncUpkeep
-from kvclient.aiocollection import AsyncCollection
+from kvclient.aiocollection import AsyncCollection, AsyncTypedCollection
 from kvclient.aiokeys import AsyncKeys
 from kvclient.aioport import AsyncPort
-from kvclient.aiotyped import AsyncTypedKeyspace
+from kvclient.aiotyped import AsyncTypedKeys
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.changing import AsyncChanges
 from kvclient.credentials import TLSOption, make_tls
-from kvclient.formats import JSON, TEXT
+from kvclient.formats import JSON, TEXT, Format, T, decode_key
 from kvclient.listing import Watch
 from kvclient.request import Key
 from kvclient.results import Conflict, Metrics, Status
@@ -123,6 +123,111 @@ class AsyncKeyspace(AsyncKeys):
     def stored(self) -> Stored:
         """Return the keyspace in the form in which it is stored: large values in parts."""
         return Stored(self._port, self._name)
+
+
+class AsyncTypedKeyspace(AsyncTypedKeys[T]):
+    """A keyspace whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The keyspace itself, for bytes and for calls such as `get_record`.
+        count: The keyspace's `count` method.
+    """
+
+    def __init__(self, raw: AsyncKeyspace, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+
+    def collection(self, key: Key) -> AsyncTypedCollection[T]:
+        """Return a view of a collection, in the same format.
+
+        Args:
+            key: The name of the collection, which need not exist yet.
+
+        Raises:
+            InvalidRequest: The name is empty or too long.
+        """
+        return AsyncTypedCollection(self.raw.collection(key), self._format)
+
+    def keys(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the keys, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[str, T]]:
+        """List the keys with their values, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def collections(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the collections that have entries, in no particular order.
+
+        Args:
+            prefix: List only the names that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of names as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
 
 
 class AsyncSessionClient(AsyncKeyspace):

@@ -13,9 +13,9 @@ from typing import Any
 from kvclient import request
 from kvclient.aiokeys import AsyncKeys
 from kvclient.aioport import AsyncPort
-from kvclient.aiotyped import AsyncTypedCollection
+from kvclient.aiotyped import AsyncTypedKeys
 from kvclient.collection import AT_ONCE
-from kvclient.formats import JSON, TEXT
+from kvclient.formats import JSON, TEXT, Format, T, decode_key
 from kvclient.listing import Watch
 from kvclient.request import Key
 from kvclient.rows import AsyncListing
@@ -155,6 +155,127 @@ class AsyncCollection(AsyncKeys):
             bounds=bounds,
             is_reverse=reverse,
         )
+
+
+class AsyncTypedCollection(AsyncTypedKeys[T]):
+    """A collection whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The collection itself, for bytes and for calls such as `get_record`.
+        count: The collection's `count` method.
+        delete_range: The collection's `delete_range` method.
+    """
+
+    def __init__(self, raw: AsyncCollection, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+        self.delete_range = raw.delete_range
+
+    def range(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[str, T]]:
+        """List the keys of a range with their values, in the order of the keys' bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.range(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def keys(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the keys of a range, in the order of their bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(self, prefix: Key = b"") -> AsyncListing[tuple[str, T]]:
+        """List the keys with their values, in the order of the keys' bytes.
+
+        Args:
+            prefix: List only the keys that begin with this.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        return self.range(prefix=prefix)
 
 
 async def _some(keys: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -2,26 +2,22 @@
 
 A view encodes the values that it is given, calls the object that it wraps, and decodes the result.
 It has no state of its own, so its guarantees are those of the wrapped object. The conversions are
-in `formats`.
+in `formats`. The subclasses that add listings are next to the classes that they wrap, in `aio`
+and `aiocollection`.
 """
 
 # ruff: noqa: ASYNC109 -- a timeout on every call is part of the interface
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Generic
+from typing import Generic
 
+from kvclient.aiokeys import AsyncKeys
 from kvclient.errors import PartialFailure
-from kvclient.formats import Format, T, TypedItems, decode_key, key_list
+from kvclient.formats import Format, T, TypedItems, key_list
 from kvclient.lifetime import TTL
 from kvclient.request import Key
 from kvclient.results import WriteResult
-from kvclient.rows import AsyncListing
-
-if TYPE_CHECKING:
-    from kvclient.aio import AsyncKeyspace
-    from kvclient.aiocollection import AsyncCollection
-    from kvclient.aiokeys import AsyncKeys
 
 
 class AsyncTypedKeys(Generic[T]):
@@ -208,229 +204,3 @@ class AsyncTypedKeys(Generic[T]):
         except PartialFailure as failure:
             raise self._format.decode_failure(failure.results, default) from None
         return self._format.decode_batch(keys, stored, default)
-
-
-class AsyncTypedKeyspace(AsyncTypedKeys[T]):
-    """A keyspace whose values are text or JSON. Its `as_text` and `as_json` return one.
-
-    Attributes:
-        raw: The keyspace itself, for bytes and for calls such as `get_record`.
-        count: The keyspace's `count` method.
-    """
-
-    def __init__(self, raw: AsyncKeyspace, value_format: Format[T]) -> None:
-        super().__init__(raw, value_format)
-        self.raw = raw
-        self.count = raw.count
-
-    def collection(self, key: Key) -> AsyncTypedCollection[T]:
-        """Return a view of a collection, in the same format.
-
-        Args:
-            key: The name of the collection, which need not exist yet.
-
-        Raises:
-            InvalidRequest: The name is empty or too long.
-        """
-        return AsyncTypedCollection(self.raw.collection(key), self._format)
-
-    def keys(
-        self,
-        prefix: Key = b"",
-        *,
-        cursor: str | None = None,
-        r: int | None = None,
-        timeout: float | None = None,
-    ) -> AsyncListing[str]:
-        """List the keys, in no particular order.
-
-        Args:
-            prefix: List only the keys that begin with this.
-            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
-            r: Replicas that must answer. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
-
-        Returns:
-            A one-pass iterator of keys as str.
-
-        Raises:
-            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
-            KVError: During iteration, if a page could not be read.
-        """
-        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
-        return listing.decoded(decode_key, self._format.decode_siblings)
-
-    def items(
-        self,
-        prefix: Key = b"",
-        *,
-        cursor: str | None = None,
-        r: int | None = None,
-        timeout: float | None = None,
-    ) -> AsyncListing[tuple[str, T]]:
-        """List the keys with their values, in no particular order.
-
-        Args:
-            prefix: List only the keys that begin with this.
-            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
-            r: Replicas that must answer. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
-
-        Returns:
-            A one-pass iterator of keys as str, each with its decoded value.
-
-        Raises:
-            DecodeError: During iteration, if a key or value cannot be decoded.
-            MultipleValues: During iteration, if a key has siblings. After either of these errors
-                the listing can be continued with the next key.
-            KVError: During iteration, if a page could not be read.
-        """
-        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
-        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
-
-    def collections(
-        self,
-        prefix: Key = b"",
-        *,
-        cursor: str | None = None,
-        r: int | None = None,
-        timeout: float | None = None,
-    ) -> AsyncListing[str]:
-        """List the collections that have entries, in no particular order.
-
-        Args:
-            prefix: List only the names that begin with this.
-            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
-            r: Replicas that must answer. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
-
-        Returns:
-            A one-pass iterator of names as str.
-
-        Raises:
-            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
-            KVError: During iteration, if a page could not be read.
-        """
-        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
-        return listing.decoded(decode_key, self._format.decode_siblings)
-
-
-class AsyncTypedCollection(AsyncTypedKeys[T]):
-    """A collection whose values are text or JSON. Its `as_text` and `as_json` return one.
-
-    Attributes:
-        raw: The collection itself, for bytes and for calls such as `get_record`.
-        count: The collection's `count` method.
-        delete_range: The collection's `delete_range` method.
-    """
-
-    def __init__(self, raw: AsyncCollection, value_format: Format[T]) -> None:
-        super().__init__(raw, value_format)
-        self.raw = raw
-        self.count = raw.count
-        self.delete_range = raw.delete_range
-
-    def range(
-        self,
-        start: Key | None = None,
-        end: Key | None = None,
-        *,
-        prefix: Key = b"",
-        reverse: bool = False,
-        limit: int | None = None,
-        cursor: str | None = None,
-        r: int | None = None,
-        timeout: float | None = None,
-    ) -> AsyncListing[tuple[str, T]]:
-        """List the keys of a range with their values, in the order of the keys' bytes.
-
-        Args:
-            start: The first key, inclusive. None means no bound.
-            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
-            prefix: List only the keys that begin with this.
-            reverse: List the last key first.
-            limit: The greatest number of rows. None means all.
-            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
-            r: Replicas that must answer. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
-
-        Returns:
-            A one-pass iterator of keys as str, each with its decoded value.
-
-        Raises:
-            DecodeError: During iteration, if a key or value cannot be decoded.
-            MultipleValues: During iteration, if a key has siblings. After either of these errors
-                the listing can be continued with the next key.
-            KVError: During iteration, if a page could not be read.
-        """
-        listing = self.raw.range(
-            start,
-            end,
-            prefix=prefix,
-            reverse=reverse,
-            limit=limit,
-            cursor=cursor,
-            r=r,
-            timeout=timeout,
-        )
-        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
-
-    def keys(
-        self,
-        start: Key | None = None,
-        end: Key | None = None,
-        *,
-        prefix: Key = b"",
-        reverse: bool = False,
-        limit: int | None = None,
-        cursor: str | None = None,
-        r: int | None = None,
-        timeout: float | None = None,
-    ) -> AsyncListing[str]:
-        """List the keys of a range, in the order of their bytes.
-
-        Args:
-            start: The first key, inclusive. None means no bound.
-            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
-            prefix: List only the keys that begin with this.
-            reverse: List the last key first.
-            limit: The greatest number of rows. None means all.
-            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
-            r: Replicas that must answer. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
-
-        Returns:
-            A one-pass iterator of keys as str.
-
-        Raises:
-            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
-            KVError: During iteration, if a page could not be read.
-        """
-        listing = self.raw.keys(
-            start,
-            end,
-            prefix=prefix,
-            reverse=reverse,
-            limit=limit,
-            cursor=cursor,
-            r=r,
-            timeout=timeout,
-        )
-        return listing.decoded(decode_key, self._format.decode_siblings)
-
-    def items(self, prefix: Key = b"") -> AsyncListing[tuple[str, T]]:
-        """List the keys with their values, in the order of the keys' bytes.
-
-        Args:
-            prefix: List only the keys that begin with this.
-
-        Returns:
-            A one-pass iterator of keys as str, each with its decoded value.
-
-        Raises:
-            DecodeError: During iteration, if a key or value cannot be decoded.
-            MultipleValues: During iteration, if a key has siblings. After either of these errors
-                the listing can be continued with the next key.
-            KVError: During iteration, if a page could not be read.
-        """
-        return self.range(prefix=prefix)

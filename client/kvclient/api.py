@@ -21,9 +21,9 @@ from kvclient import request
 from kvclient.admin import Upkeep
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.changing import Changes
-from kvclient.collection import Collection
+from kvclient.collection import Collection, TypedCollection
 from kvclient.credentials import TLSOption, make_tls
-from kvclient.formats import JSON, TEXT
+from kvclient.formats import JSON, TEXT, Format, T, decode_key
 from kvclient.keys import Keys
 from kvclient.listing import Watch
 from kvclient.port import Port
@@ -32,7 +32,7 @@ from kvclient.results import Conflict, Metrics, Status
 from kvclient.routing import Topology, parse_seeds
 from kvclient.rows import Listing
 from kvclient.session import Session
-from kvclient.typed import TypedKeyspace
+from kvclient.typed import TypedKeys
 from kvclient.users import Users
 from kvclient.view import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, SessionOption, make_session
 from kvproto import kv_pb2 as pb
@@ -119,6 +119,111 @@ class Keyspace(Keys):
         are so far, time and again."""
         asked = request.listing(self._name, pb.LIST_COUNT, r, prefix=prefix)
         return self._count_of(asked, timeout, watch)
+
+
+class TypedKeyspace(TypedKeys[T]):
+    """A keyspace whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The keyspace itself, for bytes and for calls such as `get_record`.
+        count: The keyspace's `count` method.
+    """
+
+    def __init__(self, raw: Keyspace, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+
+    def collection(self, key: Key) -> TypedCollection[T]:
+        """Return a view of a collection, in the same format.
+
+        Args:
+            key: The name of the collection, which need not exist yet.
+
+        Raises:
+            InvalidRequest: The name is empty or too long.
+        """
+        return TypedCollection(self.raw.collection(key), self._format)
+
+    def keys(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Listing[str]:
+        """List the keys, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Listing[tuple[str, T]]:
+        """List the keys with their values, in no particular order.
+
+        Args:
+            prefix: List only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.items(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def collections(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> Listing[str]:
+        """List the collections that have entries, in no particular order.
+
+        Args:
+            prefix: List only the names that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of names as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.collections(prefix, cursor=cursor, r=r, timeout=timeout)
+        return listing.decoded(decode_key, self._format.decode_siblings)
 
 
 class SessionClient(Keyspace):
