@@ -143,7 +143,7 @@ def _range(parser: Parser) -> None:
     parser.add_argument(
         "--limit", type=whole("a whole number", 1, 1 << 60), metavar="N", help="at most so many"
     )
-    parser.add_argument("--delete", action="store_true", help="delete these keys, and say how many")
+    parser.add_argument("--delete", action="store_true", help="delete them all, and say how many")
 
 
 def _count(parser: Parser) -> None:
