@@ -8,14 +8,15 @@
 protobuf and mmh3, and nothing of the node.
 """
 
-from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient
-from kvclient.aiocollection import AsyncCollection
-from kvclient.api import Client, Keyspace, SessionClient
+from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient, AsyncTypedKeyspace
+from kvclient.aiocollection import AsyncCollection, AsyncTypedCollection
+from kvclient.api import Client, Keyspace, SessionClient, TypedKeyspace
 from kvclient.bounds import Bounds
-from kvclient.collection import Collection
+from kvclient.collection import Collection, TypedCollection
 from kvclient.convergence import Convergence, Difference, HintLedger
 from kvclient.errors import (
     CorruptData,
+    DecodeError,
     InvalidRequest,
     KVError,
     MultipleValues,
@@ -57,6 +58,8 @@ __all__ = [
     "AsyncCollection",
     "AsyncKeyspace",
     "AsyncSessionClient",
+    "AsyncTypedCollection",
+    "AsyncTypedKeyspace",
     "Bounds",
     "Client",
     "Collection",
@@ -64,6 +67,7 @@ __all__ = [
     "Conflict",
     "Convergence",
     "CorruptData",
+    "DecodeError",
     "Difference",
     "ExpiresAt",
     "Explain",
@@ -95,6 +99,8 @@ __all__ = [
     "Topology",
     "Transfer",
     "Transfers",
+    "TypedCollection",
+    "TypedKeyspace",
     "Unauthenticated",
     "Unavailable",
     "Uncertain",

@@ -8,12 +8,14 @@ Source: docs/client.md. Left out: item access, which cannot be awaited.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any
 
-from kvclient import answers, request
+from kvclient import request
 from kvclient.aiokeys import AsyncKeys
 from kvclient.aioport import AsyncPort
-from kvclient.batches import Results
+from kvclient.aiotyped import AsyncTypedKeys
 from kvclient.collection import AT_ONCE
+from kvclient.formats import JSON, TEXT, Format, T, decode_key
 from kvclient.listing import Watch
 from kvclient.request import Key
 from kvclient.rows import AsyncListing
@@ -33,6 +35,20 @@ class AsyncCollection(AsyncKeys):
         """What it is called in its keyspace."""
         return self._collection
 
+    def as_text(self) -> AsyncTypedCollection[str]:
+        """Return a view of this collection whose values are str, stored as UTF-8.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedCollection(self, TEXT)
+
+    def as_json(self) -> AsyncTypedCollection[Any]:
+        """Return a view of this collection whose values are Python objects, stored as JSON.
+
+        The view shares the connection and the session, and making it sends no request.
+        """
+        return AsyncTypedCollection(self, JSON)
+
     def range(
         self,
         start: Key | None = None,
@@ -47,6 +63,7 @@ class AsyncCollection(AsyncKeys):
     ) -> AsyncListing[tuple[bytes, bytes]]:
         """Return keys with their values from `start` on, before `end`, in order: of their bytes.
 
+        None means no bound, and an empty `end` matches nothing.
         The last fifty: `async for key, value in room.range(reverse=True, limit=50)`. What is read
         is what is in the range. One that is there all the while is told once; one that comes or
         goes meanwhile may be told. The time-out is that of each page. `cursor`: of an earlier
@@ -59,7 +76,11 @@ class AsyncCollection(AsyncKeys):
         return self._items_of(asked, request.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
-        """Return all keys with their values, in order; or those that begin with `prefix`."""
+        """Return all keys with their values, in order; or those that begin with `prefix`.
+
+        The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
+        `delete_range`. Pass it by keyword.
+        """
         return self.range(prefix=prefix)
 
     def keys(
@@ -104,6 +125,7 @@ class AsyncCollection(AsyncKeys):
     ) -> int:
         """Delete the keys of a range, each for itself; return how many there were.
 
+        None means no bound, and an empty `end` deletes nothing.
         What is put meanwhile may stay. After an error what was deleted is: ask again for the rest.
         The time-out is that of each thousand.
 
@@ -112,11 +134,7 @@ class AsyncCollection(AsyncKeys):
         deleted = 0
         listed = self.keys(start, end, prefix=prefix, timeout=timeout)
         while keys := [key async for key in _some(listed)]:
-            deletes = request.deletes(self._name, keys, w, collection=self._collection)
-            results = Results(lambda one: answers.write_of(one, self._port.names))
-            async for part in self._port.finish_all(deletes, timeout, self._session):
-                results.take(part)
-            deleted += len(results.all())
+            deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
     def _asked(
@@ -137,6 +155,127 @@ class AsyncCollection(AsyncKeys):
             bounds=bounds,
             is_reverse=reverse,
         )
+
+
+class AsyncTypedCollection(AsyncTypedKeys[T]):
+    """A collection whose values are text or JSON. Its `as_text` and `as_json` return one.
+
+    Attributes:
+        raw: The collection itself, for bytes and for calls such as `get_record`.
+        count: The collection's `count` method.
+        delete_range: The collection's `delete_range` method.
+    """
+
+    def __init__(self, raw: AsyncCollection, value_format: Format[T]) -> None:
+        super().__init__(raw, value_format)
+        self.raw = raw
+        self.count = raw.count
+        self.delete_range = raw.delete_range
+
+    def range(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[str, T]]:
+        """List the keys of a range with their values, in the order of the keys' bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.range(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(self._format.decode_item, self._format.decode_siblings)
+
+    def keys(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key = b"",
+        reverse: bool = False,
+        limit: int | None = None,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[str]:
+        """List the keys of a range, in the order of their bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: List only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The greatest number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Returns:
+            A one-pass iterator of keys as str.
+
+        Raises:
+            DecodeError: During iteration, if a key is not UTF-8. The listing can be continued.
+            KVError: During iteration, if a page could not be read.
+        """
+        listing = self.raw.keys(
+            start,
+            end,
+            prefix=prefix,
+            reverse=reverse,
+            limit=limit,
+            cursor=cursor,
+            r=r,
+            timeout=timeout,
+        )
+        return listing.decoded(decode_key, self._format.decode_siblings)
+
+    def items(self, prefix: Key = b"") -> AsyncListing[tuple[str, T]]:
+        """List the keys with their values, in the order of the keys' bytes.
+
+        Args:
+            prefix: List only the keys that begin with this.
+
+        Returns:
+            A one-pass iterator of keys as str, each with its decoded value.
+
+        Raises:
+            DecodeError: During iteration, if a key or value cannot be decoded.
+            MultipleValues: During iteration, if a key has siblings. After either of these errors
+                the listing can be continued with the next key.
+            KVError: During iteration, if a page could not be read.
+        """
+        return self.range(prefix=prefix)
 
 
 async def _some(keys: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
