@@ -19,7 +19,11 @@ from kvclient.errors import Reply, Unavailable
 from kvclient.lifetime import TTL
 from kvclient.paging import brought_back
 from kvclient.results import Conflict
+from kvclient.routing import KeyspaceSettings
 from kvproto import kv_pb2 as pb
+
+_REFRESH_S = 2.0
+"""How long a node that does not respond can delay `Stored.settings`."""
 
 
 class Saved(NamedTuple):
@@ -49,6 +53,12 @@ class Stored:
             cluster, _ = await self._port.connected(self._port.timeout_s)
             self._pinned = cluster.topology.generations.get(self._name, 0)
         return self._pinned
+
+    async def settings(self) -> KeyspaceSettings | None:
+        """Ask the nodes for the keyspace's current settings; return None if it does not exist."""
+        cluster, left_s = await self._port.connected(self._port.timeout_s)
+        await cluster.refresh(min(left_s, _REFRESH_S))
+        return cluster.topology.keyspaces.get(self._name)
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return what is stored, or None."""
@@ -81,6 +91,17 @@ class Stored:
         finally:
             coming.cancel()
             await asyncio.gather(coming, return_exceptions=True)
+
+    def first_owner(self, key: Saved) -> int:
+        """Return the number of a key's first replica. The client must be connected.
+
+        `restore` sends a batch to the first replica of its first key, and that node has to forward
+        the keys that it does not replicate. Batches of keys with the same number avoid that.
+        """
+        assert self._port.cluster is not None
+        router = self._port.cluster.engine.router
+        partition = router.partition(self._name, key.collection or key.key)
+        return router.owners_of[partition][0].number
 
     async def restore(self, several: Iterable[Saved]) -> int:
         """Write what `saved` told, of whatever keyspace and cluster, as it was; return how many of

@@ -20,14 +20,33 @@ def _backup(parser: Parser) -> None:
     )
     parser.add_argument(
         "--keep", type=whole("a whole number of backups", 1, 1_000_000), metavar="N",
-        help="afterwards remove all but the latest N of each keyspace",
+        help="afterwards remove all but the latest N of each keyspace of this cluster",
     )  # fmt: skip
+    parser.add_argument(
+        "--all-clusters", action="store_true",
+        help="with --keep: also count and remove the backups of other clusters",
+    )  # fmt: skip
+    parser.add_argument("--list", action="store_true", help="take none; list the backups in DIR")
+    parser.add_argument("--json", action="store_true", help="with --list: print JSON")
 
 
 def _restore(parser: Parser) -> None:
     _folder(parser, "of backups")
-    parser.add_argument("--snapshot", metavar="NAME", help="which one (default: the latest)")
+    parser.add_argument(
+        "--snapshot", metavar="NAME", help="a name from `backup --list`, or latest (the default)"
+    )
+    parser.add_argument(
+        "--from-cluster", metavar="ID", help="if DIR holds backups of several clusters: which one"
+    )
     parser.add_argument("--into", metavar="NAME", help="a name for the one keyspace of --keyspace")
+    parser.add_argument(
+        "--keep-settings", action="store_true",
+        help="do not change the settings of keyspaces that exist",
+    )  # fmt: skip
+    parser.add_argument(
+        "--users", action="store_true",
+        help="create missing users (default: only in a full restore into another cluster)",
+    )  # fmt: skip
 
 
 def _folder(parser: Parser, what: str) -> None:
@@ -41,7 +60,11 @@ def _folder(parser: Parser, what: str) -> None:
 
 
 COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
-    "backup": ("Save all keyspaces into a folder, or verify one.", "backup.taking:backup", _backup),
+    "backup": (
+        "Save all keyspaces into a folder, or list or verify one.",
+        "backup.taking:backup",
+        _backup,
+    ),
     "restore": ("Put back what a backup holds.", "backup.restoring:restore", _restore),
 }
 """Of each the summary, what carries it out, and what declares its flags."""

@@ -60,7 +60,10 @@ def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
         carts = (db.get_record("c") and None) or db.keyspace("carts").get_record("c")
         assert carts is not None
         assert {one.value for one in carts.siblings} == {b"1", b"2"}
-    assert "is not empty" in told(smaller, "restore", folder, status=1)
+        db.put("k8", b"changed")
+    refusal = told(smaller, "restore", folder, status=1)
+    assert "is not empty" in refusal
+    assert "restored 0" not in refusal
     told(smaller, "restore", folder, "--keyspace", "default", "--into", "old")
     with smaller.client() as db:
         assert db.keyspace("old").get("k8") == b"8"

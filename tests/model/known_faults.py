@@ -8,9 +8,6 @@ Delete an entry when its fault is fixed, and the test checks the correct behavio
 from __future__ import annotations
 
 KNOWN_FAULTS = {
-    "restore-applies-default-ttl": "A restore gives the keyspace's TTL to values that had none.",
-    "restore-cannot-resume": "An interrupted restore cannot be run again: the keyspace is in use.",
-    "backup-fails-on-drop": "A backup of all keyspaces fails if one is dropped meanwhile.",
     "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
     "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
 }

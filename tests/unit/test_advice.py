@@ -44,6 +44,7 @@ SAFE = {
     "column {} is none of {}: remove it": "of a file that is read, and not changed",
     "holds other files: name a new folder": "which are left alone",
     "afterwards remove all but the latest N": "backups, once a new one is whole",
+    "remove the backups of other clusters": "what the flag means",
     "delete them all, and say how many": "what the flag means",
     # processes, not data
     "kill {} --signal TERM": "a stop in order, of one node, which is to be looked into",

@@ -38,7 +38,11 @@ def show(arguments: Arguments) -> int:
         print(json.dumps(listed, indent=2))
         return 0
     rows = [
-        [user.name, "yes" if user.has_password else "-", ", ".join(map(_told, user.rights)) or "-"]
+        [
+            user.name,
+            "yes" if user.has_password else "-",
+            ", ".join(map(right_text, user.rights)) or "-",
+        ]
         for user in users
     ]
     terminal.table(("user", "password", "may"), rows)
@@ -55,7 +59,7 @@ def add(arguments: Arguments) -> int:
         client.create_user(
             arguments.name, password=password, rights=rights, timeout=arguments.timeout
         )
-    print(f"{arguments.name} may {', '.join(map(_told, rights))}")
+    print(f"{arguments.name} may {', '.join(map(right_text, rights))}")
     return 0
 
 
@@ -108,7 +112,8 @@ def _password(name: str) -> str:
     return password
 
 
-def _told(right: kvclient.Right) -> str:
+def right_text(right: kvclient.Right) -> str:
+    """Return a right in words, such as "read in carts"."""
     where = "" if right.keyspace is None else f" in {right.keyspace}"
     return f"{right.role}{where}{f' below {_text(right.prefix)}' if right.prefix else ''}"
 

@@ -1,24 +1,28 @@
 """A folder of backups: snapshots, and the segments that they share.
 
-    snapshots/2026-12-31T23-59-59Z.json   what there was, and in which segments
-    data/3f/3fa9…                         a segment, compressed, called by the SHA-256 of its bytes
-    lock                                  held with flock by the backup that is being taken
+    snapshots/2026-12-31T23-59-59Z.json    the keyspaces, their settings and their segments
+    snapshots/2026-12-31T23-59-59Z.users   the users and their rights, if they were saved
+    data/3f/3fa9…                          a compressed segment, named by the SHA-256 of its bytes
+    lock                                   held with flock by the backup that is being taken
 
-A segment is written once, whatever number of snapshots has it. Laws: a snapshot appears once all
-its segments are there; what is read is what was written, or an error that names the file. Tests:
-tests/unit/cli/backup/test_folder.py. Left out: what is in a segment (`segments`).
+A segment is stored once, however many snapshots use it. A snapshot appears only after all its
+segments are durable, and disappears durably before any of them is removed. A read returns what was
+written, or raises an error that names the file. Other users of the machine can read none of it.
+
+The users have a file of their own because version 0.2.0 rejects unknown fields in a snapshot.
 """
 
 from __future__ import annotations
 
 import fcntl
 import hashlib
-import itertools
 import json
+import os
 import re
+import stat
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -26,12 +30,20 @@ from typing import Any
 
 from kvnode.cli.backup.segments import SEGMENT_MOST
 from kvnode.cli.errors import CommandError
-from kvnode.storage.durable import writing
+from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_open, write_file
 
 FORMAT = 1
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
 """Of a segment that is read: none is larger."""
+_DRAFT = re.compile(r"\..*\.tmp")
+"""The name of a file that a killed backup was writing."""
+_FILE_MODE, _FOLDER_MODE = 0o600, 0o700
+_VOLUME_ENTRIES = frozenset({
+    "lost+found", ".snapshot", ".zfs", ".fseventsd", ".Spotlight-V100", ".Trashes", ".DS_Store",
+    "System Volume Information",
+})  # fmt: skip
+"""Entries that operating systems create on an empty volume."""
 
 
 class DamagedBackup(CommandError):
@@ -68,12 +80,17 @@ class Snapshot:
     conflicts: tuple[str, ...] = ()
     """Segments of JSON Lines: what lost conflicts that are settled."""
 
+    @property
+    def keys(self) -> int:
+        """The number of keys in all its keyspaces."""
+        return sum(space.keys for space in self.keyspaces)
+
 
 class BackupFolder:
     """Reads and writes one."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self.path = path
         self._data = path / "data"
         self._snapshots = path / "snapshots"
 
@@ -81,27 +98,67 @@ class BackupFolder:
     def written(self) -> Iterator[None]:
         """Have it for oneself, and make it, if it is not there. Raises: CommandError, if it holds
         something else, or another backup is being taken."""
-        if self._path.is_dir() and not self._snapshots.is_dir() and any(self._path.iterdir()):
-            raise CommandError(f"{self._path} holds other files: name a new folder, or a backup's")
-        self._data.mkdir(parents=True, exist_ok=True)
-        self._snapshots.mkdir(exist_ok=True)
-        with (self._path / "lock").open("a") as lock:
+        is_new = self.path.is_dir() and not self._snapshots.is_dir()
+        entries = {entry.name for entry in self.path.iterdir()} if is_new else set()
+        if others := sorted(entries - _VOLUME_ENTRIES):
+            raise CommandError(
+                f"{self.path} holds other files: name a new folder, "
+                f"an empty directory, or one that holds backups (found: {others[0]})"
+            )
+        for folder in (self.path, self._snapshots, self._data):
+            make_folder(folder, mode=_FOLDER_MODE)
+        for folder in (self._snapshots, self._data):  # Version 0.2.0 made them world-readable.
+            with suppress(OSError):  # Some file systems have no modes.
+                folder.chmod(stat.S_IMODE(folder.stat().st_mode) & ~stat.S_IRWXO)
+        lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, _FILE_MODE)
+        try:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise CommandError(f"another backup into {self._path} is under way") from None
+                raise CommandError(f"another backup into {self.path} is running") from None
+            yield
+        finally:
+            os.close(lock)
+
+    @contextmanager
+    def being_read(self) -> Iterator[None]:
+        """Keep `remove` from deleting anything while the block runs. Needs no write access."""
+        with self._lock_snapshots(fcntl.LOCK_SH):
             yield
 
+    @contextmanager
+    def _lock_snapshots(self, operation: int) -> Iterator[bool]:
+        """Lock the directory of snapshots; yield False if another process holds the lock."""
+        if not self._snapshots.is_dir():
+            raise CommandError(f"{self.path} holds no backup")
+        descriptor, is_free = os.open(self._snapshots, os.O_RDONLY), True
+        try:
+            try:
+                fcntl.flock(descriptor, operation)
+            except OSError as error:  # Some network file systems cannot lock a directory at all.
+                is_free = not isinstance(error, BlockingIOError)
+            yield is_free
+        finally:
+            os.close(descriptor)
+
     def add(self, data: bytes) -> tuple[str, bool]:
-        """Keep a segment; return its name, and whether it is new."""
+        """Store a segment durably; return its name, and whether it had to be written.
+
+        An existing file is reused only if it reads back correctly.
+        """
         name = hashlib.sha256(data).hexdigest()
         place = self._place(name)
-        if place.is_file():
-            return name, False
-        place.parent.mkdir(exist_ok=True)
-        with writing(str(place)) as file:
-            file.write(zlib.compress(data, 1))
-        return name, True
+        try:
+            self.read(name)
+        except (DamagedBackup, OSError):
+            make_folder(place.parent, mode=_FOLDER_MODE)
+            write_file(place, zlib.compress(data, 1), mode=_FILE_MODE)
+            return name, True
+        # The backup that wrote it may have been killed before it synced, or was of version 0.2.0.
+        with place.open("rb") as file:
+            sync_open(file.fileno())
+        sync_folder(place.parent)
+        return name, False
 
     def read(self, name: str) -> bytes:
         """Return a segment. Raises: DamagedBackup."""
@@ -119,55 +176,70 @@ class BackupFolder:
 
     def new_name(self, began: datetime) -> str:
         """Return what to call a snapshot that began then: none has that name."""
-        name, taken = f"{began:%Y-%m-%dT%H-%M-%SZ}", self.names()
-        others = (f"{name}-{number:02}" for number in itertools.count(2))
-        return next(each for each in itertools.chain([name], others) if each not in taken)
+        name = f"{began:%Y-%m-%dT%H-%M-%SZ}"
+        taken = [each.removeprefix(name) for each in self.names() if each.startswith(name)]
+        # A name that --keep has freed is not used again: it would sort before its predecessors.
+        numbers = [int(suffix[1:]) for suffix in taken if suffix[1:].isdecimal()]
+        return f"{name}-{max(numbers, default=1) + 1:02}" if taken else name
 
-    def save(self, snapshot: Snapshot) -> None:
-        """Have a snapshot appear, with a checksum of its own."""
-        text = json.dumps({"format": FORMAT, **asdict(snapshot)}, indent=1)
-        with writing(str(self._snapshots / f"{snapshot.name}.json")) as file:
-            file.write(f"{text}\n{_sum(text)}\n".encode())
+    def save(self, snapshot: Snapshot, users: list[dict[str, Any]] | None = None) -> None:
+        """Publish a snapshot durably, with its users if there are any to save."""
+        sync_folder(self._data)
+        sync_folder(self.path)
+        if users is None:
+            remove_file(self._users_file(snapshot.name))  # A killed backup may have left one.
+        else:
+            _write_document(self._users_file(snapshot.name), {"users": users})
+        _write_document(self._snapshot_file(snapshot.name), asdict(snapshot))
 
     def names(self) -> list[str]:
         """Return the snapshots' names, the oldest first."""
-        return sorted(path.stem for path in self._snapshots.glob("*.json"))
+        if not self._snapshots.is_dir():
+            return []
+        # Unlike glob, iterdir reports a directory that this user may not read.
+        return sorted(path.stem for path in self._snapshots.iterdir() if path.suffix == ".json")
 
-    def load(self, name: str = "") -> Snapshot:
-        """Return a snapshot, the latest unless one is named. Raises: CommandError."""
-        names = self.names()
-        if not names:
-            raise CommandError(f"{self._path} holds no backup")
-        if name and name not in names:
-            raise CommandError(f"no snapshot {name!r}; there are: {', '.join(names[-10:])}")
-        place = self._snapshots / f"{name or names[-1]}.json"
-        text, _, told = place.read_text().rstrip("\n").rpartition("\n")
-        if _sum(text) != told:
-            raise DamagedBackup(f"{place} is damaged")
-        found = json.loads(text)
-        if found.pop("format") != FORMAT:
-            raise CommandError(f"{place} is of a newer version of kvnode")
-        return _snapshot(found)
+    def load(self, name: str) -> Snapshot:
+        """Return a snapshot. Raises: CommandError, if it is missing or cannot be read."""
+        place = self._snapshot_file(name)
+        if place.parent != self._snapshots or not place.exists():
+            there = ", ".join(self.names()[-10:]) or "none"
+            raise CommandError(f"no snapshot {name!r}; there are: {there}")
+        # A snapshot is known by its file, which its owner may have renamed.
+        return _snapshot({**_read_document(place), "name": name})
 
-    def thin_out(self, keep: int) -> int:
-        """Keep the latest snapshots of each keyspace, remove the others and what none needs; return
-        how many went."""
-        left: dict[str, int] = {}
-        needed: set[str] = set()
-        gone = 0
-        for snapshot in map(self.load, reversed(self.names())):
-            names = [space.name for space in snapshot.keyspaces]
-            if any(left.get(name, keep) > 0 for name in names):
-                left.update((name, left.get(name, keep) - 1) for name in names)
-                needed.update(segments_of(snapshot))
-            else:
-                (self._snapshots / f"{snapshot.name}.json").unlink()
-                gone += 1
-        if gone:
+    def users(self, name: str) -> list[dict[str, Any]] | None:
+        """Return the users of a snapshot, or None if they were not saved. Raises: CommandError."""
+        place = self._users_file(name)
+        return list(_read_document(place)["users"]) if place.exists() else None
+
+    def remove(self, names: Collection[str], needed: Collection[str] | None) -> bool:
+        """Remove snapshots, and then the files that no snapshot uses.
+
+        Args:
+            names: The snapshots to remove.
+            needed: The segments of all other snapshots. None: unknown, so every segment stays.
+
+        Returns:
+            False if nothing was removed because another process is reading the folder.
+        """
+        with self._lock_snapshots(fcntl.LOCK_EX | fcntl.LOCK_NB) as is_free:
+            if not is_free:
+                return False
+            for name in names:
+                remove_file(self._snapshot_file(name))
+                remove_file(self._users_file(name))
             for place in self._data.glob("*/*"):
-                if _NAME.fullmatch(place.name) and place.name not in needed:
+                is_unused = needed is not None and place.name not in needed
+                if _DRAFT.fullmatch(place.name) or (is_unused and _NAME.fullmatch(place.name)):
                     place.unlink()
-        return gone
+        return True
+
+    def _snapshot_file(self, name: str) -> Path:
+        return self._snapshots / f"{name}.json"
+
+    def _users_file(self, name: str) -> Path:
+        return self._snapshots / f"{name}.users"
 
     def _place(self, name: str) -> Path:
         assert _NAME.fullmatch(name)
@@ -179,6 +251,22 @@ def segments_of(snapshot: Snapshot) -> Iterator[str]:
     for keyspace in snapshot.keyspaces:
         yield from keyspace.segments
     yield from snapshot.conflicts
+
+
+def _write_document(place: Path, fields: dict[str, Any]) -> None:
+    """Write JSON, followed by a line with its checksum."""
+    text = json.dumps({"format": FORMAT, **fields}, indent=1)
+    write_file(place, f"{text}\n{_sum(text)}\n", mode=_FILE_MODE)
+
+
+def _read_document(place: Path) -> dict[str, Any]:
+    text, _, checksum = place.read_text("utf-8", "replace").rstrip("\n").rpartition("\n")
+    if _sum(text) != checksum:
+        raise DamagedBackup(f"{place} is damaged")
+    found: dict[str, Any] = json.loads(text)
+    if found.pop("format") != FORMAT:
+        raise CommandError(f"{place} is of a newer version of kvnode")
+    return found
 
 
 def _snapshot(found: dict[str, Any]) -> Snapshot:

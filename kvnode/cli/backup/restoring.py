@@ -2,39 +2,51 @@
 
 Every write keeps its stamp, its write id and its expiry, and the conflict log its times; nodes,
 owners and quorums are those of the cluster that takes it. So a backup of what was restored is the
-same. Laws: nothing is written where anything is already; what had expired stays away; whatever ends
-it, it may be begun again once the keyspace was dropped. Tests:
-tests/unit/cli/backup/test_restoring.py, tests/cluster/test_backup.py.
+same. Values that have expired are left out.
+
+Nothing is written until every target keyspace is known to hold nothing but data of this snapshot.
+Segments are restored in the rounds that `resuming` defines, so that an interrupted restore can go
+on. Success is reported only after every write was acknowledged.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import shlex
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import aclosing
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 import kvclient
 from kvclient.stored import Saved
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
+from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.lost import conflict_of
+from kvnode.cli.backup.resuming import ForeignData, restored_segments, rounds_of
 from kvnode.cli.backup.segments import keys_of
-from kvnode.cli.cluster import target
-from kvnode.cli.errors import CommandError
+from kvnode.cli.cluster import description, target
+from kvnode.cli.errors import INTERRUPTED, CommandError, told
 from kvnode.cli.progress import Progress, progress
-from kvnode.core.versions.saved import packed, saved_versions
+from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvproto.expiry import requested_expiry
 
 _AT_ONCE = 8
 """Requests under way."""
 _KEYS, _BYTES = 256, 256 << 10
 """What one of them holds, but for a single key that is larger."""
+_EXPIRED_SIBLING = SavedVersion(1, bytes(16), 1, is_deleted=False, value=b"")
+"""Is never written, but shows the node that the version it accompanies has siblings."""
 
 
 class Store(Protocol):
     """Where keys go."""
+
+    def first_owner(self, key: Saved) -> int:
+        """Return the number of the node that a key is best sent to."""
 
     async def restore(self, several: Iterable[Saved]) -> int:
         """Write some as they were; return how many have expired."""
@@ -43,18 +55,26 @@ class Store(Protocol):
 def restore(arguments: Arguments) -> int:
     """Put a backup's keys back."""
     folder = BackupFolder(arguments.folder)
-    snapshot = folder.load(arguments.snapshot or "")
-    spaces = wanted(snapshot, arguments.keyspace, arguments.into)
-    addresses = target.reachable(arguments)
     began, restoring = time.monotonic(), Restoring(folder)
-    total = sum(space.keys for space, _ in spaces)
-    try:
-        with progress("restored", files=total, noun="keys") as shown:
-            asyncio.run(_through(arguments, addresses, snapshot, spaces, restoring, shown))
-    finally:
-        took = terminal.seconds(time.monotonic() - began)
-        done = terminal.count(restoring.keys, "key")
-        print(f"restored {done} of {snapshot.name} in {took}: {restoring.expired:,} had expired")
+    with folder.being_read():
+        snapshot = catalog.choose(
+            folder, arguments.snapshot, arguments.keyspace, arguments.from_cluster
+        )
+        spaces = wanted(snapshot, arguments.keyspace, arguments.into)
+        total = sum(space.keys for space, _ in spaces)
+        try:
+            with progress("restored", files=total, noun="keys") as shown:
+                asyncio.run(_through(arguments, snapshot, spaces, restoring, shown))
+        except (KeyboardInterrupt, CommandError, kvclient.KVError, OSError) as error:
+            raise restoring.failure(error, snapshot, total) from error
+        finally:
+            if restoring.has_changed_keyspaces:
+                description.keep(arguments)
+    took, done = terminal.seconds(time.monotonic() - began), terminal.count(restoring.keys, "key")
+    resumed = f", {restoring.skipped:,} were already restored" if restoring.skipped else ""
+    print(
+        f"restored {done} of {snapshot.name} in {took}: {restoring.expired:,} had expired{resumed}"
+    )
     return 0
 
 
@@ -66,7 +86,7 @@ def wanted(
     if unknown := [name for name in names if name not in known]:
         there = ", ".join(known)
         raise CommandError(f"{snapshot.name} has no keyspace {unknown[0]!r}; it has {there}")
-    chosen = [known[name] for name in names or known]
+    chosen = [known[name] for name in dict.fromkeys(names) or known]
     if into is not None and len(chosen) != 1:
         raise CommandError("--into is for one keyspace: name it by --keyspace")
     return [(space, into or space.name) for space in chosen]
@@ -74,62 +94,105 @@ def wanted(
 
 async def _through(
     arguments: Arguments,
-    addresses: tuple[str, ...],
     snapshot: Snapshot,
     spaces: list[tuple[SavedKeyspace, str]],
     restoring: Restoring,
     shown: Progress,
 ) -> None:
+    folder, addresses = restoring.folder, target.reachable(arguments)
+    wants_users = arguments.users or not (arguments.keyspace or arguments.into)
+    saved_users = folder.users(snapshot.name) if wants_users else None
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
         target.refuse_another(client.topology.cluster_id, arguments)
-        for _, name in spaces:
-            await _refuse_full(client, name)
-        for space, name in spaces:
-            if name not in client.topology.keyspaces:
-                await _create(client, space, name)
-            await restoring.keyspace(space, client.keyspace(name).stored(), shown)
+        done = [await _restored_segments(client, folder, space, name) for space, name in spaces]
+        restoring.has_begun = True
+        for (space, name), segments in zip(spaces, done, strict=True):
+            had_ttl = name in client.topology.keyspaces and client.topology.keyspaces[name].ttl_ms
+            restoring.has_changed_keyspaces |= await settings.restore(
+                client, space, name, keep_existing=arguments.keep_settings
+            )
+            store, has_ttl = client.keyspace(name).stored(), bool(had_ttl or space.ttl_ms)
+            await restoring.keyspace(space, store, shown, done=segments, has_ttl=has_ttl)
         names = {space.name: name for space, name in spaces}
         for name, lost in restoring.conflicts(snapshot, names):
             await client.keyspace(name).stored().restore_conflicts(lost)
+        if wants_users:
+            # In the same cluster, a user who is missing was removed on purpose.
+            is_other_cluster = client.topology.cluster_id.hex() != snapshot.cluster_id
+            await users.restore(client, saved_users, create=arguments.users or is_other_cluster)
 
 
-async def _refuse_full(client: kvclient.AsyncClient, name: str) -> None:
-    """Raise CommandError if a keyspace holds anything."""
+async def _restored_segments(
+    client: kvclient.AsyncClient, folder: BackupFolder, space: SavedKeyspace, name: str
+) -> dict[int, int]:
+    """Return the segments that a keyspace already has. Raises: CommandError, if it is in use."""
     if name not in client.topology.keyspaces:
-        return
-    async with aclosing(client.keyspace(name).stored().saved()) as every:
-        async for _ in every:
-            beside = f"restore beside it, by --keyspace {name} --into NAME"
-            raise CommandError(f"keyspace {name!r} is not empty: {beside}")
-
-
-async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str) -> None:
-    """Make a keyspace as it was, as far as there are nodes for it."""
-    n = min(space.n, len(client.topology.members))
-    await client.create_keyspace(
-        name,
-        n=n,
-        r=min(space.r, n),
-        w=min(space.w, n),
-        sloppy=space.sloppy,
-        resolve=space.resolve,
-        ttl=space.ttl_ms / 1_000 or None,
-        durability=space.durability,
-    )
+        return {}
+    try:
+        return await restored_segments(folder, space, client.keyspace(name).stored().saved())
+    except ForeignData as found:
+        raise CommandError(
+            f"nothing was restored: keyspace {name!r} is not empty, and holds data that the backup "
+            f"does not (key {terminal.brief(found.key)}). Restore under another name with "
+            f"--keyspace {shlex.quote(space.name)} --into NAME"
+        ) from None
 
 
 class Restoring:
     """Has nodes take back what is in a folder, many keys at once."""
 
     def __init__(self, folder: BackupFolder) -> None:
-        self._folder = folder
+        self.folder = folder
         self.keys = self.expired = 0
+        self.skipped = 0
+        """The keys that an earlier, interrupted run had restored."""
+        self.has_begun = False
+        """Whether the cluster may have been changed."""
+        self.has_changed_keyspaces = False
 
-    async def keyspace(self, space: SavedKeyspace, store: Store, shown: Progress) -> None:
-        """Write all keys of a keyspace."""
-        for name in space.segments:
-            data = await asyncio.to_thread(self._folder.read, name)
-            waiting = requests_of(keys_of(data))
+    def failure(self, error: BaseException, snapshot: Snapshot, total: int) -> CommandError:
+        """Return the error that says why the restore stopped, how far it got, and how to go on."""
+        is_interrupt = isinstance(error, KeyboardInterrupt)
+        cause, status = ("interrupted", INTERRUPTED) if is_interrupt else told(error)
+        if not self.has_begun:
+            text = f"{cause}: nothing was restored" if is_interrupt else cause
+            return CommandError(text, status=status)
+        return CommandError(
+            f"{cause}: the restore of {snapshot.name} is incomplete, with "
+            f"{self.keys + self.expired + self.skipped:,} of {total:,} keys done. "
+            "Run the same command again to resume",
+            status=status,
+        )
+
+    async def keyspace(
+        self,
+        space: SavedKeyspace,
+        store: Store,
+        shown: Progress,
+        *,
+        done: Mapping[int, int],
+        has_ttl: bool,
+    ) -> None:
+        """Write the keys of a keyspace.
+
+        Args:
+            space: The keyspace in the backup.
+            store: The keyspace to write into.
+            shown: The progress display.
+            done: The segments to skip, by position, each with its number of keys.
+            has_ttl: Whether a node may apply a default TTL to values that have no expiry.
+        """
+        self.skipped += sum(done.values())
+        shown.file_done(sum(done.values()))
+        for positions in rounds_of(len(space.segments)):
+            names = [space.segments[at] for at in positions if at not in done]
+            segments = await asyncio.gather(
+                *(asyncio.to_thread(self.folder.read, n) for n in names)
+            )
+            in_turn = itertools.zip_longest(*map(keys_of, segments))
+            keys = (key for several in in_turn for key in several if key is not None)
+            explicit = map(_with_explicit_expiry, keys) if has_ttl else keys
+            waiting = requests_of(explicit, store.first_owner)
             try:
                 async with asyncio.TaskGroup() as group:
                     for _ in range(_AT_ONCE):
@@ -139,7 +202,8 @@ class Restoring:
 
     async def _work(self, waiting: Iterator[list[Saved]], store: Store, shown: Progress) -> None:
         for several in waiting:
-            expired = await store.restore(several)
+            # A key that takes several requests has expired only if each of them says so.
+            expired = min([await store.restore(request) for request in within_limit(several)])
             self.expired += expired
             self.keys += len(several) - expired
             shown.file_done(len(several))
@@ -151,7 +215,7 @@ class Restoring:
         `names`: what each keyspace that is restored is called now."""
         for segment in snapshot.conflicts:
             size, found = 0, dict[str, list[kvclient.Conflict]]()
-            for line in self._folder.read(segment).splitlines():
+            for line in self.folder.read(segment).splitlines():
                 conflict = conflict_of(line)
                 if conflict.keyspace not in names:
                     continue
@@ -162,20 +226,34 @@ class Restoring:
             yield from found.items()
 
 
-def requests_of(keys: Iterable[Saved]) -> Iterator[list[Saved]]:
-    """Yield keys as they go into requests; one with many large versions takes several."""
-    several: list[Saved] = []
-    size = 0
+def _with_explicit_expiry(key: Saved) -> Saved:
+    """Spell out "never expires": nodes of 0.2.0 restore an expiry of 0 as the default TTL."""
+    versions = (
+        one if one.is_deleted else one._replace(expires_ms=requested_expiry(one.expires_ms))
+        for one in saved_versions(key.versions)
+    )
+    return key._replace(versions=packed(versions))
+
+
+def requests_of(keys: Iterable[Saved], owner_of: Callable[[Saved], int]) -> Iterator[list[Saved]]:
+    """Yield keys in batches that have one owner. A key that is larger than a batch comes alone."""
+    batches, sizes = defaultdict[int, list[Saved]](list), Counter[int]()
     for key in keys:
         if len(key.versions) > _BYTES:
-            yield from (
-                [key._replace(versions=packed([one]))] for one in saved_versions(key.versions)
-            )
+            yield [key]
             continue
-        several.append(key)
-        size += len(key.versions)
-        if len(several) == _KEYS or size >= _BYTES:
-            yield several
-            several, size = [], 0
-    if several:
-        yield several
+        owner = owner_of(key)
+        batches[owner].append(key)
+        sizes[owner] += len(key.versions)
+        if len(batches[owner]) == _KEYS or sizes[owner] >= _BYTES:
+            del sizes[owner]
+            yield batches.pop(owner)
+    yield from batches.values()
+
+
+def within_limit(batch: list[Saved]) -> list[list[Saved]]:
+    """Return the requests for a batch: one, or one for each sibling of a large key."""
+    key = batch[0]
+    if len(key.versions) <= _BYTES or len(versions := saved_versions(key.versions)) == 1:
+        return [batch]
+    return [[key._replace(versions=packed([one, _EXPIRED_SIBLING]))] for one in versions]

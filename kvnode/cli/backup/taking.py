@@ -4,8 +4,8 @@ Each partition is read from r owners while the cluster serves, so a backup is wh
 dead, and has every write that was acknowledged before it began. What was written meanwhile may be
 in it or not.
 
-Laws: a snapshot is there once it is whole; what an earlier one has is not written again. Tests:
-tests/unit/cli/backup/test_taking.py, tests/cluster/test_backup.py.
+A snapshot appears only when it is complete and durable, and older ones are removed only after that.
+A keyspace that is dropped during the backup is left out, unless the user asked for it by name.
 """
 
 from __future__ import annotations
@@ -13,27 +13,32 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import kvclient
-from kvclient.stored import Saved
+from kvclient.bounds import Bounds
+from kvclient.stored import Saved, Stored
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
+from kvnode.cli.backup import catalog, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
+from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.lost import line_of
 from kvnode.cli.backup.segments import SEGMENT_LEAST, Cutter, Segment
 from kvnode.cli.cluster import target
-from kvnode.cli.errors import FAILED, CommandError
+from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
+
+_ATTEMPTS = 3
+"""How often a keyspace is read if it is dropped and created again meanwhile."""
 
 
 @dataclass(slots=True)
 class Written:
     """What a backup has come to."""
 
-    keys: int = 0
     new_bytes: int = 0
     """Of segments that no earlier snapshot has."""
     old_bytes: int = 0
@@ -42,59 +47,112 @@ class Written:
 def backup(arguments: Arguments) -> int:
     """Take a backup, or look at those that there are."""
     folder = BackupFolder(arguments.folder)
+    _check_usage(arguments)
+    if arguments.list:
+        return catalog.show(folder, arguments.keyspace, as_json=arguments.json)
     if arguments.verify:
-        return verify(folder)
+        with folder.being_read():
+            return verify(folder)
     began, written = time.monotonic(), Written()
     with folder.written():
-        addresses = target.reachable(arguments)
-        with progress("saved", noun="keys") as shown:
-            snapshot = asyncio.run(_through(arguments, addresses, folder, written, shown))
-        gone = folder.thin_out(arguments.keep) if arguments.keep else 0
-    took = terminal.seconds(time.monotonic() - began)
-    size = f"{terminal.size(written.new_bytes)} new, {terminal.size(written.old_bytes)} as before"
-    print(f"saved {terminal.count(written.keys, 'key')} as {snapshot.name} in {took}: {size}")
-    if gone:
-        print(f"removed {terminal.count(gone, 'older backup')}")
+        try:
+            with progress("saved", noun="keys") as shown:
+                taking = Taking(folder, written, shown)
+                snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, taking))
+        except KeyboardInterrupt:
+            text = "interrupted: no backup was saved, and earlier backups are unchanged"
+            raise CommandError(text, status=INTERRUPTED) from None
+        folder.save(snapshot, saved_users)
+        took, keys = (
+            terminal.seconds(time.monotonic() - began),
+            terminal.count(snapshot.keys, "key"),
+        )
+        new, old = terminal.size(written.new_bytes), terminal.size(written.old_bytes)
+        print(f"saved {keys} as {snapshot.name} in {took}: {new} new, {old} as before", flush=True)
+        if arguments.keep:
+            catalog.prune(folder, snapshot, arguments.keep, all_clusters=arguments.all_clusters)
     return 0
 
 
-async def _through(
-    arguments: Arguments,
-    addresses: tuple[str, ...],
-    folder: BackupFolder,
-    written: Written,
-    shown: Progress,
-) -> Snapshot:
-    began = datetime.now(UTC)
-    async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+def _check_usage(arguments: Arguments) -> None:
+    if arguments.list and (arguments.verify or arguments.keep):
+        raise UsageError("--list cannot be combined with --verify or --keep")
+    if arguments.json and not arguments.list:
+        raise UsageError("--json needs --list")
+    if arguments.all_clusters and not arguments.keep:
+        raise UsageError("--all-clusters needs --keep N")
+
+
+async def _read_cluster(
+    arguments: Arguments, folder: BackupFolder, taking: Taking
+) -> tuple[Snapshot, list[users.SavedUser] | None]:
+    """Write the segments of a backup; return the snapshot that describes them, and the users."""
+    began, named = datetime.now(UTC), list(dict.fromkeys(arguments.keyspace))
+    async with kvclient.AsyncClient(
+        target.reachable(arguments),
+        timeout=arguments.timeout,
+        session=False,
+        bounds=Bounds(conflicts=sys.maxsize),  # The default would cut the conflict log short.
+    ) as client:
         topology = client.topology
-        taking = Taking(folder, written, shown)
+        target.refuse_another(topology.cluster_id, arguments)
+        if unknown := [name for name in named if name not in topology.keyspaces]:
+            there = ", ".join(topology.keyspaces)
+            raise CommandError(f"no keyspace {unknown[0]!r}; there are: {there}")
         spaces = []
-        for settings in _wanted(topology.keyspaces, arguments.keyspace):
-            keys = client.keyspace(settings.name).stored().saved()
-            spaces.append(await taking.keyspace(settings, keys))
-        lost = await client.conflicts(state="settled")
-        names = {space.name for space in spaces}
+        for name in named or topology.keyspaces:
+            stored = client.keyspace(name).stored()
+            space = await save_keyspace(taking, topology.keyspaces[name], stored)
+            if space is not None:
+                spaces.append(space)
+            elif named:
+                raise CommandError(f"no backup was saved: keyspace {name!r} was dropped meanwhile")
+            else:
+                print(f"keyspace {name!r} was dropped meanwhile, and is left out", file=sys.stderr)
+        lost = await _settled_conflicts(client, spaces)
         snapshot = Snapshot(
             name=folder.new_name(began),
             cluster=topology.name,
             cluster_id=topology.cluster_id.hex(),
             ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             keyspaces=tuple(spaces),
-            conflicts=tuple(taking.conflicts(one for one in lost if one.keyspace in names)),
+            conflicts=tuple(taking.conflicts(lost)),
         )
-    folder.save(snapshot)
-    return snapshot
+        return snapshot, None if named else await users.read(client)
 
 
-def _wanted(
-    known: Mapping[str, kvclient.KeyspaceSettings], names: Iterable[str]
-) -> list[kvclient.KeyspaceSettings]:
-    unknown = [name for name in names if name not in known]
-    if unknown:
-        raise CommandError(f"no keyspace {unknown[0]!r}; there are: {', '.join(known)}")
-    return [known[name] for name in names or known]
+async def save_keyspace(
+    taking: Taking, settings: kvclient.KeyspaceSettings, stored: Stored
+) -> SavedKeyspace | None:
+    """Save a keyspace; return None if it was dropped before it had been read completely."""
+    attempts = 0
+    while True:
+        try:
+            space = await taking.keyspace(settings, with_all_parts(stored))
+        except kvclient.PermissionDenied as error:
+            advice = "name the keyspaces that this user may read with --keyspace"
+            raise CommandError(f"no backup was saved: {error}; {advice}") from error
+        except kvclient.KVError as error:
+            if (current := await stored.settings()) is None:
+                return None
+            attempts += 1
+            was_replaced = isinstance(error, kvclient.UnknownKeyspace | kvclient.InvalidRequest)
+            if not was_replaced or attempts == _ATTEMPTS:
+                text = f"no backup was saved: reading keyspace {settings.name!r} failed: {error}"
+                raise CommandError(text) from error
+            settings = current
+        else:
+            # Nodes erase a dropped keyspace, so its last page may have been incomplete.
+            return None if await stored.settings() is None else space
+
+
+async def _settled_conflicts(
+    client: kvclient.AsyncClient, spaces: Sequence[SavedKeyspace]
+) -> list[kvclient.Conflict]:
+    """Return the conflict log of these keyspaces. The user may have no right to read any other."""
+    names = sorted(space.name for space in spaces)
+    logs = await asyncio.gather(*(client.conflicts(name, state="settled") for name in names))
+    return [conflict for log in logs for conflict in log]
 
 
 class Taking:
@@ -118,7 +176,6 @@ class Taking:
                 segments.append(await asyncio.to_thread(self._add, segment))
         if (segment := cutter.end()) is not None:
             segments.append(self._add(segment))
-        self._written.keys += keys
         return SavedKeyspace(
             name=settings.name,
             n=settings.n,
@@ -162,14 +219,14 @@ def verify(folder: BackupFolder) -> int:
     for name in names:
         try:
             snapshot = folder.load(name)
+            folder.users(name)
         except CommandError as error:
             problems += 1
             print(f"{name}: {error}", file=sys.stderr)
             continue
-        for space in snapshot.keyspaces:
-            problems += _count_bad(folder, replace(snapshot, keyspaces=(space,)), checked)
+        problems += _count_bad(folder, snapshot, checked)
     if not names:
-        folder.load()  # says that there is none
+        raise CommandError(f"{folder.path} holds no backup")
     size = terminal.count(len(checked), "file")
     print(f"verified {terminal.count(len(names), 'backup')}, {size}: {problems:,} damaged")
     return FAILED if problems else 0

@@ -157,7 +157,7 @@ def writes_of(
             puts.timestamp.append(one.timestamp)
             puts.expires_ms.append(requested_expiry(one.expires_ms))
             # Several go with the context of a key that was never there: none replaces the others.
-            flags = kv_pb2.PUT_EXPLICIT if len(live) > 1 or one.is_deleted else 0
+            flags = kv_pb2.PUT_EXPLICIT if len(versions) > 1 or one.is_deleted else 0
             flags |= kv_pb2.PUT_DELETE if one.is_deleted else 0
             puts.flags.append(flags | (kv_pb2.IN_COLLECTION if entry.collection else 0))
     puts.generation.extend([request.generation] * len(puts.id))

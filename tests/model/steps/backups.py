@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import json
 
-import kvclient
-from tests.model import clients, values
+from tests.model import values
 from tests.model.audit import compare_keyspace
 from tests.model.reference import copies
 from tests.model.reference.failure import Failure
@@ -19,8 +18,6 @@ from tests.model.steps.keyspaces import (
     CreateKeyspace,
     DropKeyspace,
     can_create,
-    change_topology,
-    wait_until_known,
 )
 
 _FOLDER = "backups"
@@ -55,6 +52,15 @@ class Backup(CommandStep):
             ended = world.start_command(["backup", _FOLDER, "--verify"]).wait(world.health.check)
             if ended.status:
                 raise Failure("damaged backup", ended.output)
+        if attempt.is_acknowledged:
+            self._check_listing(world)
+
+    def _check_listing(self, world):
+        ended = world.start_command(["backup", _FOLDER, "--list", "--json"]).wait(
+            world.health.check
+        )
+        if ended.status or not {*world.backup} <= {*json.loads(ended.output)[-1]["keyspaces"]}:
+            raise Failure("damaged backup", f"the new backup is not listed:\n{ended.output}")
 
     def update_layout(self, layout):
         super().update_layout(layout)
@@ -74,13 +80,14 @@ class Restore(CommandStep):
 
     def is_possible(self, layout):
         saved = layout.backup.get(self.keyspace)
-        if saved is None or (saved.ttl and layout.avoids("restore-applies-default-ttl")):
+        if saved is None:
             return False
         is_free = layout.claim is None and self.into not in layout.keyspaces
         return is_free and can_create(layout, saved)
 
     def prepare(self, world):
-        return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into]
+        chosen = ["--snapshot", "latest"] if self.into != self.keyspace else []
+        return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into, *chosen]
 
     def check(self, world, attempt):
         if attempt.is_acknowledged:
@@ -88,15 +95,6 @@ class Restore(CommandStep):
             copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
             world.look_for_hints()
             compare_keyspace(world, self.into)
-        elif world.layout.avoids("restore-cannot-resume"):
-            change_topology(world, clients.NEW, self._drop_remains)
-            wait_until_known(world)
-
-    def _drop_remains(self, db):
-        # Creating it first orders the drop after a creation that the killed command left in flight.
-        with suppress(kvclient.InvalidRequest):
-            db.create_keyspace(self.into)
-        db.drop_keyspace(self.into)
 
 
 def _draw_backup(rng, layout):
@@ -132,7 +130,7 @@ def restore(rng, layout):
 @scenario()
 def restore_after_a_ttl_was_set(rng, layout):
     """A value that is older than its keyspace's TTL has no expiry, also after a restore."""
-    if layout.avoids("restore-applies-default-ttl") or layout.claim or not layout.can_agree:
+    if layout.claim or not layout.can_agree:
         return None
     keyspace = rng.choice(NAMES)
     return [

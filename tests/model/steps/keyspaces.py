@@ -169,8 +169,6 @@ class DropKeyspace(Step):
 
     def is_possible(self, layout):
         is_in_backup = layout.claim is not None and layout.claim.covers_all
-        if is_in_backup and layout.avoids("backup-fails-on-drop"):
-            return False
         is_free = is_in_backup or not layout.is_claimed(self.keyspace)
         return self.keyspace in layout.keyspaces and is_free and layout.can_agree
 

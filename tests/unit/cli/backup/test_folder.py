@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
+import os
+import stat
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from kvnode.cli.backup import catalog
 from kvnode.cli.backup.folder import BackupFolder, DamagedBackup, SavedKeyspace, Snapshot
 from kvnode.cli.errors import CommandError
+from kvnode.storage import durable
 
 
-def snapshot(name: str, *segments: str, keyspace: str = "carts") -> Snapshot:
+def snapshot(
+    name: str, *segments: str, keyspace: str = "carts", cluster: str = "00", keys: int = 1
+) -> Snapshot:
     space = SavedKeyspace(
         name=keyspace, n=3, r=2, w=2, sloppy=True, resolve="majority", ttl_ms=0, durability="fsync",
-        keys=1, segments=segments,
+        keys=keys, segments=segments,
     )  # fmt: skip
-    return Snapshot(name=name, cluster="c", cluster_id="00", ended="then", keyspaces=(space,))
+    return Snapshot(name=name, cluster="c", cluster_id=cluster, ended="then", keyspaces=(space,))
+
+
+def latest(folder: BackupFolder, *keyspaces: str, cluster: str | None = None) -> Snapshot:
+    return catalog.choose(folder, None, keyspaces, cluster)
+
+
+def prune(folder: BackupFolder, keep: int, *, all_clusters: bool = False) -> list[str]:
+    catalog.prune(folder, folder.load(folder.names()[-1]), keep, all_clusters=all_clusters)
+    return folder.names()
 
 
 def files(tmp_path: Path) -> list[Path]:
@@ -50,18 +65,18 @@ def test_what_is_not_what_was_written_is_named(
 
 def test_snapshots_come_back_the_latest_first(folder: BackupFolder, tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="no backup"):
-        folder.load()
+        latest(folder)
     for day in ("2026-01-01", "2026-01-02"):
         folder.save(snapshot(day, "00" * 32))
 
-    assert folder.load() == snapshot("2026-01-02", "00" * 32)
+    assert latest(folder) == snapshot("2026-01-02", "00" * 32)
     assert folder.load("2026-01-01").name == "2026-01-01"
     with pytest.raises(CommandError, match="there are: 2026-01-01, 2026-01-02"):
         folder.load("2025")
     place = tmp_path / "backups" / "snapshots" / "2026-01-02.json"
     place.write_text(place.read_text().replace("carts", "cards"))
     with pytest.raises(DamagedBackup, match="2026-01-02"):
-        folder.load()
+        latest(folder)
 
 
 def test_old_ones_go_with_what_no_other_needs(folder: BackupFolder, tmp_path: Path) -> None:
@@ -69,10 +84,8 @@ def test_old_ones_go_with_what_no_other_needs(folder: BackupFolder, tmp_path: Pa
     folder.save(snapshot("1", *names[:2]))
     folder.save(snapshot("2", *names[1:]))
 
-    assert folder.thin_out(5) == 0
-    assert folder.thin_out(1) == 1
-
-    assert folder.names() == ["2"]
+    assert prune(folder, 5) == ["1", "2"]
+    assert prune(folder, 1) == ["2"]
     assert sorted(place.name for place in files(tmp_path)) == sorted(names[1:])
 
 
@@ -88,7 +101,7 @@ def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
 
 def test_one_backup_is_taken_at_a_time(folder: BackupFolder, tmp_path: Path) -> None:
     with (
-        pytest.raises(CommandError, match="under way"),
+        pytest.raises(CommandError, match="is running"),
         BackupFolder(tmp_path / "backups").written(),
     ):
         pass
@@ -109,5 +122,120 @@ def test_the_latest_of_each_keyspace_are_kept(folder: BackupFolder) -> None:
     for name, keyspace in enumerate(("carts", "carts", "users", "users", "users")):
         folder.save(snapshot(str(name), keyspace=keyspace))
 
-    assert folder.thin_out(2) == 1
-    assert folder.names() == ["0", "1", "3", "4"]
+    assert prune(folder, 2) == ["0", "1", "3", "4"]
+    assert latest(folder, "carts").name == "1"
+
+
+def test_a_name_that_pruning_freed_is_not_used_again(folder):
+    folder.save(snapshot("2026-01-02T03-04-05Z-02"))
+
+    assert folder.new_name(datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)).endswith("Z-03")
+
+
+def test_backups_of_another_cluster_are_removed_only_on_request(folder, tmp_path):
+    old = folder.add(b"old")[0]
+    folder.save(snapshot("1", old, cluster="aa"))
+    folder.save(snapshot("2", cluster="bb", keys=0))
+    folder.save(snapshot("3", cluster="bb", keys=0))
+
+    assert prune(folder, 1) == ["1", "3"]
+    assert folder.read(old) == b"old"
+    assert prune(folder, 1, all_clusters=True) == ["3"]
+    assert files(tmp_path) == []
+
+
+def test_the_backups_of_a_new_cluster_do_not_hide_those_of_the_old_one(folder):
+    folder.save(snapshot("1", cluster="aa"))
+    folder.save(snapshot("2", cluster="bb", keys=0))
+
+    assert latest(folder).name == catalog.choose(folder, "latest", [], None).name == "1"
+    assert catalog.choose(folder, "2", [], None).name == "2"
+
+    folder.save(snapshot("3", cluster="bb"))
+
+    with pytest.raises(CommandError, match=r"--from-cluster aa .* or --from-cluster bb"):
+        latest(folder)
+    assert (latest(folder, cluster="a").name, latest(folder, cluster="bb").name) == ("1", "3")
+    with pytest.raises(CommandError, match="is of cluster bb"):
+        catalog.choose(folder, "3", [], "aa")
+
+
+def test_the_new_backup_is_kept_even_if_the_clock_was_set_back(folder):
+    for name in ("2027", "2026"):
+        folder.save(snapshot(name))
+
+    catalog.prune(folder, snapshot("2026"), 1, all_clusters=False)
+
+    assert folder.names() == ["2026"]
+
+
+def test_no_segment_is_removed_while_a_snapshot_is_unreadable(folder, tmp_path, capsys):
+    folder.save(snapshot("1", folder.add(b"old")[0]))
+    folder.save(snapshot("2"))
+    folder.save(snapshot("3"))
+    (folder.path / "snapshots" / "1.json").write_bytes(b"\xff")
+
+    assert prune(folder, 1) == ["1", "3"]
+    assert len(files(tmp_path)) == 1
+    assert latest(folder).name == "3"
+    assert catalog.show(folder, [], as_json=True) == 1
+    assert '"snapshot": "3"' in capsys.readouterr().out
+
+
+def test_nothing_is_removed_while_a_restore_reads_the_folder(folder):
+    for name in "12":
+        folder.save(snapshot(name))
+
+    with BackupFolder(folder.path).being_read():
+        assert prune(folder, 1) == ["1", "2"]
+    assert prune(folder, 1) == ["2"]
+
+
+@pytest.mark.parametrize("damage", [b"", b"x" * 15])
+def test_a_damaged_segment_is_written_again_instead_of_reused(folder, tmp_path, damage):
+    name, _ = folder.add(b"segment")
+    files(tmp_path)[0].write_bytes(damage)
+
+    assert folder.add(b"segment") == (name, True)
+    assert folder.read(name) == b"segment"
+
+
+def test_a_backup_is_durable_before_an_older_one_is_removed(folder, tmp_path, monkeypatch):
+    reused = folder.add(b"reused")[0]
+    folder.save(snapshot("1", folder.add(b"old")[0], reused))
+    snapshots, synced = folder.path / "snapshots", []
+    monkeypatch.setattr(durable, "FULL_SYNC", None)
+    monkeypatch.setattr(
+        os,
+        "fsync",
+        lambda fd: synced.append((os.fstat(fd).st_ino, folder.names(), files(tmp_path))),
+    )
+
+    folder.save(snapshot("2", folder.add(b"reused")[0], folder.add(b"new")[0]))
+    prune(folder, 1)
+
+    segments = files(tmp_path)
+    needed = [*segments, *(each.parent for each in segments), folder.path / "data"]
+    before_it_appeared = {inode for inode, names, _ in synced if names == ["1"]}
+    assert {each.stat().st_ino for each in (*needed, snapshots / "2.json")} <= before_it_appeared
+    directory = [(names, len(held)) for at, names, held in synced if at == snapshots.stat().st_ino]
+    assert directory == [(["1", "2"], 3), (["2"], 3)]
+    assert len(segments) == 2
+
+
+def test_other_users_can_read_nothing_of_a_backup(folder):
+    folder.save(snapshot("1", folder.add(b"segment")[0]), users=[])
+
+    modes = {stat.S_IMODE(each.stat().st_mode) for each in (folder.path, *folder.path.rglob("*"))}
+
+    assert modes == {0o600, 0o700}
+
+
+def test_a_freshly_formatted_disk_takes_a_backup(tmp_path):
+    (tmp_path / "lost+found").mkdir()
+    folder = BackupFolder(tmp_path)
+
+    with folder.written():
+        folder.save(snapshot("1"))
+
+    assert latest(folder).name == "1"

@@ -11,12 +11,14 @@ from kvclient import Conflict
 from kvclient.stored import Saved
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.lost import line_of
-from kvnode.cli.backup.restoring import Restoring, requests_of, wanted
+from kvnode.cli.backup.restoring import Restoring, requests_of, wanted, within_limit
+from kvnode.cli.backup.resuming import ForeignData, restored_segments
 from kvnode.cli.backup.segments import packed
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
+from kvproto.expiry import NEVER
 
 
 def space(name: str = "carts", *segments: str) -> SavedKeyspace:
@@ -30,6 +32,9 @@ class Store:
     def __init__(self) -> None:
         self.taken: list[list[Saved]] = []
 
+    def first_owner(self, key: Saved) -> int:
+        return 1
+
     async def restore(self, several: Iterable[Saved]) -> int:
         self.taken.append(list(several))
         return sum(one.versions == b"old" for one in self.taken[-1])
@@ -42,23 +47,104 @@ def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
     name, _ = folder.add(b"".join(map(packed, keys)))
     store, restoring = Store(), Restoring(folder)
 
-    asyncio.run(restoring.keyspace(space("carts", name), store, Lines("restored", 3)))
+    shown = Lines("restored", 3)
+    asyncio.run(restoring.keyspace(space("carts", name), store, shown, done={}, has_ttl=False))
 
     assert store.taken == [keys]
     assert (restoring.keys, restoring.expired) == (2, 1)
 
 
-def test_a_request_is_bounded_and_large_versions_of_a_key_go_one_by_one() -> None:
-    small = [Saved(b"", b"%d" % at, b"v") for at in range(300)]
-    versions = [SavedVersion(at, bytes(16), 0, False, bytes(200_000)) for at in range(2)]
-    large = Saved(b"", b"large", saved.packed(versions))
+def test_a_request_is_bounded_and_has_the_keys_of_one_owner() -> None:
+    small = [Saved(b"", b"%d" % at, b"v") for at in range(600)]
+    medium = [Saved(b"", b"medium", bytes(200_000))] * 3
 
-    sizes = [len(several) for several in requests_of([*small[:5], large, *small[5:]])]
+    batches = list(requests_of(small, lambda key: int(key.key) % 2))
 
-    assert sorted(sizes) == [1, 1, 44, 256]
-    assert [
-        len(several) for several in requests_of([large._replace(versions=bytes(200_000))] * 3)
-    ] == [2, 1]
+    assert [len(batch) for batch in batches] == [256, 256, 44, 44]
+    assert all(len({int(key.key) % 2 for key in batch}) == 1 for batch in batches)
+    assert [len(batch) for batch in requests_of(medium, lambda _: 1)] == [2, 1]
+
+
+def test_large_siblings_are_sent_one_by_one() -> None:
+    versions = [SavedVersion(at, bytes(16), 0, False, bytes(200_000)) for at in (5, 6)]
+    (batch,) = requests_of([Saved(b"", b"large", saved.packed(versions))], lambda _: 1)
+
+    sent = [saved.saved_versions(key.versions) for (key,) in within_limit(batch)]
+
+    assert [[one for one in each if not one.expires_ms] for each in sent] == [
+        [one] for one in versions
+    ]
+
+
+def record(number, **changed):
+    version = SavedVersion(7, bytes(16), 0, False, b"v")._replace(**changed)
+    return Saved(b"", b"%d" % number, saved.packed([version]))
+
+
+def saved_space(folder, segments):
+    return space("carts", *(folder.add(b"".join(map(packed, keys)))[0] for keys in segments))
+
+
+def resume(folder, keyspace, present):
+    async def listing():
+        for key in present:
+            yield key
+
+    return asyncio.run(restored_segments(folder, keyspace, listing()))
+
+
+def restore(folder, keyspace, done, *, has_ttl=False):
+    store, shown = Store(), Lines("restored", 0)
+    asyncio.run(Restoring(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl))
+    return [key for request in store.taken for key in request]
+
+
+def test_a_restore_resumes_after_an_interruption_at_any_key(folder):
+    keyspace = saved_space(folder, [[record(at), record(100 + at)] for at in range(10)])
+    order = restore(folder, keyspace, {})
+    assert len(set(order)) == 20
+
+    for written in range(len(order) + 1):
+        again = restore(folder, keyspace, resume(folder, keyspace, order[:written]))
+
+        # The round that was in progress is repeated: its writes may be on one replica only.
+        begin = 14 if written > 14 else 8 if written > 8 else 0
+        assert again == order[begin:]
+
+
+def test_a_segment_with_a_missing_key_is_restored_again_unless_the_key_has_expired(folder):
+    segments = [[record(at)] for at in range(8)]
+    segments[0].append(record(100))
+    segments[2].append(record(101, expires_ms=5))
+
+    done = resume(folder, saved_space(folder, segments), [record(at) for at in range(8)])
+
+    assert done == {2: 2, 4: 1, 6: 1}
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        record(2),
+        record(1, timestamp=8),
+        record(1, value=b"2"),
+        record(1, expires_ms=1 << 50),
+        record(1, is_deleted=True, value=b"", timestamp=8),
+        record(1)._replace(collection=b"room"),
+    ],
+)
+def test_a_keyspace_with_any_other_write_is_not_resumed(folder, other):
+    with pytest.raises(ForeignData):
+        resume(folder, saved_space(folder, [[record(0), record(1)]]), [record(0), other])
+
+
+def test_no_expiry_is_spelled_out_for_a_keyspace_with_a_ttl(folder):
+    keyspace = saved_space(folder, [[record(0), record(1, expires_ms=1 << 50)]])
+
+    written = restore(folder, keyspace, {}, has_ttl=True)
+
+    assert written == [record(0, expires_ms=NEVER), record(1, expires_ms=1 << 50)]
+    assert resume(folder, keyspace, written) == {}
 
 
 def test_settled_conflicts_go_to_the_keyspaces_that_are_restored(folder: BackupFolder) -> None:

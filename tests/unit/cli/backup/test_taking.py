@@ -12,8 +12,11 @@ import kvclient
 from kvclient.stored import Saved
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.segments import keys_of
-from kvnode.cli.backup.taking import Taking, Written, verify
+from kvnode.cli.backup.taking import Taking, Written, save_keyspace, verify
+from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
+from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvproto import parts
 
 CARTS = kvclient.KeyspaceSettings(name="carts", n=3, r=2, w=2)
 
@@ -53,3 +56,71 @@ def test_verifying_names_what_is_damaged(
 
     assert verify(folder) == 1
     assert str(place) in capsys.readouterr().err
+
+
+class Source:
+    """A keyspace whose scans yield these records, and raise these errors."""
+
+    def __init__(self, *scans, settings=CARTS, values=None):
+        self.scans, self.current, self.values = list(scans), settings, values or {}
+
+    async def saved(self):
+        for each in self.scans.pop(0):
+            if isinstance(each, Exception):
+                raise each
+            yield each
+
+    async def settings(self):
+        return self.current
+
+    async def get(self, key):
+        return self.values.get(key)
+
+
+def record(key, value=b"v", expires_ms=0):
+    return Saved(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
+
+
+def save(folder, source):
+    return asyncio.run(save_keyspace(Taking(folder, Written(), Lines("saved", 0)), CARTS, source))
+
+
+@pytest.mark.parametrize("ending", [[kvclient.UnknownKeyspace("gone")], []])
+def test_a_keyspace_that_is_dropped_during_its_scan_is_left_out(folder, ending):
+    assert save(folder, Source([record(b"a"), *ending], settings=None)) is None
+
+
+def test_a_keyspace_that_is_recreated_during_its_scan_is_read_again(folder):
+    recreated = kvclient.KeyspaceSettings(name="carts", n=1, r=1, w=1)
+    scans = [record(b"old"), kvclient.InvalidRequest("was dropped")], [record(b"new")]
+
+    space = save(folder, Source(*scans, settings=recreated))
+
+    assert space.n == 1
+    assert list(keys_of(folder.read(*space.segments))) == [record(b"new")]
+
+
+def test_a_keyspace_that_cannot_be_read_fails_the_backup(folder):
+    with pytest.raises(CommandError, match="no backup was saved"):
+        save(folder, Source([record(b"a"), kvclient.Unavailable("too few replicas")]))
+
+
+def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):
+    manifest = parts.manifest_of(3 * parts.PART_BYTES, parts.digest())
+    seen, missed, outdated = manifest.keys(b"film")
+    scan = [record(seen, b"1"), record(outdated, b"3", 5), record(b"film", manifest.encoded())]
+
+    space = save(folder, Source(scan, values={missed: b"2", outdated: b"3"}))
+
+    added = list(keys_of(folder.read(*space.segments)))[len(scan) :]
+    versions = {key.key: saved_versions(key.versions)[0] for key in added}
+    assert {key: (one.value, one.expires_ms) for key, one in versions.items()} == {
+        missed: (b"2", 0),
+        outdated: (b"3", 0),
+    }
+    assert versions[outdated].timestamp > 7
+    assert capsys.readouterr().err == ""
+
+    save(folder, Source(scan))
+
+    assert "lacks parts" in capsys.readouterr().err

@@ -1,0 +1,156 @@
+"""The snapshots of a backup folder: listing them, choosing one to restore, and removing old ones.
+
+A folder can hold the backups of several clusters, typically of one that was lost and of its
+replacement. The replacement's backups must neither displace nor hide the old ones, so snapshots are
+counted and chosen per cluster unless the user asks otherwise.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from collections.abc import Sequence
+
+from kvnode.cli import terminal
+from kvnode.cli.backup.folder import BackupFolder, Snapshot, segments_of
+from kvnode.cli.errors import FAILED, CommandError
+
+LATEST = "latest"
+
+
+def show(folder: BackupFolder, keyspaces: Sequence[str], *, as_json: bool) -> int:
+    """Print the snapshots that hold these keyspaces, the oldest first; return the exit status."""
+    with folder.being_read():
+        snapshots, unreadable = _load_all(folder)
+    snapshots = [each for each in snapshots if _holds(each, keyspaces)]
+    if as_json:
+        listed = [
+            {
+                "snapshot": each.name,
+                "cluster": each.cluster,
+                "cluster_id": each.cluster_id,
+                "ended": each.ended,
+                "keyspaces": {space.name: space.keys for space in each.keyspaces},
+            }
+            for each in snapshots
+        ]
+        print(json.dumps(listed, indent=2))
+    else:
+        rows = [
+            [each.name, each.cluster, _short_id(each), f"{each.keys:,}", ", ".join(_names(each))]
+            for each in snapshots
+        ]
+        terminal.table(("snapshot", "cluster", "id", "keys", "keyspaces"), rows, right="keys")
+    for error in unreadable.values():
+        print(f"kvnode: {error}", file=sys.stderr)
+    return FAILED if unreadable else 0
+
+
+def choose(
+    folder: BackupFolder, name: str | None, keyspaces: Sequence[str], cluster_id: str | None
+) -> Snapshot:
+    """Return the snapshot to restore.
+
+    Args:
+        folder: The backups.
+        name: The name of a snapshot. None or "latest": the latest one that holds `keyspaces`.
+        keyspaces: The keyspaces that the user named.
+        cluster_id: The start of the id of the cluster whose snapshots are meant.
+
+    Raises:
+        CommandError: There is no such snapshot, or it is not clear which one is meant.
+    """
+    if name and name != LATEST:
+        snapshot = folder.load(name)
+        if not snapshot.cluster_id.startswith(cluster_id or ""):
+            raise CommandError(f"{name} is of cluster {_short_id(snapshot)}, not {cluster_id}")
+        return snapshot
+    snapshots, unreadable = _load_all(folder)
+    snapshots = [each for each in snapshots if each.cluster_id.startswith(cluster_id or "")]
+    # If none holds the keyspaces, the caller reports what the latest one holds instead.
+    candidates = [each for each in snapshots if _holds(each, keyspaces)] or snapshots
+    # A cluster that never held any data is the replacement of the one to restore.
+    with_data = {each.cluster_id for each in candidates if _keys(each, keyspaces)}
+    meant = [each for each in candidates if each.cluster_id in with_data] or candidates
+    if unreadable and (not meant or max(unreadable) > meant[-1].name):
+        error = unreadable[max(unreadable)]
+        raise type(error)(f"{error}; choose another one with --snapshot")
+    if not meant:
+        of_cluster = f" of cluster {cluster_id}" if cluster_id else ""
+        raise CommandError(f"{folder.path} holds no backup{of_cluster}")
+    if len(with_data) > 1:
+        latest = {each.cluster_id: each for each in meant}.values()
+        choices = " or ".join(
+            f"--from-cluster {_short_id(each)} ({each.name}, {terminal.count(each.keys, 'key')})"
+            for each in latest
+        )
+        raise CommandError(f"{folder.path} holds backups of several clusters: pass {choices}")
+    chosen = meant[-1]
+    if chosen is not candidates[-1]:
+        print(
+            f"ignoring {candidates[-1].name}, an empty backup of another cluster", file=sys.stderr
+        )
+    own = (each for each in meant if each.cluster_id == chosen.cluster_id)
+    others = {name for each in own for name in _names(each)} - {*_names(chosen)}
+    if others and not keyspaces:
+        text = f"not restored, because only earlier backups hold them: {', '.join(sorted(others))}"
+        print(f"keyspaces {text}; --keyspace NAME restores one", file=sys.stderr)
+    return chosen
+
+
+def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: bool) -> None:
+    """Keep the latest snapshots of each keyspace, remove the others, and report the result.
+
+    Args:
+        folder: The backups, open for writing.
+        taken: The snapshot that was just taken. It stays even if the clock was set back.
+        keep: The number of snapshots to keep of each keyspace.
+        all_clusters: Whether the snapshots of other clusters than that of `taken` are included.
+    """
+    snapshots, unreadable = _load_all(folder)
+    snapshots.sort(key=lambda each: (each.name == taken.name, each.name), reverse=True)
+    counted = [each for each in snapshots if all_clusters or each.cluster_id == taken.cluster_id]
+    kept, obsolete = Counter[str](), set[str]()
+    for snapshot in counted:
+        if all(kept[name] >= keep for name in _names(snapshot)):
+            obsolete.add(snapshot.name)
+        kept.update(_names(snapshot))
+    needed = {name for each in snapshots if each.name not in obsolete for name in segments_of(each)}
+    if not folder.remove(obsolete, None if unreadable else needed):
+        print("removed nothing, because another command is reading the backups", file=sys.stderr)
+        return
+    if obsolete:
+        print(f"removed {terminal.count(len(obsolete), 'older backup')}")
+    if others := len(snapshots) - len(counted):
+        left = terminal.count(others, "backup")
+        print(f"kept {left} of other clusters; --all-clusters includes them", file=sys.stderr)
+    for error in unreadable.values():
+        print(f"{error}; no space is freed until that file is removed", file=sys.stderr)
+
+
+def _load_all(folder: BackupFolder) -> tuple[list[Snapshot], dict[str, CommandError]]:
+    """Return the snapshots, the oldest first, and by name the errors of the unreadable ones."""
+    snapshots, unreadable = [], {}
+    for name in folder.names():
+        try:
+            snapshots.append(folder.load(name))
+        except CommandError as error:
+            unreadable[name] = error
+    return snapshots, unreadable
+
+
+def _names(snapshot: Snapshot) -> list[str]:
+    return [space.name for space in snapshot.keyspaces]
+
+
+def _holds(snapshot: Snapshot, keyspaces: Sequence[str]) -> bool:
+    return {*keyspaces} <= {*_names(snapshot)}
+
+
+def _keys(snapshot: Snapshot, keyspaces: Sequence[str]) -> int:
+    return sum(each.keys for each in snapshot.keyspaces if not keyspaces or each.name in keyspaces)
+
+
+def _short_id(snapshot: Snapshot) -> str:
+    return snapshot.cluster_id[:8]

@@ -1,0 +1,83 @@
+"""Keeps large values whole in a backup of a keyspace that is being written.
+
+The parts of a large value lie all over the keyspace, and its manifest is written last. A scan can
+pass the parts before they are written, or before their TTL is renewed, and still reach the new
+manifest. Such parts are fetched after the scan; nodes keep them for a day even if the value has
+been replaced since.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+import sys
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from typing import Protocol
+
+from kvclient.stored import Saved
+from kvnode.cli import terminal
+from kvnode.core.bounds import WRITE_ID_BYTES
+from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
+from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
+
+
+class Source(Protocol):
+    """A keyspace in its stored form."""
+
+    def saved(self) -> AsyncGenerator[Saved, None]:
+        """Yield every record."""
+
+    async def get(self, key: bytes, /) -> bytes | None:
+        """Return the value that is stored under a key."""
+
+
+async def with_all_parts(source: Source) -> AsyncIterator[Saved]:
+    """Yield the records of a keyspace, and then the parts of large values that the scan missed."""
+    manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
+    parts: dict[bytes, SavedVersion] = {}
+    async with aclosing(source.saved()) as records:
+        async for record in records:
+            yield record
+            if record.collection:
+                continue
+            if is_part_key(record.key):
+                for version in saved_versions(record.versions):
+                    parts[record.key] = version._replace(value=b"")
+            elif MANIFEST_MARK in record.versions:
+                manifests += (
+                    (record.key, version, manifest)
+                    for version in saved_versions(record.versions)
+                    if (manifest := _manifest_of(version)) is not None
+                )
+    for key, version, manifest in manifests:
+        card = manifest.card(key)
+        for part in itertools.chain(manifest.keys(key), [card]):
+            seen = parts.get(part)
+            if seen is not None and _end_ms(seen) >= _end_ms(version):
+                continue
+            if (value := await source.get(part)) is None:
+                if part != card and _end_ms(version) > time.time() * 1_000:
+                    name = terminal.brief(key)
+                    print(f"the large value of {name} lacks parts in the cluster", file=sys.stderr)
+                break
+            # It must be newer than the outdated copy, which is already in the backup.
+            timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
+            write_id = hashlib.blake2b(version.write_id + part, digest_size=WRITE_ID_BYTES).digest()
+            fetched = SavedVersion(timestamp, write_id, expires_ms=0, is_deleted=False, value=value)
+            yield Saved(b"", part, packed([fetched]))
+
+
+def _manifest_of(version: SavedVersion) -> Manifest | None:
+    try:
+        meaning = split(version.value)
+    except BadManifest:
+        return None
+    return meaning if isinstance(meaning, Manifest) else None
+
+
+def _end_ms(version: SavedVersion) -> float:
+    """Return the time until which a version can be read."""
+    return 0 if version.is_deleted else version.expires_ms or math.inf

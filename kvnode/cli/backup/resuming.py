@@ -1,0 +1,143 @@
+"""Finds out how far an interrupted restore got, from the contents of the target keyspace alone.
+
+A restored version keeps its timestamp and write id, so it can be recognised. If every version in a
+keyspace is one of the snapshot's, the restore can go on without mixing with other data.
+No progress file is needed: a restore resumes after SIGKILL, from a read-only folder, and from
+another machine.
+
+Segments are restored in rounds, and a round begins only after every write of the previous one was
+acknowledged. A version that can be read may still have reached only one replica, so a segment is
+skipped only if a later round was begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import sqlite3
+import time
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, closing
+
+from kvclient.stored import Saved
+from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
+from kvnode.cli.backup.segments import keys_of, packed
+from kvnode.cli.errors import CommandError
+from kvnode.core.versions.saved import SavedVersion, saved_versions
+from kvproto.expiry import stored_expiry
+from kvproto.parts import is_card_key
+
+_SEGMENTS_A_ROUND = 4
+
+
+def rounds_of(segments: int) -> list[range]:
+    """Return the positions of the segments that each round restores.
+
+    Neighbouring segments belong to the same few nodes. A round takes segments from distant parts
+    of the ring, so that all nodes work at once.
+    """
+    rounds = -(-segments // _SEGMENTS_A_ROUND)
+    return [range(first, segments, rounds) for first in range(rounds)]
+
+
+class ForeignData(Exception):
+    """The keyspace holds a version that the snapshot does not."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(key)
+        self.key = key
+
+
+async def restored_segments(
+    folder: BackupFolder, space: SavedKeyspace, present: AsyncGenerator[Saved, None]
+) -> dict[int, int]:
+    """Return the segments that need not be restored: their positions and their numbers of keys.
+
+    Args:
+        folder: The backups.
+        space: The keyspace to restore.
+        present: The contents of the target keyspace.
+
+    Raises:
+        ForeignData: The target keyspace holds other data.
+    """
+    async with aclosing(present):
+        key = await anext(present, None)
+        if key is None:
+            return {}
+        try:
+            # SQLite keeps an unnamed database in a temporary file, so memory use is bounded.
+            with closing(sqlite3.connect("")) as database:
+                index = _VersionIndex(database)
+                for name in space.segments:
+                    index.add_segment(await asyncio.to_thread(folder.read, name))
+                while key is not None:
+                    index.mark_present(key)
+                    key = await anext(present, None)
+                return index.complete_segments()
+        except sqlite3.OperationalError as error:
+            raise CommandError(f"cannot write a temporary file (see TMPDIR): {error}") from error
+
+
+class _VersionIndex:
+    """The versions in a keyspace's segments, and which of them the cluster holds."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        self._keys: list[int] = []
+        """The number of keys in each segment."""
+        database.execute(
+            "CREATE TABLE versions (id BLOB PRIMARY KEY, content BLOB, expires_s REAL,"
+            " segment INTEGER, is_present INTEGER DEFAULT 0) WITHOUT ROWID"
+        )
+
+    def add_segment(self, data: bytes) -> None:
+        keys, segment = list(keys_of(data)), len(self._keys)
+        rows = (
+            (identity, _content(one), one.expires_ms / 1_000 or None, segment)
+            for key in keys
+            for identity, one in _versions(key)
+        )
+        self._database.executemany("INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, 0)", rows)
+        self._keys.append(len(keys))
+
+    def mark_present(self, key: Saved) -> None:
+        """Record a key of the cluster. Raises: ForeignData."""
+        for identity, one in _versions(key):
+            marked = self._database.execute(
+                "UPDATE versions SET is_present = 1"
+                " WHERE id = ? AND (content = ? OR expires_s <= ?)",
+                (identity, _content(one), time.time()),  # Nodes discard an expired value.
+            ).rowcount
+            # Nodes write the cards of large values themselves.
+            if not marked and not is_card_key(key.key):
+                raise ForeignData(key.key)
+
+    def complete_segments(self) -> dict[int, int]:
+        begun = self._segments_with("is_present")
+        incomplete = self._segments_with(
+            "NOT is_present AND (expires_s IS NULL OR expires_s > ?)", time.time()
+        )
+        rounds = rounds_of(len(self._keys))
+        last = max((at for at, each in enumerate(rounds) if begun.intersection(each)), default=0)
+        return {at: self._keys[at] for each in rounds[:last] for at in each if at not in incomplete}
+
+    def _segments_with(self, condition: str, *values: float) -> set[int]:
+        query = f"SELECT DISTINCT segment FROM versions WHERE {condition}"
+        return {segment for (segment,) in self._database.execute(query, values)}
+
+
+def _versions(key: Saved) -> Iterator[tuple[bytes, SavedVersion]]:
+    """Yield the versions of a key, each with a digest that identifies the write."""
+    for one in saved_versions(key.versions):
+        write = b"%d %b" % (one.timestamp, one.write_id)
+        yield _digest(packed(key._replace(versions=write))), one
+
+
+def _content(one: SavedVersion) -> bytes:
+    """Return a digest of the fields that increments and touches can change."""
+    return _digest(b"%d %d %b" % (stored_expiry(one.expires_ms), one.is_deleted, one.value))
+
+
+def _digest(data: bytes) -> bytes:
+    return hashlib.blake2b(data, digest_size=16).digest()

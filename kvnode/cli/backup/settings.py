@@ -1,0 +1,98 @@
+"""Gives a restored keyspace the settings that it had, and reports those that it does not get.
+
+The replication numbers n, r and w of an existing keyspace stay, because they were chosen for the
+cluster that it is in. Every setting that ends up different from the backup's is printed.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import kvclient
+from kvnode.cli.backup.folder import SavedKeyspace
+
+_NUMBERS = ("n", "r", "w")
+
+
+async def restore(
+    client: kvclient.AsyncClient, space: SavedKeyspace, name: str, *, keep_existing: bool
+) -> bool:
+    """Create or alter a keyspace; return whether the cluster was changed.
+
+    Args:
+        client: The cluster to restore into.
+        space: The keyspace in the backup.
+        name: The name that it gets.
+        keep_existing: Leave the settings of an existing keyspace as they are.
+    """
+    is_changed, why = False, ""
+    if name not in client.topology.keyspaces:
+        await _create(client, space, name)
+        is_changed = True
+    before = client.topology.keyspaces[name]
+    differing = {
+        key: pair for key, pair in _differences(space, before).items() if key not in _NUMBERS
+    }
+    if differing and not keep_existing:
+        try:
+            await client.alter_keyspace(name, **{key: new for key, (_, new) in differing.items()})
+        except kvclient.PermissionDenied:
+            why = "; this user may not change the keyspace"
+        else:
+            is_changed = True
+            changes = (
+                f"{_text(key, new)} (was {_value(key, old)})"
+                for key, (old, new) in differing.items()
+            )
+            print(f"keyspace {name}: set {', '.join(changes)}", file=sys.stderr)
+    if left := _differences(space, client.topology.keyspaces[name]):
+        listed = (
+            f"{_text(key, old)} (backup: {_value(key, new)})" for key, (old, new) in left.items()
+        )
+        print(f"keyspace {name} differs from the backup: {', '.join(listed)}{why}", file=sys.stderr)
+    return is_changed
+
+
+async def _create(client: kvclient.AsyncClient, space: SavedKeyspace, name: str) -> None:
+    """Create a keyspace as it was, as far as there are nodes for it."""
+    n = min(space.n, len(client.topology.members))
+    try:
+        await client.create_keyspace(
+            name,
+            n=n,
+            r=min(space.r, n),
+            w=min(space.w, n),
+            sloppy=space.sloppy,
+            resolve=space.resolve,
+            ttl=space.ttl_ms / 1_000 or None,
+            durability=space.durability,
+        )
+    except kvclient.InvalidRequest:
+        # The request of a restore that was just killed may have created it meanwhile.
+        if await client.keyspace(name).stored().settings() is None:
+            raise
+
+
+def _differences(
+    space: SavedKeyspace, now: kvclient.KeyspaceSettings
+) -> dict[str, tuple[Any, Any]]:
+    """Return the cluster's and the backup's value of each setting in which they differ."""
+    pairs = {
+        "n": (now.n, space.n),
+        "r": (now.r, space.r),
+        "w": (now.w, space.w),
+        "sloppy": (now.is_sloppy, space.sloppy),
+        "resolve": (now.resolve, space.resolve),
+        "ttl": (now.ttl_ms // 1_000, space.ttl_ms // 1_000),
+        "durability": (now.durability, space.durability),
+    }
+    return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
+
+
+def _text(setting: str, value: object) -> str:
+    return f"{setting} = {_value(setting, value)}"
+
+
+def _value(setting: str, value: object) -> str:
+    return "none" if setting == "ttl" and not value else str(value).lower()
