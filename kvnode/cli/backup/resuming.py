@@ -25,7 +25,7 @@ from kvnode.cli.backup.segments import keys_of, packed
 from kvnode.cli.errors import CommandError
 from kvnode.core.versions.saved import SavedVersion, saved_versions
 from kvproto.expiry import stored_expiry
-from kvproto.parts import is_card_key
+from kvproto.parts import is_part_key
 
 _SEGMENTS_A_ROUND = 4
 
@@ -109,8 +109,8 @@ class _VersionIndex:
                 " WHERE id = ? AND (content = ? OR expires_s <= ?)",
                 (identity, _content(one), time.time()),  # Nodes discard an expired value.
             ).rowcount
-            # Nodes write the cards of large values themselves.
-            if not marked and not is_card_key(key.key):
+            # Nodes themselves write the cards of large values, and remove the expiry of parts.
+            if not marked and (one.is_deleted or not is_part_key(key.key)):
                 raise ForeignData(key.key)
 
     def complete_segments(self) -> dict[int, int]:

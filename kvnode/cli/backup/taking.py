@@ -102,7 +102,8 @@ async def _read_cluster(
         spaces = []
         for name in named or topology.keyspaces:
             stored = client.keyspace(name).stored()
-            space = await save_keyspace(taking, topology.keyspaces[name], stored)
+            settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
+            space = await save_keyspace(taking, settings, stored)
             if space is not None:
                 spaces.append(space)
             elif named:

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
+from dataclasses import asdict
 
-from tests.model import values
+import kvclient
+from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
+from tests.model import clients, values
 from tests.model.audit import compare_keyspace
 from tests.model.reference import copies
 from tests.model.reference.failure import Failure
@@ -18,9 +22,25 @@ from tests.model.steps.keyspaces import (
     CreateKeyspace,
     DropKeyspace,
     can_create,
+    change_topology,
+    wait_until_known,
 )
 
 _FOLDER = "backups"
+_FOREIGN = "9999-01-01T00-00-00Z"
+
+
+def _add_foreign_backup(world):
+    """Add a later, empty backup of another cluster. It must be neither restored nor removed."""
+    spaces = tuple(
+        SavedKeyspace(
+            name=name, n=1, r=1, w=1, sloppy=True, resolve="newest", ttl_ms=0, durability="fsync"
+        )
+        for name in ("default", *NAMES)
+    )
+    folder = BackupFolder(world.files / _FOLDER)
+    with folder.written():
+        folder.save(Snapshot(name=_FOREIGN, cluster="", cluster_id="", ended="", keyspaces=spaces))
 
 
 @step()
@@ -41,6 +61,7 @@ class Backup(CommandStep):
         return super().is_possible(layout) and not layout.is_changing_quorums
 
     def prepare(self, world):
+        _add_foreign_backup(world)
         only = ["--keyspace", self.keyspace] if self.keyspace else []
         return ["backup", _FOLDER, *only, *(["--keep", self.keep] if self.keep else [])]
 
@@ -59,8 +80,13 @@ class Backup(CommandStep):
         ended = world.start_command(["backup", _FOLDER, "--list", "--json"]).wait(
             world.health.check
         )
-        if ended.status or not {*world.backup} <= {*json.loads(ended.output)[-1]["keyspaces"]}:
-            raise Failure("damaged backup", f"the new backup is not listed:\n{ended.output}")
+        listed = [] if ended.status else json.loads(ended.output)
+        if len(listed) < 2 or listed[-1]["snapshot"] != _FOREIGN:
+            raise Failure("damaged backup", f"a backup is not listed:\n{ended.output}")
+        # A restore cannot know which cluster is meant if neither has any data.
+        own = listed[-2]
+        if not all(own["keyspaces"].get(name) for name in world.backup):
+            (world.files / _FOLDER / "snapshots" / f"{_FOREIGN}.json").unlink()
 
     def update_layout(self, layout):
         super().update_layout(layout)
@@ -69,7 +95,7 @@ class Backup(CommandStep):
 
 @step()
 class Restore(CommandStep):
-    """Restores a keyspace of the latest backup under a name that is not in use."""
+    """Restores a keyspace of the latest backup into a new or empty one; resumes if interrupted."""
 
     must_complete = True
     keyspace: str
@@ -86,7 +112,10 @@ class Restore(CommandStep):
         return is_free and can_create(layout, saved)
 
     def prepare(self, world):
-        chosen = ["--snapshot", "latest"] if self.into != self.keyspace else []
+        chosen = []
+        if self.into != self.keyspace:
+            chosen = ["--snapshot", "latest"]
+            self._create_with_another_ttl(world)
         return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into, *chosen]
 
     def check(self, world, attempt):
@@ -94,7 +123,31 @@ class Restore(CommandStep):
             world.layout.keyspaces[self.into] = world.layout.backup[self.keyspace]
             copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
             world.look_for_hints()
+            self._check_settings(world)
             compare_keyspace(world, self.into)
+
+    def _create_with_another_ttl(self, world):
+        """Create the target with a TTL that the restore must replace. It may exist already."""
+        settings = asdict(world.layout.backup[self.keyspace]) | {"ttl": 86_400}
+
+        def create(db):
+            with suppress(kvclient.InvalidRequest):
+                db.create_keyspace(self.into, **settings)
+
+        change_topology(world, clients.NEW, create)
+        wait_until_known(world)
+
+    def _check_settings(self, world):
+        wait_until_known(world)
+        saved = world.layout.backup[self.keyspace]
+
+        def read():  # An idle client can have an outdated topology, so this one is new.
+            with kvclient.Client(world.seeds(), timeout=clients.TIMEOUT_S) as db:
+                return db.topology.keyspaces[self.into]
+
+        found = world.caller.insist("reading a keyspace's settings", read)
+        if (found.resolve, found.ttl_ms) != (saved.resolve, 1_000 * (saved.ttl or 0)):
+            raise Failure("wrong value", f"{self.into} was restored as {found}, not {saved}")
 
 
 def _draw_backup(rng, layout):

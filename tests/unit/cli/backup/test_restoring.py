@@ -18,6 +18,7 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
+from kvproto import parts
 from kvproto.expiry import NEVER
 
 
@@ -136,6 +137,17 @@ def test_a_segment_with_a_missing_key_is_restored_again_unless_the_key_has_expir
 def test_a_keyspace_with_any_other_write_is_not_resumed(folder, other):
     with pytest.raises(ForeignData):
         resume(folder, saved_space(folder, [[record(0), record(1)]]), [record(0), other])
+
+
+def test_changes_that_nodes_make_to_large_values_do_not_prevent_resuming(folder):
+    manifest = parts.manifest_of(2 * parts.PART_BYTES, parts.digest())
+    part, card = next(manifest.keys(b"film")), manifest.card(b"film")
+    keyspace = saved_space(folder, [[record(0, expires_ms=1 << 50)._replace(key=part)]])
+    present = [record(0, timestamp=8)._replace(key=key) for key in (part, card)]
+
+    assert resume(folder, keyspace, present) == {}
+    with pytest.raises(ForeignData):
+        resume(folder, keyspace, [record(0, is_deleted=True, timestamp=9)._replace(key=part)])
 
 
 def test_no_expiry_is_spelled_out_for_a_keyspace_with_a_ttl(folder):
