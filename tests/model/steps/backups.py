@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
+from dataclasses import asdict
 
 import kvclient
+from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from tests.model import clients, values
 from tests.model.audit import compare_keyspace
 from tests.model.reference import copies
@@ -24,6 +27,20 @@ from tests.model.steps.keyspaces import (
 )
 
 _FOLDER = "backups"
+_FOREIGN = "9999-01-01T00-00-00Z"
+
+
+def _add_foreign_backup(world):
+    """Add a later, empty backup of another cluster. It must be neither restored nor removed."""
+    spaces = tuple(
+        SavedKeyspace(
+            name=name, n=1, r=1, w=1, sloppy=True, resolve="newest", ttl_ms=0, durability="fsync"
+        )
+        for name in ("default", *NAMES)
+    )
+    folder = BackupFolder(world.files / _FOLDER)
+    with folder.written():
+        folder.save(Snapshot(name=_FOREIGN, cluster="", cluster_id="", ended="", keyspaces=spaces))
 
 
 @step()
@@ -44,6 +61,7 @@ class Backup(CommandStep):
         return super().is_possible(layout) and not layout.is_changing_quorums
 
     def prepare(self, world):
+        _add_foreign_backup(world)
         only = ["--keyspace", self.keyspace] if self.keyspace else []
         return ["backup", _FOLDER, *only, *(["--keep", self.keep] if self.keep else [])]
 
@@ -55,6 +73,20 @@ class Backup(CommandStep):
             ended = world.start_command(["backup", _FOLDER, "--verify"]).wait(world.health.check)
             if ended.status:
                 raise Failure("damaged backup", ended.output)
+        if attempt.is_acknowledged:
+            self._check_listing(world)
+
+    def _check_listing(self, world):
+        ended = world.start_command(["backup", _FOLDER, "--list", "--json"]).wait(
+            world.health.check
+        )
+        listed = [] if ended.status else json.loads(ended.output)
+        if len(listed) < 2 or listed[-1]["snapshot"] != _FOREIGN:
+            raise Failure("damaged backup", f"a backup is not listed:\n{ended.output}")
+        # A restore cannot know which cluster is meant if neither has any data.
+        own = listed[-2]
+        if not all(own["keyspaces"].get(name) for name in world.backup):
+            (world.files / _FOLDER / "snapshots" / f"{_FOREIGN}.json").unlink()
 
     def update_layout(self, layout):
         super().update_layout(layout)
@@ -63,7 +95,7 @@ class Backup(CommandStep):
 
 @step()
 class Restore(CommandStep):
-    """Restores a keyspace of the latest backup under a name that is not in use."""
+    """Restores a keyspace of the latest backup into a new or empty one; resumes if interrupted."""
 
     must_complete = True
     keyspace: str
@@ -74,29 +106,48 @@ class Restore(CommandStep):
 
     def is_possible(self, layout):
         saved = layout.backup.get(self.keyspace)
-        if saved is None or (saved.ttl and layout.avoids("restore-applies-default-ttl")):
+        if saved is None:
             return False
         is_free = layout.claim is None and self.into not in layout.keyspaces
         return is_free and can_create(layout, saved)
 
     def prepare(self, world):
-        return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into]
+        chosen = []
+        if self.into != self.keyspace:
+            chosen = ["--snapshot", "latest"]
+            self._create_with_another_ttl(world)
+        return ["restore", _FOLDER, "--keyspace", self.keyspace, "--into", self.into, *chosen]
 
     def check(self, world, attempt):
         if attempt.is_acknowledged:
             world.layout.keyspaces[self.into] = world.layout.backup[self.keyspace]
             copies.restore(world.model, self.into, world.backup[self.keyspace], attempt)
             world.look_for_hints()
+            self._check_settings(world)
             compare_keyspace(world, self.into)
-        elif world.layout.avoids("restore-cannot-resume"):
-            change_topology(world, clients.NEW, self._drop_remains)
-            wait_until_known(world)
 
-    def _drop_remains(self, db):
-        # Creating it first orders the drop after a creation that the killed command left in flight.
-        with suppress(kvclient.InvalidRequest):
-            db.create_keyspace(self.into)
-        db.drop_keyspace(self.into)
+    def _create_with_another_ttl(self, world):
+        """Create the target with a TTL that the restore must replace. It may exist already."""
+        settings = asdict(world.layout.backup[self.keyspace]) | {"ttl": 86_400}
+
+        def create(db):
+            with suppress(kvclient.InvalidRequest):
+                db.create_keyspace(self.into, **settings)
+
+        change_topology(world, clients.NEW, create)
+        wait_until_known(world)
+
+    def _check_settings(self, world):
+        wait_until_known(world)
+        saved = world.layout.backup[self.keyspace]
+
+        def read():  # An idle client can have an outdated topology, so this one is new.
+            with kvclient.Client(world.seeds(), timeout=clients.TIMEOUT_S) as db:
+                return db.topology.keyspaces[self.into]
+
+        found = world.caller.insist("reading a keyspace's settings", read)
+        if (found.resolve, found.ttl_ms) != (saved.resolve, 1_000 * (saved.ttl or 0)):
+            raise Failure("wrong value", f"{self.into} was restored as {found}, not {saved}")
 
 
 def _draw_backup(rng, layout):
@@ -132,7 +183,7 @@ def restore(rng, layout):
 @scenario()
 def restore_after_a_ttl_was_set(rng, layout):
     """A value that is older than its keyspace's TTL has no expiry, also after a restore."""
-    if layout.avoids("restore-applies-default-ttl") or layout.claim or not layout.can_agree:
+    if layout.claim or not layout.can_agree:
         return None
     keyspace = rng.choice(NAMES)
     return [
