@@ -24,9 +24,10 @@ from kvclient.aioport import AsyncPort
 from kvclient.bounds import BOUNDS, Bounds
 from kvclient.changing import AsyncChanges
 from kvclient.credentials import TLSOption, make_tls
+from kvclient.entry_walk import EntryWalk
 from kvclient.listing import Watch
 from kvclient.request import Key
-from kvclient.results import Conflict, Metrics, Status
+from kvclient.results import Conflict, Metrics, Row, Status
 from kvclient.routing import Topology, parse_seeds
 from kvclient.rows import AsyncListing
 from kvclient.session import Session
@@ -34,6 +35,7 @@ from kvclient.stored import Stored
 from kvclient.users import AsyncUsers
 from kvclient.view import DEFAULT_TIMEOUT_S, STATUS_TIMEOUT_S, SessionOption, make_session
 from kvproto import kv_pb2 as pb
+from kvproto.expiry import stored_expiry
 
 
 class AsyncKeyspace(AsyncKeys):
@@ -74,6 +76,41 @@ class AsyncKeyspace(AsyncKeys):
         """Return the keys of all collections that have anything in them, as `keys` does."""
         asked = request.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
         return self._keys_of(asked, None, cursor, timeout)
+
+    def collection_rows(
+        self,
+        prefix: Key = b"",
+        *,
+        cursor: str | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncListing[tuple[bytes, Row]]:
+        """Return the entries of all collections, as pairs of collection name and row.
+
+        The entries of one collection are adjacent and in order. A page holds entries of many
+        collections, so this is much faster than listing many small collections one by one.
+
+        Args:
+            prefix: Only collections whose names begin with this are listed.
+            cursor: From an earlier listing of the same collections, which this one continues.
+            r: Replicas to read. Defaults to the keyspace's r.
+            timeout: Seconds for each page.
+
+        Raises:
+            MultipleValues: During iteration, for an entry with siblings. Iteration can continue.
+            KVError: During iteration, if a page cannot be read.
+        """
+
+        async def row(entry: pb.ListEntry) -> tuple[bytes, Row] | None:
+            name = entry.collection
+            value = await self.collection(name)._value_of(entry, timeout)  # noqa: SLF001
+            if value is None:
+                return None
+            return name, Row(entry.key, value, stored_expiry(entry.expires_ms))
+
+        asked = request.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        walk = EntryWalk(asked, cursor=cursor)
+        return AsyncListing(walk, lambda page: self._port.page(page, timeout), row)
 
     def items(
         self,

@@ -56,8 +56,8 @@ class Walk:
     def cursor(self) -> str:
         """Where to go on; empty: there is nothing more."""
         if self._rows or self._next is None:
-            return _written(self._page, self._last)
-        return _written(self._next, self._skipped) if self._next else ""
+            return write_cursor(self._page, self._last)
+        return write_cursor(self._next, self._skipped) if self._next else ""
 
     def ask(self) -> pb.ListRequest | None:
         """Return the next page to ask for; None: none is needed."""
@@ -98,7 +98,8 @@ class Walk:
         return (token(keyspace, key), key + b"\0") > (token(keyspace, last), last + b"\0")
 
 
-def _written(page: bytes, last: bytes) -> str:
+def write_cursor(page: bytes, last: bytes) -> str:
+    """Return the cursor for the start of a page and the last row that was returned."""
     data = len(page).to_bytes(_LENGTH_BYTES, "big") + page + last
     return base64.urlsafe_b64encode(data).decode()
 

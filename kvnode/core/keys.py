@@ -134,6 +134,12 @@ def head_of(stored: str, prefix: bytes = b"") -> bytes:
     return stored.encode() + _END + prefix.replace(b"\x00", b"\x00\xff")
 
 
+def keyspace_of_head(head: bytes) -> bytes:
+    """Return the stored keyspace name in a result of `head_of`, or empty bytes if it has none."""
+    name, end, _ = head.partition(_END)
+    return name if end else b""
+
+
 def partition_of_key(key: StorageKey, bits: int) -> Partition:
     """Return the partition: the top `bits` of the token."""
     return Partition(int.from_bytes(key[:_TOKEN_BYTES], "big") >> (64 - bits))

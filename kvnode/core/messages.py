@@ -181,6 +181,8 @@ class Scan(NamedTuple):
     end: bytes | None
     limit: int
     is_reverse: bool = False
+    keyspace: bytes = b""
+    """If not empty, the store may leave out records that are not stored under this keyspace."""
 
 
 # ---- events ---------------------------------------------------------------------------------

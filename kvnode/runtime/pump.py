@@ -302,7 +302,12 @@ class Pump:
             scan = self._scans.popleft()
             try:
                 pairs = self._engine.scan(
-                    scan.family, scan.start, scan.end, scan.limit, is_reverse=scan.is_reverse
+                    scan.family,
+                    scan.start,
+                    scan.end,
+                    scan.limit,
+                    is_reverse=scan.is_reverse,
+                    keyspace=scan.keyspace,
                 )
             except StorageDamaged as exc:
                 self._on_alarm(f"a range cannot be read: {exc}")

@@ -31,6 +31,7 @@ from kvnode.core.bounds import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.damage import forget_damage, known_damage, note_damage
 from kvnode.storage.durable import empty_drive
+from kvnode.storage.keyspace_index import KeyspaceIndex
 from kvnode.storage.port import (
     Found,
     OnRead,
@@ -43,6 +44,7 @@ from kvnode.storage.port import (
     StorageStalled,
     check_changes,
     check_keys,
+    check_scan,
     check_stage,
     check_warm,
 )
@@ -85,6 +87,7 @@ class RocksReader:
         limit: int,
         *,
         is_reverse: bool = False,
+        keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
         """Return a slice of `family`; see the port."""
         return self._open_store().scan(family, start, end, limit, is_reverse=is_reverse)
@@ -136,6 +139,7 @@ class RocksEngine(RocksReader):
         self._is_resident = False
         self._is_start = is_start
         self._ahead = ReadAhead()
+        self._index = KeyspaceIndex(is_empty=_has_no_records(store))
 
     @property
     def free_bytes(self) -> int:
@@ -182,6 +186,26 @@ class RocksEngine(RocksReader):
         found |= zip(rest, super().multi_get(family, rest), strict=True)
         return [found[key] for key in keys]
 
+    def scan(
+        self,
+        family: Family,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        *,
+        is_reverse: bool = False,
+        keyspace: bytes = b"",
+    ) -> list[tuple[bytes, bytes]]:
+        """Return a slice of `family`; see the port."""
+        store = self._open_store()
+        if is_reverse or family is not Family.RECORDS:
+            return store.scan(family, start, end, limit, is_reverse=is_reverse)
+        check_scan(start, end, limit)
+        if not keyspace:
+            return self._scan_records(start, end, limit)
+        total = store.count()
+        return self._index.scan(self._scan_records, keyspace, start, end, limit, total=total)
+
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
         """Write the end of what is to come, step by step; see the port."""
         check_stage(family, key, end)
@@ -207,6 +231,9 @@ class RocksEngine(RocksReader):
             raise StorageFenced(self.fenced or "the store is closed")
         if self.is_exhausted:
             raise StorageFull(f"{self._free} bytes are free; the reserve is {self._watermark // 2}")
+        # Before the write, because one that fails may still have been applied.
+        records = Family.RECORDS
+        self._index.mark([key for family, key, _ in batch.changes if family == records])
         try:
             if self._is_start:
                 self._store.write_patiently(batch.changes, batch.ranges)
@@ -281,6 +308,13 @@ class RocksEngine(RocksReader):
                 if clean and self.fenced is None:
                     raise
 
+    def _scan_records(
+        self, start: bytes, end: bytes | None, limit: int
+    ) -> list[tuple[bytes, bytes]]:
+        pairs = self._open_store().scan(Family.RECORDS, start, end, limit)
+        self._index.learn(start, end, pairs, limit)
+        return pairs
+
     def _get_record(self, key: bytes) -> Found:
         return self._open_store().get(Family.RECORDS, [key])[0]
 
@@ -290,6 +324,14 @@ class RocksEngine(RocksReader):
         # Space may have been freed since; nothing else would look again while writes are refused.
         self._free = _free_bytes(self._path)
         return self._free < bound
+
+
+def _has_no_records(store: ChunkedStore) -> bool:
+    """Return whether the store is certain to have no records."""
+    if store.count():
+        return False
+    pairs, error = store.scan_what_reads(Family.RECORDS, b"", None, 1)
+    return not pairs and error is None
 
 
 def open_engine(

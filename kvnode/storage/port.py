@@ -101,6 +101,7 @@ class Reader(Protocol):
         limit: int,
         *,
         is_reverse: bool = False,
+        keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
         """Return up to `limit` pairs with start <= key < end in key order; None is past all keys.
         Reverse: from the last one down. `limit` is at least 1. If start >= end the range is empty.
@@ -108,6 +109,9 @@ class Reader(Protocol):
         It ends early, after at least one pair, once they hold SCAN_BYTES: the interpreter lock is
         held throughout. `kvnode.core.batch.is_end` says whether that was all; else the caller goes
         on from the last key returned plus a zero byte; in reverse, up to that key.
+
+        `keyspace` is a hint for scans of records: the caller needs only the records stored under
+        this keyspace name. The engine may then leave out any other record, or return it.
 
         Raises:
             StorageDamaged: a block in the range cannot be read. Nothing of the slice is returned.

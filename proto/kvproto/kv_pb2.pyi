@@ -469,6 +469,7 @@ class ListRequest(_message.Message):
     TRACE_FIELD_NUMBER: _builtins.int
     BARE_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    WITH_ENTRIES_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """empty: "default" """
     collection: _builtins.bytes
@@ -498,6 +499,10 @@ class ListRequest(_message.Message):
     """items without contexts, for who does not write"""
     cluster_id: _builtins.bytes
     """of a stream: a node of another cluster answers with UNAVAILABLE. Empty: any"""
+    with_entries: _builtins.bool
+    """With LIST_COLLECTIONS: return the entries of the collections as items, each with its `collection`, instead of
+    their names. A node of 0.2.0 ignores this and returns names, which have no `collection`.
+    """
     def __init__(
         self,
         *,
@@ -516,10 +521,11 @@ class ListRequest(_message.Message):
         trace: _builtins.bytes = ...,
         bare: _builtins.bool = ...,
         cluster_id: _builtins.bytes = ...,
+        with_entries: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -582,7 +588,7 @@ class ListEntry(_message.Message):
     confidence: Global___Confidence.ValueType
     """SIBLINGS: there are several values, which a get tells"""
     collection: _builtins.bytes
-    """of LIST_RECORDS: that the key is in; empty: none"""
+    """of LIST_RECORDS and `with_entries`: that the key is in; empty: none"""
     def __init__(
         self,
         *,

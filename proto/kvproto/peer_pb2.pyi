@@ -754,6 +754,7 @@ class AskSlice(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     ALONE_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
+    ENTRIES_ONLY_FIELD_NUMBER: _builtins.int
     head: _builtins.bytes
     """what follows the token in each key that is meant"""
     plain: _builtins.bool
@@ -769,6 +770,8 @@ class AskSlice(_message.Message):
     """nobody else is asked"""
     brief: _builtins.bool
     """a digest will do"""
+    entries_only: _builtins.bool
+    """Only entries of collections. Nodes of 0.2.0 ignore this and return more."""
     def __init__(
         self,
         *,
@@ -780,10 +783,11 @@ class AskSlice(_message.Message):
         records: _builtins.bool = ...,
         alone: _builtins.bool = ...,
         brief: _builtins.bool = ...,
+        entries_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "head", b"head", "limit", b"limit", "plain", b"plain", "records", b"records", "reverse", b"reverse", "room", b"room"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "brief", b"brief", "entries_only", b"entries_only", "head", b"head", "limit", b"limit", "plain", b"plain", "records", b"records", "reverse", b"reverse", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

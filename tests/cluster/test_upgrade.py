@@ -211,6 +211,31 @@ def test_listings_wait_for_a_quorum_of_nodes_newer_than_0_1_0(released: Released
 
 
 @pytest.mark.slow
+def test_listings_are_complete_with_replicas_and_coordinators_of_0_2_0(released: Released) -> None:
+    nodes = released("0.2.0")
+    names = [b"room%d" % number for number in range(20)]
+    with nodes.client(timeout=30) as db:
+        db.put_many(dict.fromkeys(names, b"plain"))
+        db.keyspace("carts").put("only", b"one")
+        for name in names:
+            db.collection(name).put("k", name, ttl=3600)
+        queue = db.collection("queue")
+        queue.put_many({b"%02d" % number: b"job" for number in range(61)})
+        queue.delete_range(end="30")
+        queue.delete_range(start="31")
+        entries = sorted([(b"queue", b"30", b"job"), *((name, b"k", name) for name in names)])
+        for upgraded in (None, "n1", "n2"):
+            if upgraded is not None:
+                upgrade(nodes, upgraded)
+            rows = db.collection_rows(r=3)
+            assert sorted((name, row.key, row.value) for name, row in rows) == entries
+            assert sorted(db.collections(r=3)) == sorted([b"queue", *names])
+            assert list(db.keyspace("carts").keys(r=3)) == [b"only"]
+            for reverse in (False, True):
+                assert list(queue.range(limit=1, reverse=reverse, r=3)) == [(b"30", b"job")]
+
+
+@pytest.mark.slow
 def test_a_backup_and_exports_of_0_2_0_restore_into_a_new_cluster(
     released: Released, trees: Trees, cluster: Callable[..., Nodes], tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.keys import encode_key, keyspace_of
 from kvnode.core.messages import Scan
 from kvnode.storage import engine as rocks_engine
 from kvnode.storage import port
@@ -522,6 +523,23 @@ def test_a_scan_over_a_dictionary_matches_the_engine(engine: Engine) -> None:
         answer_scan(Scan(1, RECORDS, b"", None, 0), stored)
 
 
+def test_a_scan_for_one_keyspace_returns_all_its_records_in_order(engine: Engine) -> None:
+    keys = {
+        name: sorted(encode_key(name, b"%d" % number) for number in range(count))
+        for name, count in (("a", 3), ("ab", 900), ("b", 40))
+    }
+    put(engine, *((key, b"v") for some in keys.values() for key in some))
+    for name, expected in keys.items():
+        found, start = [], b""
+        while True:
+            pairs = engine.scan(RECORDS, start, None, 7, keyspace=name.encode())
+            found += [key for key, _ in pairs if keyspace_of(key) == name]
+            if is_end(pairs, 7):
+                break
+            start = pairs[-1][0] + b"\x00"
+        assert found == expected
+
+
 def test_keys_and_batches_have_no_size_limit(engine: Engine) -> None:
     pairs = [(b"", b"empty key"), *((b"%05d" % number, b"") for number in range(10_000))]
     pairs.append((b"k" * 100_000, b"long key"))
@@ -540,7 +558,7 @@ _KEYS = st.binary(min_size=1, max_size=3)
 _CHANGES = st.lists(
     st.tuples(st.sampled_from(Family), _KEYS, st.none() | st.binary(max_size=4)), max_size=6
 )
-_VALUES = st.binary(max_size=9)
+_VALUES = st.binary(max_size=9).filter(lambda value: not value.startswith(CHUNK_REFERENCE))
 _RANGES = st.lists(st.tuples(st.sampled_from(Family), _KEYS, st.none() | _KEYS), max_size=2)
 Image = dict[tuple[Family, bytes], bytes]
 
@@ -575,9 +593,7 @@ class _AgainstModel(RuleBasedStateMachine):
             else:
                 self.visible[family, key] = value
 
-    @rule(
-        key=_KEYS, value=st.binary(max_size=9), ahead=st.binary(max_size=9), steps=st.integers(0, 9)
-    )
+    @rule(key=_KEYS, value=_VALUES, ahead=_VALUES, steps=st.integers(0, 9))
     def write_ahead(self, key: bytes, value: bytes, ahead: bytes, steps: int) -> None:
         """Often what is written ahead is how the record ends."""
         engine = self.machine.engine

@@ -394,7 +394,12 @@ class Driver:
     def _scan(self, scan: Scan) -> None:
         try:
             pairs = self.disk.scan(
-                scan.family, scan.start, scan.end, scan.limit, is_reverse=scan.is_reverse
+                scan.family,
+                scan.start,
+                scan.end,
+                scan.limit,
+                is_reverse=scan.is_reverse,
+                keyspace=scan.keyspace,
             )
         except StorageDamaged:
             self._is_damaged = True

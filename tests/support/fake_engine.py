@@ -57,10 +57,13 @@ class FakeEngine(ABC):
         limit: int,
         *,
         is_reverse: bool = False,
+        keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
         """Return a slice of `family`; see the port."""
         self._require_readable()
-        pairs, error = self.spaces.scan(family, start, end, limit, is_reverse=is_reverse)
+        pairs, error = self.spaces.scan(
+            family, start, end, limit, is_reverse=is_reverse, keyspace=keyspace
+        )
         if error is not None:
             raise error
         return pairs

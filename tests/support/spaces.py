@@ -60,8 +60,13 @@ class Spaces:
         limit: int,
         *,
         is_reverse: bool = False,
+        keyspace: bytes = b"",
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
-        """Return the pairs up to the first that cannot be read, and why it cannot."""
+        """Return the pairs up to the first that cannot be read, and why it cannot.
+
+        With a `keyspace` it leaves out about half of the other keyspaces' records, chosen by their
+        token, so that callers meet both behaviours that the port allows.
+        """
         check_scan(start, end, limit)
         values, bad = self.families[family], self.unreadable
         pairs: list[tuple[bytes, bytes]] = []
@@ -69,6 +74,8 @@ class Spaces:
         for key in values.irange(start, end, inclusive=(True, False), reverse=is_reverse):
             if len(pairs) == limit or size >= SCAN_BYTES:
                 break
+            if keyspace and not key.startswith(keyspace + b"\x00", 8) and sum(key[:8]) % 2:
+                continue
             if bad and (family, key) in bad:
                 return pairs, StorageDamaged(bad[family, key])
             pairs.append((key, values[key]))
@@ -78,7 +85,12 @@ class Spaces:
     def answer(self, scan: Scan) -> list[tuple[bytes, bytes]]:
         """Return the result of a scan that the core requested. Raises: StorageDamaged."""
         pairs, error = self.scan(
-            scan.family, scan.start, scan.end, scan.limit, is_reverse=scan.is_reverse
+            scan.family,
+            scan.start,
+            scan.end,
+            scan.limit,
+            is_reverse=scan.is_reverse,
+            keyspace=scan.keyspace,
         )
         if error is not None:
             raise error

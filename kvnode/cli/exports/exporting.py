@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import repeat
 from typing import BinaryIO, NamedTuple
 
 import kvclient
@@ -68,15 +69,15 @@ def rows_of(
     keyspace: kvclient.Keyspace, prefix: bytes, timeout_s: float
 ) -> Iterator[Row | Missing]:
     """Yield what there is to tell; each page has so long to come."""
-    yield from _listed(keyspace.rows(prefix, timeout=timeout_s), b"")
-    for name in keyspace.collections(prefix, timeout=timeout_s):
-        yield from _listed(keyspace.collection(name).rows(timeout=timeout_s), name)
+    # Unlike a generator, `zip` continues after the listing has raised MultipleValues.
+    yield from _listed(zip(repeat(b""), keyspace.rows(prefix, timeout=timeout_s)))
+    yield from _listed(keyspace.collection_rows(prefix, timeout=timeout_s))
 
 
-def _listed(listing: Iterator[kvclient.Row], collection: bytes) -> Iterator[Row | Missing]:
+def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Missing]:
     while True:
         try:
-            key, value, expires_ms = next(listing)
+            collection, (key, value, expires_ms) = next(listing)
         except StopIteration:
             return
         except kvclient.MultipleValues as several:

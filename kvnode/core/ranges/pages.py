@@ -288,15 +288,15 @@ class Pages:
         for tell in tells:
             records.update(zip(tell.keys, tell.records, strict=False))
         part.place = merged.place
+        every = merged.keys.items()
+        if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
+            every = {key: is_agreed for key, is_agreed in every if is_entry(key)}.items()
         if request.what is What.ITEMS:
             part.rows = {
                 key: self._listed(request, key, records.get(key, b"")) if is_agreed else None
-                for key, is_agreed in merged.keys.items()
+                for key, is_agreed in every
             }
         else:
-            every = merged.keys.items()
-            if request.what is What.COLLECTIONS:  # which only entries tell of
-                every = {key: is_agreed for key, is_agreed in every if is_entry(key)}.items()
             part.rows = {key: Listed(key) if is_agreed else None for key, is_agreed in every}
         page.trim(part)
         self._unread.extend((part, key) for key, row in part.rows.items() if row is None)

@@ -19,7 +19,15 @@ from typing import cast
 
 from kvnode.core.batch import Family, is_end
 from kvnode.core.bounds import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
-from kvnode.core.keys import StorageKey, has_head, is_plain, partition_bounds, sort_part_at
+from kvnode.core.keys import (
+    StorageKey,
+    has_head,
+    is_entry,
+    is_plain,
+    keyspace_of_head,
+    partition_bounds,
+    sort_part_at,
+)
 from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned, Status
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
@@ -85,7 +93,8 @@ class Slices:
         number, span = SLICE_ID | self._last, ask.span
         self._asked[number] = (peer, ask, before)
         limit, end = min(ask.limit, SLICE_STEP), span.end or None
-        scan = Scan(number, Family.RECORDS, span.start, end, limit, is_reverse=span.is_reverse)
+        keyspace = keyspace_of_head(span.head)
+        scan = Scan(number, Family.RECORDS, span.start, end, limit, span.is_reverse, keyspace)
         out.scans.append(scan)
 
 
@@ -122,7 +131,8 @@ def tell_of(
 ) -> TellSlice:
     """Return what a slice of the store says; `is_whole`: nothing follows it in its part."""
     place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
-    rows, states, lasts = _sliced(pairs, ask.span, is_alone=ask.is_alone)
+    meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
+    rows, states, lasts = _sliced(meant, ask.span, is_alone=ask.is_alone)
     if ask.with_records and (count := _fitting(rows, ask.room)) < len(rows):
         rows, states, lasts = rows[:count], states[:count], lasts[:count]
         place = _behind(rows[-1][0], ask.span) if rows else ask.span.start
@@ -177,9 +187,9 @@ def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
 
 
 def _behind(key: bytes, span: Span) -> bytes:
-    """Return where whoever goes on after a key begins: past its whole collection, if entries are
-    not meant."""
+    """Return where whoever goes on after a key begins: past its whole collection, if the span
+    includes no entry of that collection."""
     if span.is_reverse:
         return key
-    end = sort_part_at(key) if span.is_plain else len(key)
+    end = sort_part_at(key) if span.is_plain or not has_head(key, span.head) else len(key)
     return key + b"\x00" if end == len(key) else key[: end - 1] + b"\x02"

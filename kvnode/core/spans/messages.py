@@ -43,6 +43,8 @@ class Span(NamedTuple):
     """Only what a user calls a key: no entries of collections, nor parts of large values."""
     is_reverse: bool = False
     """The last one first. Such a range lies in one partition."""
+    is_entries_only: bool = False
+    """Only entries of collections. Replicas of 0.2.0 ignore this; the coordinator also filters."""
 
 
 class AskSlice(NamedTuple):

@@ -23,6 +23,11 @@ def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -
     return Span(_FIRST, b"", head_of(keyspace.stored, prefix), is_plain=is_plain)
 
 
+def all_entries_of(keyspace: Keyspace, *, prefix: bytes = b"") -> Span:
+    """Return the span of the entries of all collections whose names begin with `prefix`."""
+    return keys_of(keyspace, prefix=prefix, is_plain=False)._replace(is_entries_only=True)
+
+
 def entries_of(
     keyspace: Keyspace,
     collection: bytes,

@@ -21,7 +21,7 @@ from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.spans.messages import ClientList, ClientLists, Listed, ListResult, Span, What
-from kvnode.core.spans.naming import behind_all, entries_of, keys_of
+from kvnode.core.spans.naming import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
 from kvnode.runtime.clients.validation import Refused, Validator
 from kvproto import kv_pb2
@@ -77,6 +77,10 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
         raise Refused(f"what {request.what} is not known here")
     what = _WHATS[request.what]
     span = _span(get.keyspace, request, what)
+    if request.with_entries:
+        if what is not What.COLLECTIONS or request.collection:
+            raise Refused("with_entries needs LIST_COLLECTIONS and no collection")
+        what = What.ITEMS
     if request.cursor:
         span = _behind(get.keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
@@ -88,7 +92,7 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
 def encode_page(request: ClientList, result: ListResult) -> kv_pb2.ListResponse:
     """Return the answer with a page."""
     response, rows = _begun(request, result)
-    _tell(response, request.what, rows)
+    _tell(response, request, rows)
     return response
 
 
@@ -96,7 +100,7 @@ async def encode_in_steps(request: ClientList, result: ListResult) -> kv_pb2.Lis
     """Return the same, and let others have their turns meanwhile: all at once takes some ms."""
     response, rows = _begun(request, result)
     for at in range(0, len(rows), _STEP):
-        _tell(response, request.what, rows[at : at + _STEP])
+        _tell(response, request, rows[at : at + _STEP])
         await asyncio.sleep(0)
     return response
 
@@ -111,15 +115,18 @@ def _begun(request: ClientList, result: ListResult) -> tuple[kv_pb2.ListResponse
     return response, result.listed
 
 
-def _tell(response: kv_pb2.ListResponse, what: What, rows: Sequence[Listed]) -> None:
-    add = response.entries.add
+def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Listed]) -> None:
+    add, what = response.entries.add, request.what
     match what:
         case What.KEYS:
             for row in rows:
                 add().key = called(row.key)  # half the time of an argument
         case What.ITEMS:
             for row in rows:
-                _tell_item(add(), row)
+                entry = add()
+                _tell_item(entry, row)
+                if request.span.is_entries_only:
+                    entry.collection = decode_key(row.key).partition_part
         case What.RECORDS:
             for row in rows:
                 entry = add()
@@ -182,8 +189,9 @@ def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: What) -> Span:
         raise Refused(
             "keys are in no order: start, end and reverse are for entries of a collection"
         )
-    is_plain = what not in (What.RECORDS, What.COLLECTIONS)
-    return keys_of(keyspace, prefix=request.prefix, is_plain=is_plain)
+    if what is What.COLLECTIONS:
+        return all_entries_of(keyspace, prefix=request.prefix)
+    return keys_of(keyspace, prefix=request.prefix, is_plain=what is not What.RECORDS)
 
 
 def _of_collections(result: ListResult) -> ListResult:

@@ -26,13 +26,20 @@ def encode_slice_ask(row: peer_pb2.AskKeys, ask: AskSlice) -> None:
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
     row.slice.limit, row.slice.room = ask.limit, ask.room
     row.slice.records, row.slice.alone = ask.with_records, ask.is_alone
-    row.slice.brief = ask.is_brief
+    row.slice.brief, row.slice.entries_only = ask.is_brief, span.is_entries_only
 
 
 def decode_slice_ask(row: peer_pb2.AskKeys) -> AskSlice:
     """Return the ask of a row."""
     said = row.slice
-    span = Span(row.start, row.end, said.head, is_plain=said.plain, is_reverse=said.reverse)
+    span = Span(
+        row.start,
+        row.end,
+        said.head,
+        is_plain=said.plain,
+        is_reverse=said.reverse,
+        is_entries_only=said.entries_only,
+    )
     return AskSlice(
         row.id,
         Partition(row.partition),

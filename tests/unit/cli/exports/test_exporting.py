@@ -34,11 +34,9 @@ class Keyspace:
     def rows(self, prefix: bytes = b"", *, timeout: float) -> Listing:
         return Listing(self._listed)
 
-    def collections(self, prefix: bytes, *, timeout: float) -> list[bytes]:
-        return list(self._collections)
-
-    def collection(self, name: bytes) -> Keyspace:
-        return Keyspace(self._collections[name], {})
+    def collection_rows(self, prefix: bytes, *, timeout: float) -> Listing:
+        every = self._collections.items()
+        return Listing([(name, row) for name, rows in every for row in rows])
 
 
 def told(listed: Listed, collections: dict[bytes, Listed] | None = None) -> list[Row | Missing]:

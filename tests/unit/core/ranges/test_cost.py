@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
-from kvnode.core.bounds import PAGE_READS
+from kvnode.core.bounds import PAGE_READS, SLICE_STEP
 from kvnode.core.keys import encode_key
 from kvnode.core.spans.messages import AskSlice, TellSlice, What
-from kvnode.core.spans.naming import entries_of, keys_of
+from kvnode.core.spans.naming import all_entries_of, entries_of, keys_of
 from tests.support.listers import Cores
 from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
 
@@ -108,3 +110,26 @@ def test_a_limit_on_a_keyspace_of_tombstones_takes_about_as_many_slices_as_no_li
     unlimited = slices(cluster)
     assert first_page(cluster, keys_of(DEFAULT), limit=1) == [last]
     assert slices(cluster) <= unlimited + 4
+
+
+def test_a_backup_seeks_past_a_large_collection_of_another_keyspace():
+    cluster, key = Cores(topology()), encode_key("default", b"key")
+    cluster.store(key, live(key))
+    # The fake store leaves out the records of some tokens by itself, but not all of these.
+    names = [b"a", b"b", b"c"]
+    for name, number in itertools.product(names, range(2 * SLICE_STEP)):
+        entry = encode_key("other", name, b"%d" % number)
+        cluster.store(entry, live(entry))
+    span = keys_of(DEFAULT, is_plain=False)
+    assert first_page(cluster, span, what=What.RECORDS) == [key]
+    assert 1 < max(tell.looked for tell in sent(cluster, TellSlice)) <= SLICE_STEP + 1
+
+
+def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
+    cluster = Cores(topology())
+    entries = sorted(encode_key("default", b"%d" % number, b"row") for number in range(300))
+    for key in (*entries, *(encode_key("default", b"%d" % number) for number in range(300))):
+        cluster.store(key, live(key))
+    assert first_page(cluster, all_entries_of(DEFAULT), what=What.ITEMS) == entries
+    assert slices(cluster) == 16
+    assert sum(len(tell.records) for tell in sent(cluster, TellSlice)) == len(entries)

@@ -14,7 +14,7 @@ from kvnode.core.messages import ClientOps, ErrorCode, Failure, ReplicaRead, Ses
 from kvnode.core.ranges.pages import is_list
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.spans.messages import AskSlice, Listed, ListResult, TellSlice, What
-from kvnode.core.spans.naming import entries_of, keys_of
+from kvnode.core.spans.naming import all_entries_of, entries_of, keys_of
 from kvnode.core.versions.record import decode, encode
 from tests.support.listers import Cores
 from tests.unit.core.builders import DEFAULT, SIBLINGS, get, record, tombstone, topology, version
@@ -146,8 +146,7 @@ def test_plain_keys_tell_of_no_collections_and_fill_no_page() -> None:
     cluster.store(KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
     entry = encode_key("default", b"room", b"entry")
     cluster.store(entry, record(version("a1", key=entry)))
-    span = keys_of(DEFAULT, is_plain=False)
-    assert cluster.listed(span, what=What.COLLECTIONS) == [Listed(entry)]
+    assert cluster.listed(all_entries_of(DEFAULT), what=What.COLLECTIONS) == [Listed(entry)]
     assert reads(cluster) == []
 
 

@@ -182,3 +182,14 @@ def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=lasting)])
     [write], _ = writes_of(known, request, 1_000, now_ms=WALL_MS)
     assert write.expires_ms == 0
+
+
+def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:
+    request = asked(what=kv_pb2.LIST_COLLECTIONS, with_entries=True)
+    assert (request.what, request.span.is_entries_only) == (What.ITEMS, True)
+    row = Listed(encode_key("default", b"ro\x00om", b"entry"), b"value")
+    [entry] = encode_page(request, ListResult(1, (row,), 1, b"")).entries
+    assert (entry.collection, entry.key, entry.value) == (b"ro\x00om", b"entry", b"value")
+    for fields in ({}, {"what": kv_pb2.LIST_COLLECTIONS, "collection": b"room"}):
+        with pytest.raises(Refused, match="with_entries"):
+            asked(with_entries=True, **fields)

@@ -24,6 +24,7 @@ KEY = encode_key("default", b"\x00k")
 TOP = (1 << 64) - 1
 SPAN = Span(b"12345678", b"", b"default\x00\x01", is_plain=True)
 DOWN = SPAN._replace(is_reverse=True)
+ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
 ASKS: list[Ask | AskSlice] = [
     AskKeys(1, Partition(2), b"a", b"b", 3),
     AskSlice(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
@@ -31,6 +32,7 @@ ASKS: list[Ask | AskSlice] = [
         2, Partition(0), SPAN._replace(is_reverse=True), 1, 0, with_records=False, is_alone=True
     ),
     AskSlice(3, Partition(0), SPAN, 512, 0, with_records=False, is_alone=False, is_brief=True),
+    AskSlice(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_alone=False),
 ]
 TELLS: list[Tell | TellSlice] = [
     TellSlice(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),

@@ -1,0 +1,166 @@
+"""An in-memory index that lets a scan of one keyspace skip the records of other keyspaces.
+
+A storage key starts with a hash token, and the keyspace follows it. The records of all keyspaces
+are therefore interleaved at random, and no seek can find the next record of one keyspace. This
+index divides the tokens into equal buckets and remembers which buckets each keyspace uses.
+
+Nothing is stored on disk. A bucket is *unknown* until a scan has read all of it, and a scan never
+skips an unknown bucket. In a store that was empty when it was opened, every bucket is known.
+
+Invariant: if a bucket is known, the keyspace of every record in it is marked for that bucket. It
+holds because a record either existed when the bucket was read, or was written later and marked
+then. Marks are never removed, so a deleted record can cost a needless read but never hides another.
+
+The index is used only by the thread that writes and scans.
+Tests: tests/unit/storage/test_keyspace_index.py, tests/contract/test_engine_contract.py.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeAlias
+
+from kvnode.core.batch import is_end
+from kvnode.core.bounds import SCAN_BYTES
+
+Pairs: TypeAlias = list[tuple[bytes, bytes]]
+Read: TypeAlias = Callable[[bytes, bytes | None, int], Pairs]
+"""A forward scan of the records, with start, end and limit."""
+
+_TOKEN_BYTES = 8
+_BUCKET_BITS = 18
+BUCKETS = 1 << _BUCKET_BITS
+"""The number of buckets. A map of marks takes one byte for each."""
+_MAPS_MAX = 128
+"""So many keyspaces get a map of their own. Further ones share these maps, and skip less."""
+_SEEK_RECORDS = 32
+"""Starting another read costs about as much as reading this many records."""
+
+
+class KeyspaceIndex:
+    """The token buckets in which each keyspace may have records."""
+
+    __slots__ = ("_by_name", "_maps", "_read_until", "_unknown")
+
+    def __init__(self, *, is_empty: bool) -> None:
+        """Start without marks. `is_empty` says that the store has no records."""
+        self._unknown = bytearray([not is_empty]) * BUCKETS
+        self._maps: list[bytearray] = []
+        self._by_name: dict[bytes, bytearray] = {}
+        self._read_until: dict[int, bytes] = {}
+        """For unknown buckets in which a scan stopped: the key before which all is marked."""
+
+    def mark(self, keys: Iterable[bytes]) -> None:
+        """Note that these storage keys may exist. Cost: about 0.3 microseconds each."""
+        by_name = self._by_name
+        for key in keys:
+            end = key.find(0, _TOKEN_BYTES)
+            if end > 0:
+                name = key[_TOKEN_BYTES:end]
+                marks = by_name.get(name) or self._map_for(name)
+                marks[(key[0] << 16 | key[1] << 8 | key[2]) >> (24 - _BUCKET_BITS)] = 1
+
+    def learn(
+        self, start: bytes, end: bytes | None, pairs: Sequence[tuple[bytes, bytes]], limit: int
+    ) -> None:
+        """Index the result of a forward scan that skipped nothing."""
+        first = _bucket_of(start)
+        last = BUCKETS if end is None else _bucket_of(end)
+        if self._unknown.find(1, first, last + 1) < 0:
+            return
+        if not is_end(pairs, limit):
+            # The keys that share the token and keyspace of the last key would add the same mark.
+            key = pairs[-1][0]
+            name_end = key.find(0, _TOKEN_BYTES)
+            end = key[:name_end] + b"\x01" if name_end > 0 else key
+            last = _bucket_of(end)
+        if start > self._read_until.get(first, _start_of(first)):
+            first += 1  # The beginning of this bucket has not been read.
+        if first > last:
+            return
+        self.mark(key for key, _ in pairs)
+        self._unknown[first:last] = bytes(last - first)
+        if first < last:
+            self._read_until.pop(first, None)
+        if end is not None and self._unknown[last] and end > _start_of(last):
+            self._read_until[last] = max(end, self._read_until.get(last, b""))
+
+    def scan(
+        self,
+        read: Read,
+        keyspace: bytes,
+        start: bytes,
+        end: bytes | None,
+        limit: int,
+        *,
+        total: int,
+    ) -> Pairs:
+        """Scan a range, leaving out buckets in which `keyspace` is known to have no records.
+
+        Args:
+            read: Reads a range of the store.
+            keyspace: The name under which the keyspace is stored.
+            start: The first key of the range.
+            end: The key after the range, or None for no bound.
+            limit: The largest number of records to read.
+            total: About how many records the store has. It decides which gaps are worth a seek.
+
+        Returns:
+            All records that were read, including those of other keyspaces. The scan ends by the
+            same rule as any other; see `kvnode.core.batch.is_end`.
+        """
+        gap = bytes(min(BUCKETS, 1 + _SEEK_RECORDS * BUCKETS // max(1, total)))
+        marks = self._existing_map(keyspace)
+        bucket = _bucket_of(start)
+        stop = BUCKETS if end is None else _bucket_of(end) + 1
+        pairs: Pairs = []
+        size = 0
+        while len(pairs) < limit and size < SCAN_BYTES:
+            first, bucket = self._next_stretch(marks, gap, bucket, stop)
+            if first >= stop:
+                break
+            low = max(start, _start_of(first))
+            high = end if bucket >= stop else _start_of(bucket)
+            for pair in read(low, high, limit - len(pairs)):
+                if size >= SCAN_BYTES:
+                    break
+                pairs.append(pair)
+                size += len(pair[0]) + len(pair[1])
+        return pairs
+
+    def _next_stretch(
+        self, marks: bytearray | None, gap: bytes, bucket: int, stop: int
+    ) -> tuple[int, int]:
+        """Return the next buckets to read as (first, end); `first` is `stop` if there are none."""
+        unknown = _find(self._unknown, b"\x01", bucket, stop)
+        if marks is not None and (marked := _find(marks, b"\x01", bucket, unknown)) < unknown:
+            return marked, _find(marks, gap, marked, stop)
+        return unknown, _find(self._unknown, gap, unknown, stop)
+
+    def _existing_map(self, name: bytes) -> bytearray | None:
+        """Return the marks of a keyspace, or None if it has none."""
+        if name not in self._by_name and len(self._maps) == _MAPS_MAX:
+            return self._maps[zlib.crc32(name) % _MAPS_MAX]
+        return self._by_name.get(name)
+
+    def _map_for(self, name: bytes) -> bytearray:
+        marks = self._existing_map(name)
+        if marks is None:
+            marks = self._by_name[name] = bytearray(BUCKETS)
+            self._maps.append(marks)
+        return marks
+
+
+def _find(marks: bytearray, pattern: bytes, start: int, stop: int) -> int:
+    found = marks.find(pattern, start, stop)
+    return stop if found < 0 else found
+
+
+def _bucket_of(key: bytes) -> int:
+    return int.from_bytes(key[:3].ljust(3, b"\x00"), "big") >> (24 - _BUCKET_BITS)
+
+
+def _start_of(bucket: int) -> bytes:
+    """Return the least token of a bucket."""
+    return (bucket << (8 * _TOKEN_BYTES - _BUCKET_BITS)).to_bytes(_TOKEN_BYTES, "big")
