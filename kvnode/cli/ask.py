@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol, TypeVar
 
 from kvnode.cli.errors import CommandError
+from kvnode.core.limits import Limits
 from kvproto import kv_pb2
 from kvproto.status import Code, Status, StreamEnded
 from kvproto.stream import ask
@@ -81,6 +82,12 @@ def statuses(addresses: Iterable[str], *, tls: TLS | None = None) -> dict[str, k
     """Return what each node says about itself."""
     request = kv_pb2.GetStatusRequest()
     return ask_all(addresses, "GetStatus", request, kv_pb2.Status.FromString, tls=tls)
+
+
+def limits(addresses: Iterable[str], *, tls: TLS | None = None) -> list[Limits]:
+    """Return the limits of each node that answers. Releases before 0.3.0 report the defaults."""
+    answers = statuses(addresses, tls=tls).values()
+    return [Limits.from_overrides(one.limits) for one in answers if not isinstance(one, str)]
 
 
 def topology(addresses: Iterable[str], *, tls: TLS | None = None) -> kv_pb2.Topology | None:

@@ -182,7 +182,9 @@ COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
         "Have one node take another's place.",
         "changes.members:replace",
         change(
-            "ID NEW HOST:PORT [--lost [--accept-loss]]", "--lost: the old one's copies are gone."
+            "ID [NEW HOST:PORT] [--lost [--accept-loss]]",
+            "Without NEW, in a cluster of `kvnode up`: makes and starts the next node.\n"
+            "--lost: the old one's copies are gone.",
         ),
     ),
     "set": (

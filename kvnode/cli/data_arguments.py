@@ -113,6 +113,16 @@ def _jobs(parser: Parser) -> None:
 
 def _keys(parser: Parser) -> None:
     _count(parser)
+    _listing(parser)
+
+
+def _collections(parser: Parser) -> None:
+    _scan(parser)
+    _listing(parser)
+    parser.set_defaults(collection=None)
+
+
+def _listing(parser: Parser) -> None:
     parser.add_argument(
         "--limit",
         type=whole("a whole number", 1, 1 << 60),
@@ -147,11 +157,15 @@ def _range(parser: Parser) -> None:
 
 
 def _count(parser: Parser) -> None:
+    _scan(parser)
+    parser.add_argument("--in", dest="collection", type=key, metavar="C", help="of this collection")
+
+
+def _scan(parser: Parser) -> None:
     flags.cluster(parser)
     flags.keyspace(parser)
     flags.timeout(parser, 30.0)
     flags.quorum(parser, "r", "answer")
-    parser.add_argument("--in", dest="collection", type=key, metavar="C", help="of this collection")
     parser.add_argument(
         "prefix", type=key, nargs="?", default=b"", metavar="PREFIX", help="how the keys begin"
     )
@@ -236,6 +250,7 @@ COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
     "touch": ("Have a value live on, and print for how long.", "data.expiry:touch", _touch),
     "ttl": ("Print for how many seconds a value lives yet.", "data.expiry:ttl", _ttl),
     "keys": ("List keys.", "data.listing:keys", _keys),
+    "collections": ("List collections.", "data.listing:collections", _collections),
     "range": ("Print keys and values of a collection, in order.", "data.ranges:show", _range),
     "count": ("Count keys.", "data.listing:count", _count),
     "import": (

@@ -13,9 +13,10 @@ import os
 import sys
 from collections.abc import Iterable
 
+from kvnode.cli.interrupts import INTERRUPTED as INTERRUPTED
+
 FAILED = 1
 WRONG_USAGE = 2
-INTERRUPTED = 130
 
 
 class CommandError(Exception):

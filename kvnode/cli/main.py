@@ -1,10 +1,10 @@
-"""`kvnode`: finds the command that was named, hands it its arguments, tells how it ended.
+"""The entry point of `kvnode`: runs one command and turns the way it ended into an exit status.
 
-Decides the exit status: 0 done, 1 failed or absent, 2 wrong usage, 130 interrupted. Laws: no
-traceback ever reaches the terminal (unless KVNODE_DEBUG=1 asks for it); a reader that goes away and
-Ctrl-C are quiet; no text of ours fails for want of a character or of somebody to read it; importing
-this module imports nothing of the client, the node or rich, since every command pays for what it
-imports. Held by tests/unit/cli/test_main.py.
+The status is 0 for done, 1 for failed or absent, 2 for wrong usage, and 128 plus the signal's
+number for interrupted. No traceback reaches the terminal unless KVNODE_DEBUG=1 asks for it, a
+reader that closes the pipe causes no message, and printing never fails because of the locale or a
+closed stream. Everything else is imported only after the signal handlers are in place.
+Tests: tests/unit/cli/test_main.py, tests/unit/cli/test_interrupts.py.
 """
 
 from __future__ import annotations
@@ -16,105 +16,64 @@ if sys.argv[1:2] == ["serve"]:
 
     SIGNALS.heed()  # before all else: what comes earlier is lost to a container's first process
 
-import importlib
 import io
 import os
-import shlex
 from collections.abc import Sequence
 
-from kvnode import __version__
-from kvnode.cli.arguments import COMMANDS, Command, parse
-from kvnode.cli.data_arguments import OTHER_NAMES
-from kvnode.cli.errors import FAILED, INTERRUPTED, WRONG_USAGE, UsageError, complain, nearest
+from kvnode.cli import interrupts
 
-_ABOUT = "kvnode: a leaderless, replicated key-value store"
 _STDOUT, _STDERR = 1, 2
 
 
 def main(words: Sequence[str] | None = None) -> int:
     """Run one command; return its exit status."""
-    if not os.environ.get("KVNODE_DEBUG"):
-        # gRPC's own lines on stderr tell a user nothing that our one line does not.
-        os.environ["GRPC_VERBOSITY"] = "NONE"
-    _open_streams()
+    owns_process = words is None
+    words = sys.argv[1:] if words is None else list(words)
+    if words[:1] == ["serve"]:  # A node has its own signal handlers.
+        return _run(words)
+    with interrupts.handled(owns_process=owns_process):
+        try:
+            try:
+                status = _run(words)
+            finally:
+                interrupts.ignore_further()
+        except (KeyboardInterrupt, Exception, BaseExceptionGroup) as error:
+            interrupts.ignore_further()  # A second interrupt may have cut the first call short.
+            if not interrupts.is_cause_of(error):
+                raise
+            interrupts.report()
+            status = interrupts.INTERRUPTED
+        if status != interrupts.INTERRUPTED:
+            return status
+        if owns_process:
+            interrupts.silence_shutdown()
     try:
-        return _closed(_run(sys.argv[1:] if words is None else list(words)))
-    except KeyboardInterrupt:
-        return INTERRUPTED
-    except BrokenPipeError:
+        sys.stdout.flush()
+    except OSError:  # Ctrl-C has also ended the reader of the pipe.
         _abandon_stdout()
-        return FAILED
-    except SystemExit as done:  # argparse, after --help
-        return done.code if isinstance(done.code, int) else 0
-    except Exception as error:  # noqa: BLE001 (the edge: every failure becomes one line)
-        return complain(error)
+    return interrupts.exit_status()
 
 
 def _run(words: list[str]) -> int:
-    if not words:
-        print(_help(), file=sys.stderr)
-        return WRONG_USAGE
-    if words[0] == "help":
-        words = [*words[1:3], "--help"]
-    name, *rest = words
-    name = OTHER_NAMES.get(name, name)
-    if name in {"-h", "--help"}:
-        print(_help())
-    elif name == "--version":
-        print(f"kvnode {__version__}")
-    else:
-        return _run_command(name, rest)
-    return 0
+    """Run a command, and report any failure other than an interrupt."""
+    with interrupts.deferred():
+        if not os.environ.get("KVNODE_DEBUG"):
+            # gRPC's own lines on stderr tell a user nothing that our one line does not.
+            os.environ["GRPC_VERBOSITY"] = "NONE"
+        _open_streams()
+        from kvnode.cli import dispatch, errors  # noqa: PLC0415 (after the signal handlers)
 
-
-def _run_command(name: str, words: list[str]) -> int:
-    """Run a command, be it of one word or of two: `keyspace create`."""
-    if name == "set" and len(words) == 2 and not any(word.startswith("-") for word in words):
-        raise UsageError(f"set changes a node: `kvnode put {shlex.join(words)}` stores a value")
-    first = f"{name} "
-    seconds = [each.removeprefix(first) for each in COMMANDS if each.startswith(first)]
-    if not seconds:
-        return _call(_command(name), name, words)
-    if words[:1] in (["-h"], ["--help"]):
-        print(_help(first))
-        return 0
-    if not words or words[0] not in seconds:
-        got = f", got {words[0]!r}{nearest(words[0], seconds)}" if words else ""
-        known = f"{', '.join(seconds[:-1])} or {seconds[-1]}"
-        raise UsageError(f"after {name} comes {known}{got} (see `kvnode {name} --help`)")
-    return _call(COMMANDS[first + words[0]], first + words[0], words[1:])
-
-
-def _command(name: str) -> Command:
-    if name in COMMANDS:
-        return COMMANDS[name]
-    if name.startswith("-"):
-        meant = nearest(name, ("--version", "--help"))
-        raise UsageError(
-            f"no flag {name} here{meant}; flags stand after the command (see `kvnode --help`)"
-        )
-    raise UsageError(f"no command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
-
-
-def _call(command: Command, name: str, words: list[str]) -> int:
-    arguments = parse(name, command, words)
-    module, _, function = command.handler.partition(":")
-    handler = getattr(importlib.import_module(f"kvnode.cli.{module}"), function)
-    if "certs" not in arguments:
-        return int(handler(arguments))
-    from kvnode.cli.access.credentials import shown  # noqa: PLC0415 (not every command asks nodes)
-
-    with shown(arguments):
-        return int(handler(arguments))
-
-
-def _help(first: str = "") -> str:
-    """Return all commands, or those that begin with a word."""
-    shown = {name: each for name, each in COMMANDS.items() if name.startswith(first)}
-    width = max(map(len, shown))
-    lines = [f"  {name:<{width}} {command.summary}" for name, command in shown.items()]
-    usage = "usage: kvnode COMMAND [ARGUMENTS]     kvnode COMMAND --help     kvnode --version"
-    return "\n".join([_ABOUT, "", usage, "", *lines])
+    try:
+        return _closed(dispatch.run(words))
+    except SystemExit as done:  # argparse, after --help
+        return done.code if isinstance(done.code, int) else 0
+    except Exception as error:
+        if interrupts.is_cause_of(error) and not isinstance(error, errors.CommandError):
+            raise
+        if isinstance(error, BrokenPipeError):
+            _abandon_stdout()
+            return errors.FAILED
+        return errors.complain(error)
 
 
 def _open_streams() -> None:

@@ -5,7 +5,8 @@ All others are in kvnode.core.bounds. Test: tests/unit/core/test_bounds.py.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from kvnode.core.bounds import CLIENT_TIMEOUT_MS_MAX, FRAME_OPERATIONS_MAX, MIN_FREE_BYTES
@@ -386,3 +387,18 @@ class Limits:
         high=1 << 40,
         doc="Memory for blocks of the store that were read recently.",
     )
+
+    def overrides(self) -> dict[str, float]:
+        """Return the limits that differ from their defaults, by name."""
+        values = ((each, getattr(self, each.name)) for each in fields(self))
+        return {each.name: value for each, value in values if value != each.default}
+
+    @classmethod
+    def from_overrides(cls, overrides: Mapping[str, float]) -> Limits:
+        """Return the limits that another node reports. Names of newer releases are ignored."""
+        values: dict[str, Any] = {
+            each.name: int(overrides[each.name]) if each.type == "int" else overrides[each.name]
+            for each in fields(cls)
+            if each.name in overrides
+        }
+        return cls(**values)

@@ -34,7 +34,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 PART_BYTES = 512 * 1024
-"""Half of what a value may be by default: room for marks and for smaller limits."""
+"""Half of what a value may be by default: room for marks and for smaller limits. Where a cluster's
+`value_bytes` is less than this, parts have that size instead."""
 
 MARK = b"\0kvnode."
 _PLAIN = MARK + b"plain\0"
@@ -151,10 +152,10 @@ def digest(data: bytes = b"") -> Digest:
     return hashlib.blake2b(data, digest_size=32)
 
 
-def manifest_of(size: int, digest: Digest) -> Manifest:
+def manifest_of(size: int, digest: Digest, part_bytes: int = PART_BYTES) -> Manifest:
     """Return a manifest, unlike any other, of a value that is about to be stored."""
     name = digest.digest()[:_SUM_BYTES] + secrets.token_bytes(_SUM_BYTES)
-    return Manifest(size=size, part_bytes=PART_BYTES, name=name)
+    return Manifest(size=size, part_bytes=part_bytes, name=name)
 
 
 def whole(data: bytes) -> bytes:

@@ -102,7 +102,7 @@ def test_an_unsound_run_leaves_its_history_and_logs_and_says_where(
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_an_interrupted_run_is_quiet_and_leaves_no_process_but_its_history(
+def test_an_interrupted_run_says_so_and_leaves_no_process_but_its_history(
     ending: signal.Signals, tmp_path: Path
 ) -> None:
     lines, folder = tmp_path / "history.jsonl", tmp_path / "cluster"
@@ -116,7 +116,8 @@ def test_an_interrupted_run_is_quiet_and_leaves_no_process_but_its_history(
     finally:
         command.kill()
         command.communicate()
-    assert (command.returncode, complaints) == (130, "")
+    assert command.returncode == 130
+    assert complaints == "kvnode: interrupted: the run is incomplete and has no verdict\n"
     assert "verdict" not in said
     assert json.loads(lines.read_text().splitlines()[0])["type"] == "invoke"
     assert pids_with(str(folder)) == []

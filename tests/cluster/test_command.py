@@ -214,7 +214,8 @@ def test_an_interrupted_load_is_quiet_and_harms_no_node(cluster: Cluster, tmp_pa
             assert child.poll() is None
         child.send_signal(signal.SIGINT)
         out, said = child.communicate(timeout=30)
-    assert (child.returncode, out, said) == (130, b"", b"")
+    assert (child.returncode, out, said.count(b"\n")) == (130, b"", 1)
+    assert said.startswith(b"kvnode: interrupted: at least ")
     assert cluster.run("get", "cut/0000")[0] == 0
     assert cluster.local.pids() == pids
 

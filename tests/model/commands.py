@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from signal import SIGTERM
 from typing import NamedTuple
 
 from tests.model.reference.failure import Failure
@@ -43,7 +44,19 @@ class CommandProcess:
         """Send a signal after a delay, unless the command has ended by then."""
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(after_s)
+        deadline = time.monotonic() + COMMAND_S
+        while self._process.poll() is None and time.monotonic() < deadline and self._is_starting():
+            time.sleep(0.001)
         self._process.send_signal(signal)
+
+    def _is_starting(self) -> bool:
+        """Return whether Python itself is still starting, so that kvnode handles no signal yet."""
+        try:
+            status = Path(f"/proc/{self._process.pid}/status").read_text()
+        except OSError:
+            return False
+        caught = int(status.partition("SigCgt:")[2].split()[0], 16)
+        return not caught & 1 << SIGTERM - 1
 
     def wait(self, check_health: Callable[[], None]) -> Exit:
         """Wait for the command to end. Raises: Failure if it hangs."""

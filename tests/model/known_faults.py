@@ -12,5 +12,4 @@ KNOWN_FAULTS = {
     "restore-cannot-resume": "An interrupted restore cannot be run again: the keyspace is in use.",
     "backup-fails-on-drop": "A backup of all keyspaces fails if one is dropped meanwhile.",
     "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
-    "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
 }

@@ -41,6 +41,7 @@ _IMPORTED = (
     "kvclient",
     "kvnode.cli.ask",
     "kvnode.cli.cluster.serve",
+    "kvnode.cli.dispatch",
     "kvnode.cli.terminal",
     "kvnode.runtime.admin.http",
     "kvnode.runtime.admin.readiness",

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import tempfile
+import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
@@ -255,10 +256,15 @@ class Cluster:
         for node in nodes:
             node.signal(signal)
         for node, pid in zip(nodes, pids, strict=True) if signal in _ENDINGS else ():
-            if not node.wait():
-                raise KitError(f"{node.files.id} still runs {END_S} s after signal {signal}")
+            end_s = END_S + self._drain_s() if signal == SIGTERM else END_S
+            if not node.wait(end_s):
+                raise KitError(f"{node.files.id} still runs {end_s} s after signal {signal}")
             if pid is not None:
                 self._relay.forget(pid)
+
+    def _drain_s(self) -> float:
+        """Return the `drain_ms` of the settings in seconds, or 0 if they do not set it."""
+        return float(tomllib.loads(self._settings).get("limits", {}).get("drain_ms", 0)) / 1_000
 
     def restart(self, *names: str) -> None:
         """Stop nodes gracefully and start them again; return when they are ready."""

@@ -14,7 +14,7 @@ import time
 from typing import Any
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.changes import consent, members, transfers
 from kvnode.cli.cluster import description, target
@@ -45,6 +45,7 @@ def show(arguments: Arguments) -> int:
 def create(arguments: Arguments) -> int:
     """Make a keyspace."""
     with target.client(arguments) as client:
+        transfers.expect_change(arguments, "keyspace list")
         client.create_keyspace(arguments.name, **_named(arguments), timeout=arguments.timeout)
         _tell_change("made", client, arguments)
     return 0
@@ -59,6 +60,7 @@ def alter(arguments: Arguments) -> int:
         if numbers:
             _renumber(numbers, client, arguments)
         if named or not numbers:
+            transfers.expect_change(arguments, "keyspace list")
             client.alter_keyspace(arguments.name, **named, timeout=change_s)
         if numbers and not client.transfers().is_over:
             if arguments.detach:
@@ -82,6 +84,7 @@ def _renumber(numbers: dict[str, int], client: kvclient.Client, arguments: Argum
         members.show(found)
         if not arguments.yes:
             consent.require()
+    transfers.expect_change(arguments, "keyspace list")
     client.change(found, timeout=min(arguments.timeout, _CHANGE_S))
 
 
@@ -96,7 +99,9 @@ def drop(arguments: Arguments) -> int:
             print(f"keyspace {name} goes with all that is in it, and cannot be brought back")
             print(_held(client))
             consent.require()
+        transfers.expect_change(arguments, "keyspace list")
         client.drop_keyspace(name, timeout=arguments.timeout)
+        interrupts.set_outcome(f"keyspace {name} was dropped")
         print(f"dropped keyspace {name}")
         description.keep(arguments)
     return 0
@@ -107,6 +112,7 @@ def _named(arguments: Arguments) -> dict[str, Any]:
 
 
 def _tell_change(done: str, client: kvclient.Client, arguments: Arguments) -> None:
+    interrupts.set_outcome(f"keyspace {arguments.name} was {done}")
     now = client.topology.keyspaces.get(arguments.name)
     told = dict(zip(_SETTINGS, _cells(now), strict=True)) if now else {}  # None: dropped already
     settings = ", ".join(f"{setting} = {value}" for setting, value in told.items() if value != "-")
@@ -116,6 +122,10 @@ def _tell_change(done: str, client: kvclient.Client, arguments: Arguments) -> No
 
 def _await_strictness(client: kvclient.Client, arguments: Arguments) -> None:
     """Return once no node keeps what stand-ins took. Raises: CommandError, if that takes long."""
+    interrupts.set_outcome(
+        f"keyspace {arguments.name} was changed, but is not strict until all hints are delivered; "
+        f"`{spelled('hints', arguments.data)}` shows them"
+    )
     deadline = time.monotonic() + arguments.timeout
     with hints.told() as tell:
         while (left := _kept(client)) is not None:

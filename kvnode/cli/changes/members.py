@@ -15,7 +15,7 @@ import sys
 from collections.abc import Sequence
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import ask, interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.changes import consent, transfers
 from kvnode.cli.changes.newcomers import Newcomers
@@ -31,9 +31,10 @@ def plan(arguments: Arguments) -> int:
     """Show what changes would move."""
     with Newcomers(arguments.data) as made, target.client(arguments) as client:
         parts = _filled(parted(arguments.changes), made, arguments)
-        _read(parts)
+        wanted = _read(parts)
         made.start()
         show(client.plan(_joined(parts)))
+        _suggest_lost(wanted, client.topology)
     return 0
 
 
@@ -72,7 +73,7 @@ def _change(verb: str, arguments: Arguments) -> int:
                 print("nothing to do: a member already, at that place")
                 return 0
             made.start()
-            while not _carry_out(_joined(parts), client, made, is_agreed=arguments.yes):
+            while not _carry_out(parts, client, made, arguments):
                 print("kvnode: the cluster has changed meanwhile: another plan", file=sys.stderr)
             description.keep(arguments)
         if arguments.detach:
@@ -85,12 +86,18 @@ def _change(verb: str, arguments: Arguments) -> int:
     return 0
 
 
-def _carry_out(wanted: str, client: kvclient.Client, made: Newcomers, *, is_agreed: bool) -> bool:
+def _carry_out(
+    parts: Sequence[Sequence[str]], client: kvclient.Client, made: Newcomers, arguments: Arguments
+) -> bool:
     """Show a plan, and have it done if that is agreed to; return False if it was out of date."""
+    interrupts.set_outcome(interrupts.NOTHING_CHANGED)
+    wanted = _joined(parts)
     found = client.plan(wanted)
     show(found)
-    if not is_agreed:
+    _suggest_lost(_read(parts), client.topology)
+    if not arguments.yes:
         consent.require(client.topology.name if wanted.startswith("recover") else "")
+    transfers.expect_change(arguments, "transfers")
     made.are_wanted = True  # also if it is interrupted: then they may be members
     try:
         client.change(found)
@@ -102,14 +109,38 @@ def _carry_out(wanted: str, client: kvclient.Client, made: Newcomers, *, is_agre
     return True
 
 
+def _suggest_lost(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> None:
+    """Warn about each node that is to hand over its data but does not answer."""
+    departures = [
+        change.replace_node if change.HasField("replace_node") else change.remove_node
+        for change in changes
+    ]
+    leaving = {departure.node for departure in departures if not departure.lost}
+    names = {member.address: member.id for member in known.members if member.id in leaving}
+    sys.stdout.flush()  # The warning belongs below the plan.
+    for address, status in ask.statuses(names).items():
+        if status in (ask.SILENT, ask.REFUSED):
+            print(
+                f"kvnode: {names[address]} does not answer, and this change cannot finish until it "
+                "is back. If it is permanently gone, run the command with --lost",
+                file=sys.stderr,
+            )
+
+
 def _filled(parts: list[list[str]], made: Newcomers, arguments: Arguments) -> list[list[str]]:
-    """Give each `add` that names no node the next one of a cluster on this machine."""
+    """Give each `add` or `replace` that names no new node the next node of a local cluster."""
     for part in parts:
+        names = [place for place, word in enumerate(part) if not word.startswith("--")]
         if part[:1] == ["add"] and (len(part) == 1 or part[1].startswith("--")):
-            if arguments.seeds:
-                raise UsageError("add: with --seeds, name the node: add ID HOST:PORT")
-            node = made.name_next()
-            part[1:1] = [node.id, node.address]
+            place, form = 1, "add ID HOST:PORT"
+        elif part[:1] == ["replace"] and len(names) == 2:
+            place, form = names[1] + 1, "replace ID NEW HOST:PORT"
+        else:
+            continue
+        if arguments.seeds:
+            raise UsageError(f"{part[0]}: with --seeds, name the node: {form}")
+        node = made.name_next()
+        part[place:place] = [node.id, node.address]
     return parts
 
 

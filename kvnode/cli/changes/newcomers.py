@@ -12,7 +12,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from kvnode.cli import ask
+from kvnode.cli import ask, interrupts
 from kvnode.cli.cluster.description import WAITS, written
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_words, placed
@@ -41,7 +41,9 @@ class Newcomers:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._blocks:
+        if not self._blocks:
+            return
+        with interrupts.deferred():
             cluster = LocalCluster.open(self._directory)
             if not self.are_wanted:
                 self._take_away(cluster)
@@ -51,7 +53,7 @@ class Newcomers:
     def name_next(self) -> NodeConfig:
         """Return a node that the cluster has not had yet, and keep its place."""
         cluster = LocalCluster.open(self._directory)
-        with cluster.lock():  # another command may do the same now
+        with cluster.lock(), interrupts.deferred():  # another command may do the same now
             node = next_node(cluster)
             block = f'\n[[node]]\nid = "{node.id}"\naddress = "{node.address}"\n'
             self._mark(node.id).touch()

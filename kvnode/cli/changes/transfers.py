@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import asdict
 
 import kvclient
-from kvnode.cli import terminal
-from kvnode.cli.arguments import Arguments
+from kvnode.cli import interrupts, terminal
+from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import description, target
 
 POLL_S = 0.25
@@ -38,6 +38,7 @@ def transfers(arguments: Arguments) -> int:
             print("nothing to cancel: nothing moves")
             return 0
         if arguments.order:
+            expect_change(arguments, "transfers")
             client.change(f"transfers --{arguments.order}")
             print(_DONE[arguments.order])
             return 0
@@ -54,8 +55,18 @@ def transfers(arguments: Arguments) -> int:
     return 0
 
 
+def expect_change(arguments: Arguments, check: str) -> None:
+    """Note that a change is about to be requested, whose result the command `check` shows."""
+    shows = spelled(check, arguments.data)
+    interrupts.set_outcome(f"the change may or may not have been made; check with `{shows}`")
+
+
 def await_all(client: kvclient.Client, arguments: Arguments) -> None:
     """Return once all is where it is to be."""
+    shows = spelled("transfers --watch", arguments.data)
+    interrupts.set_outcome(
+        f"the nodes continue to move data for all accepted changes; `{shows}` shows the progress"
+    )
     began, first = time.monotonic(), client.transfers()
     if first.is_over:
         print("nothing moves")

@@ -35,6 +35,9 @@ def show(seeds: tuple[str, ...]) -> int:
     if known is None:
         raise CommandError(f"no node answers at {', '.join(seeds)}")
     print(_head(known) + config.render(config.settings_now(decode_topology(known))), end="")
+    if changed := next((one.overrides() for one in ask.limits(seeds)), None):
+        listed = ", ".join(f"{name} = {value}" for name, value in changed.items())
+        print(f"kvnode: not shown are that node's own [limits]: {listed}", file=sys.stderr)
     return 0
 
 

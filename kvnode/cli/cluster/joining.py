@@ -36,6 +36,8 @@ def prepare(arguments: Arguments) -> Path:
     if known is None:
         raise CommandError(f"no node answers at {', '.join(arguments.join)}: --join names members")
     now = replace(config.settings_now(decode_topology(known), before), certs=certs)
+    if before is None and (limits := ask.limits(arguments.join, tls=tls)):
+        now = replace(now, limits=limits[0])  # With the defaults it might refuse the others' data.
     if all(node.id != arguments.node for node in now.nodes):
         if arguments.address is None:
             raise UsageError("--join needs --address HOST:PORT, where the others reach this node")

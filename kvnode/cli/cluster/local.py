@@ -30,10 +30,12 @@ from pathlib import Path
 
 import kvnode
 import kvproto
+from kvnode.cli import interrupts
 from kvnode.cli.arguments import spelled
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_words, placed
 from kvnode.cli.cluster.process import Process
+from kvnode.core.limits import Limits
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file
@@ -44,8 +46,9 @@ SERVE = (sys.executable, "-m", "kvnode.cli.main", "serve")
 
 READY_TIMEOUT_S = 60.0
 """A node that recovers a large log or exchanges first takes its time; past this we say so."""
-STOP_TIMEOUT_S = 15.0
-"""A graceful stop is bounded by the node itself; what takes longer than this is killed."""
+STOP_MARGIN_S = 10.0
+"""The time that a stopping node gets in addition to `drain_ms`, before it is killed."""
+KILL_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 90.0
 _REFUSES_S = 1.5
 """Between two looks at nodes that do not get ready: whoever refuses at both will not soon do."""
@@ -69,6 +72,15 @@ class LocalCluster:
     def settings(self) -> ClusterConfig:
         """What its cluster.toml says. Raises: ConfigError, if no node would start with it."""
         return config.load(self.directory / CONFIG_FILE)
+
+    @property
+    def stop_timeout_s(self) -> float:
+        """How long a graceful stop may take, given the `drain_ms` that cluster.toml has now."""
+        try:
+            limits = config.load(self.directory / CONFIG_FILE).limits
+        except config.ConfigError:  # Running nodes must be stoppable without a valid file.
+            limits = Limits()
+        return limits.drain_ms / 1_000 + STOP_MARGIN_S
 
     @cached_property
     def _members(self) -> config.Members:
@@ -156,6 +168,7 @@ class LocalCluster:
 
     def living(self) -> dict[str, Process]:
         """Return what runs here, by id: also nodes that cluster.toml no longer names."""
+        _reap()
         found = {file.stem: process.read(file) for file in sorted(self._pid_files())}
         return {name: one for name, one in found.items() if one is not None}
 
@@ -179,7 +192,7 @@ class LocalCluster:
     def lock(self) -> Iterator[None]:
         """Keep other commands from starting or stopping nodes here meanwhile."""
         with (self.directory / "cluster.lock").open("a") as held:
-            _locked(held.fileno(), self.directory)
+            _locked(held.fileno(), self.directory, LOCK_TIMEOUT_S + self.stop_timeout_s)
             yield
 
     def start(self, ids: Iterable[str]) -> tuple[str, ...]:
@@ -195,7 +208,8 @@ class LocalCluster:
             for node in missing:
                 check_ports(node)
             for node in missing:
-                self._spawn(node)
+                with interrupts.deferred():  # A node without a pid file could not be stopped.
+                    self._spawn(node)
         return tuple(node.id for node in missing)
 
     def wait_ready(
@@ -244,11 +258,13 @@ class LocalCluster:
         running = self.nodes[name].process()
         return running.pid if running is not None and running.send(number) else None
 
-    def stop(self, ids: Iterable[str] | None = None, *, timeout_s: float = STOP_TIMEOUT_S) -> int:
+    def stop(self, ids: Iterable[str] | None = None, *, timeout_s: float | None = None) -> int:
         """Stop nodes gracefully, all at once; return how many had to be killed. None: all that run.
 
-        A node that was halted by SIGSTOP is woken, since otherwise it could not obey.
+        A node that was halted by SIGSTOP is woken, since otherwise it could not obey. Nodes are
+        killed after `timeout_s`, which defaults to `stop_timeout_s`.
         """
+        timeout_s = self.stop_timeout_s if timeout_s is None else timeout_s
         files = self._pid_files() if ids is None else [self.nodes[name].pid_file for name in ids]
         living = [one for one in map(process.read, files) if one is not None]
         for number in (signal.SIGTERM, signal.SIGCONT):
@@ -257,7 +273,7 @@ class LocalCluster:
         late = self._left(living, timeout_s)
         for one in late:
             one.send(signal.SIGKILL)
-        self._left(late, timeout_s)
+        self._left(late, KILL_TIMEOUT_S)
         for file in files:
             file.unlink(missing_ok=True)
         return len(late)
@@ -336,8 +352,8 @@ def _make_folder(path: Path) -> None:
         raise ClusterError(f"cannot make the folder {path}: {error.strerror}") from error
 
 
-def _locked(descriptor: int, directory: Path) -> None:
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
+def _locked(descriptor: int, directory: Path, timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -17,55 +17,60 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from types import FrameType
 
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import process
-from kvnode.cli.cluster.local import CONFIG_FILE, LocalCluster
+from kvnode.cli.cluster.local import CONFIG_FILE, KILL_TIMEOUT_S, LocalCluster
 from kvnode.cli.cluster.place import ClusterError, refuse_taken_ports
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 
 _WATCH_S = 0.1
-_KILL_WAIT_S = 10.0
-
-
-class _Terminated(BaseException):
-    """SIGTERM or SIGHUP arrived: stop the nodes and leave, quietly."""
 
 
 def up(arguments: Arguments) -> int:
     """Start a cluster, or the missing nodes of one, and stay until Ctrl-C unless detached."""
-    cluster = _born_or_found(arguments)
-    before = cluster.running()
-    with _stop_signals():
-        try:
-            failed = _bring_up(cluster)
-            if not cluster.running():
-                return FAILED
-            # Before they are shown: a node that is killed as soon as it is seen is told of too.
-            known = cluster.pids()
-            _show_nodes(cluster, arguments, known)
-            return (FAILED if failed else 0) if arguments.detach else _watch(cluster, known)
-        except (KeyboardInterrupt, _Terminated) as reason:
-            _stop(cluster, but=before if arguments.detach else ())
-            return INTERRUPTED if isinstance(reason, KeyboardInterrupt) else 0
-        except Exception as error:
-            # An OSError: nobody reads what is printed. Detached nodes are wanted all the same.
-            if not (arguments.detach and isinstance(error, OSError)):
-                _stop(cluster, but=before)
-            raise
+    interrupts.run_in_foreground()
+    with interrupts.deferred():
+        cluster = _born_or_found(arguments)
+        interrupts.set_outcome(functools.partial(_running_nodes, cluster))
+    missing = set(cluster.nodes) - set(cluster.running())
+    try:
+        failed = _bring_up(cluster)
+        if not cluster.running():
+            return FAILED
+        # Before they are shown: a node that is killed as soon as it is seen is told of too.
+        known = cluster.pids()
+        _show_nodes(cluster, arguments, known)
+        return (FAILED if failed else 0) if arguments.detach else _watch(cluster, known)
+    except KeyboardInterrupt:
+        if not _stop(cluster, missing if arguments.detach else None) or cluster.living():
+            interrupts.report()
+        return 0 if interrupts.is_termination() else INTERRUPTED
+    except Exception as error:
+        # An OSError: nobody reads what is printed. Detached nodes are wanted all the same.
+        if not (arguments.detach and isinstance(error, OSError)):
+            _stop(cluster, missing)
+        raise
+
+
+def _running_nodes(cluster: LocalCluster) -> str:
+    """Describe which nodes are running at this moment."""
+    if not (living := list(cluster.living())):
+        return "no node is running"
+    return f"{_listed(living)} running; `{spelled('down', cluster.directory)}` stops all nodes"
 
 
 def down(arguments: Arguments) -> int:
     """Stop all nodes."""
     cluster = LocalCluster.open(arguments.data)
+    interrupts.set_outcome(functools.partial(_running_nodes, cluster))
     with cluster.lock():
         running = cluster.living()
         killed = cluster.stop()
@@ -80,6 +85,13 @@ def start(arguments: Arguments) -> int:
     cluster = LocalCluster.open(arguments.data)
     name = _known(cluster, arguments.id)
     began = time.monotonic()
+    interrupts.set_outcome(
+        lambda: (
+            f"{name} is running, but may not be ready yet"
+            if name in cluster.living()
+            else f"{name} is not running"
+        )
+    )
     started = cluster.start([name])
     woken = cluster.wake([name])
     failed = cluster.wait_ready([name])
@@ -99,13 +111,16 @@ def kill(arguments: Arguments) -> int:
     name = _known(cluster, arguments.id)
     number = signal.Signals(arguments.signal)
     running = cluster.nodes[name].process()
-    if running is None or not running.send(number):
-        again = spelled(f"start {name}", arguments.data)
-        raise CommandError(f"{name} is not running: `{again}` starts it")
-    if number == signal.SIGTERM:
-        running.send(signal.SIGCONT)  # one that was halted could not obey
-    if number in {signal.SIGKILL, signal.SIGTERM} and not running.wait(_KILL_WAIT_S):
-        raise CommandError(f"{name} (pid {running.pid}) still runs {_KILL_WAIT_S:.0f} s later")
+    with interrupts.deferred():
+        if running is None or not running.send(number):
+            again = spelled(f"start {name}", arguments.data)
+            raise CommandError(f"{name} is not running: `{again}` starts it")
+        if number == signal.SIGTERM:
+            running.send(signal.SIGCONT)  # one that was halted could not obey
+        interrupts.set_outcome(f"{name} got {number.name}, and may still be running")
+    wait_s = cluster.stop_timeout_s if number == signal.SIGTERM else KILL_TIMEOUT_S
+    if number in {signal.SIGKILL, signal.SIGTERM} and not running.wait(wait_s):
+        raise CommandError(f"{name} (pid {running.pid}) still runs {wait_s:.0f} s later")
     print(f"{name} (pid {running.pid}) got {number.name}")
     return 0
 
@@ -328,11 +343,13 @@ def _watch(cluster: LocalCluster, known: dict[str, int | None]) -> int:
     clean: dict[str, bool] = {}
     while any(known.values()):
         time.sleep(_WATCH_S)
-        now = cluster.pids()
+        # Not only the nodes that cluster.toml named at the start: `kvnode add` starts others.
+        now = dict.fromkeys(known) | {name: one.pid for name, one in cluster.living().items()}
         if any(pid and not now[name] and process.observed(pid) for name, pid in known.items()):
             # It lives, and the file that said so is gone.
             raise CommandError(f"{cluster.directory} was removed: its nodes end by themselves")
-        for name, pid in known.items():
+        for name in now:
+            pid = known.get(name)
             if pid is not None and now[name] != pid:
                 clean[name] = _tell_end(cluster, name, pid)
             if now[name] is not None and now[name] != pid:
@@ -345,49 +362,35 @@ def _watch(cluster: LocalCluster, known: dict[str, int | None]) -> int:
 def _tell_end(cluster: LocalCluster, name: str, pid: int) -> bool:
     """Print how a node ended; return whether it stopped as it was asked to."""
     status = cluster.exit_status(pid)
-    if status == 0:
+    nodes = cluster.nodes
+    with suppress(config.ConfigError):
+        nodes = LocalCluster(cluster.directory).nodes  # Members may have changed since the start.
+    if status == 0 or name not in nodes:
         print(f"{name} stopped", flush=True)
         return True
     how = "ended" if status is None else f"exited with {status}"
     if status is not None and status < 0:
         how = f"was killed by {signal.Signals(-status).name}"
     again = spelled(f"start {name}", cluster.directory)
-    hint = f"`{again}` starts it again; its log is {cluster.nodes[name].log}"
+    hint = f"`{again}` starts it again; its log is {nodes[name].log}"
     print(f"kvnode: {name} {how}: {hint}", file=sys.stderr, flush=True)
     return status is None
 
 
-@contextmanager
-def _stop_signals() -> Iterator[None]:
-    """Turn SIGINT, SIGTERM and SIGHUP into exceptions; what was ignored (nohup) stays so."""
-
-    def terminated(_number: int, _frame: FrameType | None) -> None:
-        raise _Terminated
-
-    before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    for number, handler in before.items():
-        if handler is not signal.SIG_IGN:
-            signal.signal(number, terminated)
+def _stop(cluster: LocalCluster, only: Collection[str] | None) -> bool:
+    """Stop the nodes that are named, or all that run in the folder; return whether any ran."""
     try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-def _stop(cluster: LocalCluster, *, but: Sequence[str] = ()) -> None:
-    names = [name for name in cluster.nodes if name not in but]
-    try:
-        count = len(set(names) & set(cluster.running()))
+        count = sum(only is None or name in only for name in cluster.living())
         if not count:
-            return
+            return False
         _say(f"\nstopping {terminal.count(count, 'node')} …")
         with cluster.lock():
-            killed = cluster.stop(names)
-    except (KeyboardInterrupt, _Terminated):
-        killed = cluster.stop(names, timeout_s=0.0)
+            killed = cluster.stop(only)
+    except KeyboardInterrupt:
+        interrupts.ignore_further()
+        killed = cluster.stop(only, timeout_s=0.0)
     _say("stopped" if not killed else f"stopped, {killed} of them by force")
+    return True
 
 
 def _say(text: str) -> None:

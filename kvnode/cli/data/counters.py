@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvnode.cli import ask
+from kvnode.cli import ask, interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
@@ -39,6 +39,7 @@ def incr(arguments: Arguments) -> int:
     for address, status in ask.statuses(addresses).items():
         if isinstance(status, str):
             continue  # it is not there
+        interrupts.set_outcome("the increment may or may not have been applied")
         try:
             asked = stream.ask(
                 address,

@@ -10,13 +10,14 @@ import sys
 
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
-from kvnode.cli.data.requests import opened
+from kvnode.cli.data.requests import expect_write, opened
 from kvnode.cli.errors import FAILED
 
 
 def touch(arguments: Arguments) -> int:
     """Have a value live for --ttl from now on."""
     with opened(arguments) as keys:
+        expect_write("the new TTL")
         is_found = keys.touch(
             arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
         )

@@ -21,12 +21,13 @@ from typing import Any, Protocol, TypeVar
 
 import kvclient
 from kvclient.lifetime import TTL
-from kvnode.cli import terminal
+from kvnode.cli import ask, interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
 from kvnode.cli.errors import FAILED
 from kvnode.cli.progress import Progress, progress
+from kvnode.core.limits import Limits
 from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, manifest_of, split, whole
 
 SHOWN_MAX = 20
@@ -112,8 +113,16 @@ async def _through(
     ) as client:
         target.refuse_another(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
-        work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown)
+        value_bytes = await value_limit(addresses)
+        work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown, value_bytes=value_bytes)
+        interrupts.set_outcome(lambda: work.describe_progress(len(found.files)))
         return await work.run(found)
+
+
+async def value_limit(addresses: tuple[str, ...]) -> int:
+    """Return the largest value that all of the nodes at `addresses` accept, in bytes."""
+    limits = await asyncio.to_thread(ask.limits, addresses)
+    return min(one.value_bytes for one in limits or [Limits()])
 
 
 def report(tally: Tally, kinds: tuple[str, ...]) -> None:
@@ -134,9 +143,13 @@ def _skipped(found: Found) -> str:
 class Work(ABC):
     """Takes files one by one, several at a time, through `one`."""
 
-    def __init__(self, store: Store, *, jobs: int, shown: Progress) -> None:
-        """Work on `store` with at most `jobs` requests in flight."""
+    def __init__(
+        self, store: Store, *, jobs: int, shown: Progress, value_bytes: int = PART_BYTES
+    ) -> None:
+        """Work on `store` with at most `jobs` requests in flight, and within its `value_bytes`."""
         self.store = store
+        self._value_bytes = value_bytes
+        self._part_bytes = min(PART_BYTES, value_bytes)
         self.tally = Tally()
         self._jobs = jobs
         self._slots = asyncio.Semaphore(jobs)
@@ -180,6 +193,10 @@ class Work(ABC):
             self.tally.note("failed", file.key, str(error))
 
     @abstractmethod
+    def describe_progress(self, total: int) -> str:
+        """Describe how much of the work on `total` files is done, for an interrupted command."""
+
+    @abstractmethod
     async def one(self, file: File) -> None:
         """Do one file and count it."""
 
@@ -221,26 +238,60 @@ class Source(Protocol):
         """Raise Changed if it is not as it was."""
 
 
+class _Held:
+    """A value in memory, as `Loading` reads one."""
+
+    def __init__(self, value: bytes) -> None:
+        self._value = value
+        self.size = len(value)
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return exactly `length` bytes."""
+        return self._value[offset : offset + length]
+
+    def check(self) -> None:
+        """Nobody changes it."""
+
+
 class Loading(Work):
     """Files into the store."""
 
+    def describe_progress(self, total: int) -> str:
+        """Describe how many files are stored."""
+        return (
+            f"at least {self.tally.files:,} of {terminal.count(total, 'file')} were stored, and "
+            "no file is stored in part; run the same command again to load all of them"
+        )
+
     async def one(self, file: File) -> None:
         """Store one file."""
-        if file.size > PART_BYTES:
+        if file.size > self._part_bytes or not await self.in_slot(lambda: self._whole(file)):
             with await asyncio.to_thread(Reader, file) as reader:
                 await self.in_parts(file.key, reader)
-        else:
-            await self.in_slot(lambda: self._whole(file))
         self.tally.succeed(file.size)
 
-    async def _whole(self, file: File) -> None:
+    async def _whole(self, file: File) -> bool:
+        """Store a file in one record; return False if its stored form is too large for that."""
         data = await asyncio.to_thread(_read, file)
+        if not self._fits(data):
+            return False
         await self.store.put(file.key, whole(data))
         self.moved(len(data))
+        return True
+
+    async def put(self, key: bytes, value: bytes, ttl: TTL = None) -> None:
+        """Store a value that is in memory, in parts if it is too large for one record."""
+        if self._fits(value):
+            await self.store.put(key, whole(value), ttl=ttl)
+        else:
+            await self.in_parts(key, _Held(value), ttl)
+
+    def _fits(self, value: bytes) -> bool:
+        return len(value) <= self._part_bytes and len(whole(value)) <= self._value_bytes
 
     async def in_parts(self, key: bytes, source: Source, ttl: TTL = None) -> None:
         """Store a value in parts. `ttl` is as in a put; the parts themselves never expire."""
-        manifest = await asyncio.to_thread(_summed, source)
+        manifest = await asyncio.to_thread(_summed, source, self._part_bytes)
 
         async def part(offset: int, name: bytes) -> None:
             await self.in_slot(lambda: self._part(source, offset, name))
@@ -253,7 +304,7 @@ class Loading(Work):
         await self.in_slot(lambda: self.store.put(key, manifest.encoded(), ttl=ttl))
 
     async def _part(self, source: Source, offset: int, name: bytes) -> None:
-        length = min(PART_BYTES, source.size - offset)
+        length = min(self._part_bytes, source.size - offset)
         data = await asyncio.to_thread(source.read, offset, length)
         await self.store.put(name, data, ttl=math.inf)
         self.moved(length)
@@ -261,6 +312,14 @@ class Loading(Work):
 
 class Verifying(Work):
     """Files against the store."""
+
+    def describe_progress(self, total: int) -> str:
+        """Describe how many files were compared."""
+        problems = sum(map(len, self.tally.problems.values()))
+        return (
+            f"{self.tally.files:,} of {terminal.count(total, 'file')} were verified, "
+            f"{problems:,} had problems, and the others were not compared"
+        )
 
     async def one(self, file: File) -> None:
         """Compare one file."""
@@ -322,12 +381,12 @@ def _read(file: File) -> bytes:
     return data
 
 
-def _summed(reader: Source) -> Manifest:
+def _summed(reader: Source, part_bytes: int) -> Manifest:
     """Return the manifest of a value: one pass over it."""
     running = digest()
     for offset in range(0, reader.size, PART_BYTES):
         running.update(reader.read(offset, min(PART_BYTES, reader.size - offset)))
-    return manifest_of(reader.size, running)
+    return manifest_of(reader.size, running, part_bytes)
 
 
 def _difference(reader: Reader, offset: int, stored: bytes) -> str | None:

@@ -1,4 +1,4 @@
-"""`keys` and `count`: what is there, in a keyspace or a collection.
+"""`keys`, `collections` and `count`: what is there, in a keyspace or a collection.
 
 Decides how keys go out: one on each line, escaped where they are no text, or with --null as they
 are, each ended by a NUL. Laws: a page is in memory, however many there are; who ends it with Ctrl-C
@@ -10,11 +10,15 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import cast
 
-from kvnode.cli import terminal
+import kvclient
+from kvclient.rows import Listing
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
+from kvnode.cli.data import notes
 from kvnode.cli.data.requests import opened
-from kvnode.cli.errors import INTERRUPTED
+from kvnode.cli.errors import INTERRUPTED, CommandError
 from kvnode.cli.progress import progress
 
 _FLUSH_S = 0.2
@@ -25,32 +29,71 @@ _AT_ONCE = 256
 def keys(arguments: Arguments) -> int:
     """Print the keys that begin with a prefix."""
     with opened(arguments) as place:
+        began = time.monotonic()
         listing = place.keys(
             prefix=arguments.prefix,
             cursor=arguments.cursor,
             r=arguments.r,
             timeout=arguments.timeout,
         )
-        told, out = 0, _Output(is_raw=arguments.null)
-        try:
-            for told, name in enumerate(listing, 1):
-                out.add(name)
-                if told == arguments.limit:
-                    break
-        except KeyboardInterrupt:
-            out.flush()
-            _tell_how_to_go_on(f"interrupted after {terminal.count(told, 'key')}", listing.cursor)
-            return INTERRUPTED
-        out.flush()
-        if told == arguments.limit and listing.cursor:
-            _tell_how_to_go_on("there may be more", listing.cursor)
+        printed = _print_all(listing, "key", arguments)
+        if arguments.cursor is None and printed != arguments.limit:
+            _add_notes(place, arguments, printed, time.monotonic() - began)
     return 0
+
+
+def collections(arguments: Arguments) -> int:
+    """Print the names of the non-empty collections that begin with a prefix."""
+    with opened(arguments) as place:
+        listing = cast("kvclient.Keyspace", place).collections(
+            arguments.prefix, cursor=arguments.cursor, r=arguments.r, timeout=arguments.timeout
+        )
+        if not _print_all(listing, "collection", arguments) and arguments.cursor is None:
+            notes.explain_wildcard(arguments.prefix)
+    return 0
+
+
+def _print_all(listing: Listing[bytes], noun: str, arguments: Arguments) -> int:
+    """Print the names of a listing, up to --limit, and return how many were printed."""
+    printed, out = 0, _Output(is_raw=arguments.null)
+    try:
+        for printed, name in enumerate(listing, 1):
+            out.add(name)
+            if printed == arguments.limit:
+                break
+    except KeyboardInterrupt:
+        out.flush()
+        why = f"interrupted after {terminal.count(printed, noun)}"
+        raise CommandError(_how_to_go_on(why, listing.cursor), status=INTERRUPTED) from None
+    out.flush()
+    if printed == arguments.limit and listing.cursor:
+        print("kvnode:", _how_to_go_on("there may be more", listing.cursor), file=sys.stderr)
+    return printed
+
+
+def _add_notes(
+    place: kvclient.Keyspace | kvclient.Collection, arguments: Arguments, found: int, took_s: float
+) -> None:
+    interrupts.set_outcome("the output is complete")
+    if not found and notes.explain_wildcard(arguments.prefix):
+        return
+    if arguments.collection is None:
+        notes.after_scan(cast("kvclient.Keyspace", place), arguments, found=found, took_s=took_s)
 
 
 def count(arguments: Arguments) -> int:
     """Print how many keys begin with a prefix."""
+    with opened(arguments) as place:
+        began = time.monotonic()
+        total = _count(place, arguments)
+        print(total, flush=True)
+        _add_notes(place, arguments, total, time.monotonic() - began)
+    return 0
+
+
+def _count(place: kvclient.Keyspace | kvclient.Collection, arguments: Arguments) -> int:
     counted = 0
-    with opened(arguments) as place, progress("counted", noun="keys") as shown:
+    with progress("counted", noun="keys") as shown:
 
         def watch(so_far: int) -> None:
             nonlocal counted
@@ -58,14 +101,12 @@ def count(arguments: Arguments) -> int:
             counted = so_far
 
         try:
-            total = place.count(
+            return place.count(
                 prefix=arguments.prefix, r=arguments.r, timeout=arguments.timeout, watch=watch
             )
         except KeyboardInterrupt:
-            print(f"kvnode: interrupted after {terminal.count(counted, 'key')}", file=sys.stderr)
-            return INTERRUPTED
-    print(total)
-    return 0
+            text = f"interrupted after {terminal.count(counted, 'key')}"
+            raise CommandError(text, status=INTERRUPTED) from None
 
 
 class _Output:
@@ -93,5 +134,5 @@ class _Output:
         self._flushed = time.monotonic()
 
 
-def _tell_how_to_go_on(why: str, cursor: str) -> None:
-    print(f"kvnode: {why}; go on with the same command and --cursor {cursor}", file=sys.stderr)
+def _how_to_go_on(why: str, cursor: str) -> str:
+    return f"{why}; go on with the same command and --cursor {cursor}"

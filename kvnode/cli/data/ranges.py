@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import opened
 
@@ -23,6 +23,9 @@ def show(arguments: Arguments) -> int:
         room = cast("kvclient.Collection", place)  # its name is required
         bounds = (arguments.start, arguments.end)
         if arguments.delete:
+            interrupts.set_outcome(
+                "some keys of the range may have been deleted; the same command deletes the rest"
+            )
             deleted = room.delete_range(*bounds, timeout=arguments.timeout)
             print(f"deleted {terminal.count(deleted, 'key')}")
             return 0

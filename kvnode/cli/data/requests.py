@@ -12,12 +12,13 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.data import notes
 from kvnode.cli.errors import FAILED, CommandError
 
 _INPUT_MAX = 64 * 1024 * 1024
@@ -48,9 +49,11 @@ def put(arguments: Arguments) -> int:
     """Store a value."""
     value = os.fsencode(arguments.value) if arguments.raw else _value(arguments.value)
     with opened(arguments) as keys:
+        expect_write("the value")
         result = keys.put(
             arguments.key, value, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
         )
+        interrupts.set_outcome("the value was stored")
     print(f"stored {terminal.size(len(value))} on {', '.join(sorted(result.acked_by))}")
     return 0
 
@@ -58,9 +61,18 @@ def put(arguments: Arguments) -> int:
 def delete(arguments: Arguments) -> int:
     """Delete a key; deleting an absent one is no error."""
     with opened(arguments) as keys:
+        expect_write("the delete")
         result = keys.delete(arguments.key, w=arguments.w, timeout=arguments.timeout)
-    print(f"deleted on {', '.join(sorted(result.acked_by))}")
+        interrupts.set_outcome("the key was deleted")
+        print(f"deleted on {', '.join(sorted(result.acked_by))}", flush=True)
+        if arguments.collection is None:
+            notes.after_delete(cast("kvclient.Keyspace", keys), arguments)
     return 0
+
+
+def expect_write(subject: str) -> None:
+    """Note that a write is about to be sent, so that an interrupt leaves its result uncertain."""
+    interrupts.set_outcome(f"{subject} may or may not have been written")
 
 
 @contextmanager

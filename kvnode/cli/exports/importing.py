@@ -20,7 +20,7 @@ from kvclient.lifetime import TTL
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
-from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loading, Store, Tally, report
+from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loading, Store, Tally, report, value_limit
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.options import Notes, Options
@@ -28,7 +28,6 @@ from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
 from kvnode.cli.exports.source import Source
 from kvnode.cli.progress import Progress, progress
-from kvproto.parts import PART_BYTES, whole
 
 _ROWS = 1_024
 _BYTES = 32 << 20
@@ -113,7 +112,8 @@ async def _through(
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
         target.refuse_another(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
-        loading = Loading(keyspace.stored(), jobs=_PARTS, shown=shown)
+        value_bytes = await value_limit(addresses)
+        loading = Loading(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
         settings = client.topology.keyspaces.get(arguments.keyspace)
         rows = _rows(file, arguments, tally.notes)
         default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
@@ -242,22 +242,5 @@ class Importing:
         ttl: TTL = kvclient.ExpiresAt(row.expires_ms) if row.expires_ms else row.ttl_s or None
         if row.collection:
             await self._keyspace.collection(row.collection).put(row.key, row.value, ttl=ttl)
-        elif len(row.value) > PART_BYTES:
-            await self._loading.in_parts(row.key, _Held(row.value), ttl)
         else:
-            await self._loading.store.put(row.key, whole(row.value), ttl=ttl)
-
-
-class _Held:
-    """A value in memory, as `Loading` reads one."""
-
-    def __init__(self, value: bytes) -> None:
-        self._value = value
-        self.size = len(value)
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Return exactly `length` bytes."""
-        return self._value[offset : offset + length]
-
-    def check(self) -> None:
-        """Nobody changes it."""
+            await self._loading.put(row.key, row.value, ttl)

@@ -23,7 +23,7 @@ from kvnode.bench import machine, summary, workers
 from kvnode.bench.store import TIMEOUT_S, Options
 from kvnode.bench.workers import Figures, Generator, WorkerDied, Workers
 from kvnode.bench.workload import WORKLOADS, Job, default_keys, key_at, populations, thread_of
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
@@ -41,6 +41,7 @@ def bench(arguments: Arguments) -> int:
     where = ",".join(target.reachable(arguments))
     options = {key: getattr(arguments, key) for key in ("keyspace", "r", "w")}
     options = {key: value for key, value in options.items() if value is not None}
+    interrupts.set_outcome("the run is incomplete; keys that begin with bench: stay in the cluster")
     for job in populations(jobs):
         _refuse_what_cannot_be(where, options, job, arguments)
     if arguments.json is not None and not arguments.json.is_fifo():
@@ -55,6 +56,7 @@ def bench(arguments: Arguments) -> int:
     if arguments.json is not None:
         write_file(arguments.json, summary.text(document(arguments, done)))
     if len(done) < len(jobs) or not done[-1].is_whole:
+        interrupts.report()
         return INTERRUPTED  # a run that is missing was stopped while it warmed up
     return FAILED if any(one.tally.faults for one in done) else 0
 

@@ -16,12 +16,10 @@ import asyncio
 import contextlib
 import math
 import secrets
-import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from types import FrameType
 from typing import TextIO
 
 from kvclient.testing import history
@@ -39,6 +37,7 @@ from kvclient.testing.schedule import (
     parse,
 )
 from kvclient.testing.workloads import KEYSPACES, WORKLOADS, Load, Tally
+from kvnode.cli import interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import FAILED, UsageError, nearest
 from kvnode.cli.load.chaos_view import Left, View, show_outcome, show_verdict, view
@@ -69,8 +68,8 @@ def chaos(arguments: Arguments) -> int:
     if arguments.judge is not None:
         return _judge(arguments.judge)
     plan = planned(arguments)
+    interrupts.run_in_foreground()
     with (
-        _ended_by_signals(),
         # Opened before anything starts: it may be nowhere to write to.
         _lines(arguments.history) if arguments.history else nullcontext() as named,
         view(plan.ids, plan.load, plan.faults) as shown,
@@ -165,27 +164,6 @@ def _refuse_unknown(words: Sequence[str], known: Sequence[str], what: str) -> No
 
 
 # ---- the run ---------------------------------------------------------------------------------
-
-
-@contextmanager
-def _ended_by_signals() -> Iterator[None]:
-    """Have SIGTERM and SIGHUP do what Ctrl-C does; what was ignored (nohup) stays so."""
-
-    def interrupt(_number: int, _frame: FrameType | None) -> None:
-        signal.raise_signal(signal.SIGINT)
-
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    before = {number: signal.getsignal(number) for number in numbers}
-    for number, handler in before.items():
-        if handler is not signal.SIG_IGN:
-            signal.signal(number, interrupt)
-    # Also where a script runs us in its background, and SIGINT was ignored.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from kvnode.cli import ask, terminal
+from kvnode.cli import ask, interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError, UsageError
@@ -103,8 +103,12 @@ def repair(arguments: Arguments) -> int:
         if number >= known.partitions:
             raise UsageError(f"--partition: this cluster has 0 to {known.partitions - 1:,}")
     members = {member.address: member.id for member in known.members}
+    watch = f"`{spelled('repair --watch', arguments.data)}` shows its state"
     if arguments.cancel:
+        interrupts.set_outcome(f"the repair may not have been cancelled on every node; {watch}")
         return _cancel(known.cluster_id, members)
+    if not arguments.watch:
+        interrupts.set_outcome(f"the repair may not have started on every node; {watch}")
     began = time.monotonic()
     start = kv_pb2.StartRepairRequest(partitions=sorted(set(arguments.partition)))
     answers = _ask(
@@ -112,6 +116,7 @@ def repair(arguments: Arguments) -> int:
     )
     if arguments.watch and all(one is None or one.state == "none" for one in answers.values()):
         raise CommandError("no repair is going on: `kvnode repair` begins one")
+    interrupts.set_outcome(f"the repair continues on the nodes; {watch}")
     with _shown(len(View.of(answers).lines)) as show:
         view = _watched(
             known.cluster_id, members, answers, show, None if arguments.watch else start

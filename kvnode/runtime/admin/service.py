@@ -118,6 +118,7 @@ class ClusterService:
             holds_unread=self._node.background.schedule.former.holds_unread,
             unproven_partitions=len(self._node.background.holdings.proving.unproven),
             failed_jobs=failed_jobs(self._node.jobs.failures, now_us()),
+            limits=self._node.limits.overrides(),
         )
 
     def _state(self) -> str:

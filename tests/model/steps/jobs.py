@@ -108,8 +108,7 @@ class FinishCommand(Step):
 def _finish(world: World, *, was_interrupted: bool) -> Exit:
     job, world.job = world.job, None
     ended = job.process.wait(world.health.check)
-    is_excused = was_interrupted and world.layout.avoids("interrupt-prints-traceback")
-    if "Traceback" in ended.output and not (is_excused and "KeyboardInterrupt" in ended.output):
+    if "Traceback" in ended.output:
         raise Failure("command traceback", f"{' '.join(job.process.words)}:\n{ended.output}")
     if "internal error" in ended.output:
         raise Failure("command traceback", f"{' '.join(job.process.words)}:\n{ended.output}")

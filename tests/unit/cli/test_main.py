@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.cli import main as program
+from kvnode.cli import dispatch as program
 from tests.unit.cli.conftest import Run
 
 COMMAND = [sys.executable, "-m", "kvnode.cli.main"]
@@ -124,7 +124,7 @@ def test_a_closed_input_is_no_value() -> None:
     assert (done.returncode, done.stderr) == (1, "kvnode: no value: standard input is closed\n")
 
 
-def test_an_interrupt_is_quiet_and_exits_with_130() -> None:
+def test_an_interrupt_reports_its_outcome_and_exits_with_130() -> None:
     child = subprocess.Popen(
         [*COMMAND, "put", "k", "-", "--seeds", "127.0.0.1:1"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(),
@@ -133,7 +133,11 @@ def test_an_interrupt_is_quiet_and_exits_with_130() -> None:
     _fill(child.stdin.fileno())  # it reads: so it is past its imports
     child.send_signal(signal.SIGINT)
     out, said = child.communicate(timeout=20)
-    assert (child.returncode, out, said) == (130, b"", b"")
+    assert (child.returncode, out, said) == (
+        130,
+        b"",
+        b"kvnode: interrupted: nothing was changed\n",
+    )
 
 
 def _fill(descriptor: int) -> None:

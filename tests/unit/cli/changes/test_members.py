@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+import kvclient
 from kvnode.cli.changes import newcomers, transfers
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.runtime.lifecycle.cluster_key import load
@@ -101,6 +102,7 @@ def test_what_was_cancelled_by_others_is_no_success(run: Run, far: Moving) -> No
         ("remove n2 --lots", "remove has no flag --lots: did you mean '--lost'?"),
         ("set n2 --weight much", "--weight must be a number"),
         ("add", "with --seeds, name the node"),
+        ("replace n2 --lost", "with --seeds, name the node"),
         ("plan", "no change"),
     ],
 )
@@ -134,3 +136,20 @@ def test_a_node_that_is_not_wanted_after_all_leaves_nothing_behind(
     assert (cluster.directory / "cluster.toml").read_text() == before
     assert not (cluster.directory / "n4").exists()
     assert cluster.living() == {}
+
+
+@pytest.mark.parametrize(
+    ("step", "outcome"),
+    [
+        ("plan", "nothing was changed"),
+        ("change", "the change may or may not have been made"),
+        ("transfers", "the nodes continue to move data"),
+    ],
+)
+def test_an_interrupted_change_reports_how_far_it_got(run, far, monkeypatch, step, outcome):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(kvclient.Client, step, interrupt)
+    status, _, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
+    assert (status, said.startswith(f"kvnode: interrupted: {outcome}")) == (130, True)

@@ -17,6 +17,7 @@ import pytest
 
 from kvnode.cli.cluster import up as program
 from kvnode.cli.cluster.local import LocalCluster
+from kvnode.cli.cluster.process import Process
 from kvnode.runtime.settings.config import default_config, render
 from tests.support.stores import wait_until
 from tests.unit.cli.conftest import OnTerminal, Run
@@ -420,3 +421,14 @@ def test_a_node_that_dies_is_told_and_not_started_again(
         assert run("down", "--data", data)[1] == "stopped 2 nodes\n"
         assert "no node is left running" in child.communicate(timeout=20)[0]
     assert child.returncode == 0
+
+
+@pytest.mark.parametrize("words", [["down"], ["kill", "n1", "--signal", "TERM"]])
+def test_a_stopping_node_gets_the_configured_drain_time(run, up, data, monkeypatch, words):
+    run(*up, "--nodes", "1")
+    cluster = LocalCluster.open(data)
+    cluster.describe(cluster.text() + "\n[limits]\ndrain_ms = 120000\n")
+    waits, wait = [], Process.wait
+    monkeypatch.setattr(Process, "wait", lambda one, s: waits.append(s) or wait(one, s))
+    assert run(*words, "--data", data)[0] == 0
+    assert waits[0] > 120

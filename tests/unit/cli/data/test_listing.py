@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 import kvclient
+from kvnode.cli.data import notes
 from tests.unit.cli.conftest import OnTerminal, Run
 from tests.unit.cli.data.test_requests import SEEDS, Fake
 
@@ -89,3 +91,35 @@ def test_a_limit_ends_it_and_says_so_if_there_is_more(run: Run, fake: Listed) ->
 def test_a_count_is_a_number_alone(run: Run, fake: Listed, on_terminal: OnTerminal) -> None:
     assert run("count", "user:", *SEEDS, "--r", "3") == (0, "3\n", "")
     assert ("count", {"prefix": b"user:", "r": 3, "timeout": 30.0}) in fake.asked
+
+
+@pytest.mark.parametrize("command", ["keys", "count", "collections"])
+def test_a_wildcard_that_matches_nothing_is_explained(run, fake, command):
+    fake.keys, fake.count = lambda **_: iter(()), lambda **_: 0
+    status, _, said = run(command, "user:*", *SEEDS)
+    assert (status, "not a pattern" in said, said.endswith("prefix user:\n")) == (0, True, True)
+
+
+def test_a_wildcard_character_in_real_keys_is_not_explained(run, fake):
+    assert run("count", "user:*", *SEEDS) == (0, "3\n", "")
+
+
+def test_a_slow_search_for_collections_is_abandoned(run, fake, monkeypatch):
+    monkeypatch.setattr(notes, "SEARCH_IF_EMPTY_S", 0.01)
+    released = threading.Event()
+    fake.count, fake.collections = lambda **_: 0, lambda *_, **__: released.wait() and iter(())
+    try:
+        status, out, said = run("count", *SEEDS, "--keyspace", "carts")
+    finally:
+        released.set()
+    assert (status, out) == (0, "0\n")
+    assert "`kvnode collections --keyspace carts --seeds a:1,b:2`" in said
+
+
+def test_a_refused_search_for_collections_does_not_fail_the_command(run, fake):
+    def refuse(*_, **__):
+        raise kvclient.PermissionDenied("no")
+
+    fake.collections = fake.keys = refuse
+    assert run("count", *SEEDS) == (0, "3\n", "")
+    assert run("delete", "k", *SEEDS) == (0, "deleted on n3\n", "")

@@ -46,6 +46,12 @@ class Fake:
         self.asked.append(("in", key))
         return self
 
+    def collections(self, prefix: bytes, **how: object) -> Iterator[bytes]:
+        return iter(())
+
+    def keys(self, **how: Any) -> Iterator[bytes]:
+        return iter(())
+
     def get_record(self, key: bytes, **how: object) -> kvclient.Record | None:
         self.asked.append((key, how))
         if self.error:

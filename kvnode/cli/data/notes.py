@@ -1,0 +1,107 @@
+"""Notes on standard error that explain a result which is correct but easy to misread.
+
+Collections and plain keys have separate names, so `keys`, `count` and `delete` do not see
+collections. These commands look for one afterwards. The search is limited in time and its errors
+are ignored, so it never changes a command's output or exit status.
+Tests: tests/unit/cli/data/test_listing.py.
+"""
+
+from __future__ import annotations
+
+import queue
+import re
+import shlex
+import sys
+import threading
+from collections.abc import Callable, Iterator
+
+import kvclient
+from kvnode.cli import terminal
+from kvnode.cli.arguments import Arguments, spelled
+
+SEARCH_S = 0.3
+"""The time limit of the search for a collection, unless one of the next two allows more."""
+SEARCH_IF_EMPTY_S = 1.0
+"""The limit after a scan that found nothing, where the note matters most."""
+_SEARCH_SHARE = 0.2
+"""The limit as a share of the scan's time. Finding that no collection exists takes a whole scan."""
+_WILDCARD = re.compile(rb"[*?\[]")
+
+
+def explain_wildcard(prefix: bytes) -> bool:
+    """Explain that a prefix which matched nothing is no pattern; return whether it looks so."""
+    if (wildcard := _WILDCARD.search(prefix)) is None:
+        return False
+    literal = prefix[: wildcard.start()]
+    advice = f"use the prefix {_quoted(literal)}" if literal else "leave it out to match everything"
+    _note(f"{_quoted(prefix)} is a literal prefix, not a pattern, and matches nothing: {advice}")
+    return True
+
+
+def after_scan(
+    keyspace: kvclient.Keyspace, arguments: Arguments, *, found: int, took_s: float
+) -> None:
+    """Point out collections with the prefix of a scan that found `found` keys in `took_s`."""
+    limit_s = max(SEARCH_S if found else SEARCH_IF_EMPTY_S, _SEARCH_SHARE * took_s)
+    lists = f"`{_command('collections', arguments)}` lists them"
+    try:
+        name = _first(lambda: keyspace.collections(arguments.prefix, r=arguments.r), limit_s)
+    except TimeoutError:
+        if not found:
+            _note(f"collections, if there are any, are not included: {lists}")
+        return
+    if name is not None:
+        inside = f"--in {_quoted(name)} selects that one"
+        _note(f"collections such as {_quoted(name)} are not included: {lists}, and {inside}")
+
+
+def after_delete(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
+    """Point out a collection that has the name of the deleted key."""
+    try:
+        entry = _first(lambda: keyspace.collection(arguments.key).keys(limit=1), SEARCH_S)
+    except TimeoutError:
+        return
+    if entry is not None:
+        name = _quoted(arguments.key)
+        deletes = _command(f"range {name} --delete", arguments)
+        _note(f"the collection {name} was not deleted: `{deletes}` deletes its entries")
+
+
+def _first(listing: Callable[[], Iterator[bytes]], limit_s: float) -> bytes | None:
+    """Return the first name of a listing, or None if it is empty or cannot be read.
+
+    A listing has a timeout only per page, so it runs in a thread that ends with the client.
+
+    Raises:
+        TimeoutError: There was no result within `limit_s`.
+    """
+    results: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+
+    def search() -> None:
+        try:
+            results.put(next(listing(), None))
+        except (kvclient.KVError, RuntimeError):  # Not permitted, unavailable or closed.
+            results.put(None)
+
+    threading.Thread(target=search, name="collection-search", daemon=True).start()
+    try:
+        return results.get(timeout=limit_s)
+    except queue.Empty:
+        raise TimeoutError from None
+
+
+def _command(words: str, arguments: Arguments) -> str:
+    """Return a command line for the same cluster and keyspace."""
+    if arguments.keyspace != "default":
+        words += f" --keyspace {shlex.quote(arguments.keyspace)}"
+    if arguments.seeds:
+        return f"kvnode {words} --seeds {shlex.quote(','.join(arguments.seeds))}"
+    return spelled(words, arguments.data)
+
+
+def _quoted(name: bytes) -> str:
+    return shlex.quote(terminal.printable(name))
+
+
+def _note(text: str) -> None:
+    print(f"kvnode: {text}", file=sys.stderr)

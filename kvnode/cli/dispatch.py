@@ -1,0 +1,106 @@
+"""Finds the command that was named, parses its arguments and calls it.
+
+Importing this module imports nothing of the client, the node or rich, because every command pays
+for these imports. Tests: tests/unit/cli/test_main.py.
+"""
+
+from __future__ import annotations
+
+import importlib
+import shlex
+import sys
+
+from kvnode import __version__
+from kvnode.cli import interrupts
+from kvnode.cli.arguments import COMMANDS, Command, parse
+from kvnode.cli.data_arguments import OTHER_NAMES
+from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
+
+_ABOUT = "kvnode: a leaderless, replicated key-value store"
+_READ_ONLY = (
+    "collections", "conflicts", "count", "get", "hints", "inspect", "keys", "keyspace list", "plan",
+    "range", "ring", "status", "ttl", "user list", "verify", "why-not-reaped",
+)  # fmt: skip
+_SET_OWN_OUTCOME = (
+    "add", "bench", "delete", "down", "incr", "keyspace alter", "keyspace create", "keyspace drop",
+    "kill", "load", "put", "recover", "remove", "repair", "replace", "set", "start", "touch",
+    "transfers", "up",
+)  # fmt: skip
+_OUTCOMES = {
+    **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),
+    **dict.fromkeys(_SET_OWN_OUTCOME, interrupts.NOTHING_CHANGED),
+    "chaos": "the run is incomplete and has no verdict",
+    "wait-converged": "the cluster may not have converged yet; the nodes continue to repair it",
+}
+"""What an interrupt leaves behind at the start of a command, until the command sets another
+outcome. A command that is not listed is reported as possibly applied."""
+
+
+def run(words: list[str]) -> int:
+    """Run the command that `words` name, and return its exit status."""
+    if not words:
+        print(_help(), file=sys.stderr)
+        return WRONG_USAGE
+    if words[0] == "help":
+        words = [*words[1:3], "--help"]
+    name, *rest = words
+    name = OTHER_NAMES.get(name, name)
+    if name in {"-h", "--help"}:
+        print(_help())
+    elif name == "--version":
+        print(f"kvnode {__version__}")
+    else:
+        return _run_command(name, rest)
+    return 0
+
+
+def _run_command(name: str, words: list[str]) -> int:
+    """Run a command, be it of one word or of two: `keyspace create`."""
+    if name == "set" and len(words) == 2 and not any(word.startswith("-") for word in words):
+        raise UsageError(f"set changes a node: `kvnode put {shlex.join(words)}` stores a value")
+    first = f"{name} "
+    seconds = [each.removeprefix(first) for each in COMMANDS if each.startswith(first)]
+    if not seconds:
+        return _call(_command(name), name, words)
+    if words[:1] in (["-h"], ["--help"]):
+        print(_help(first))
+        return 0
+    if not words or words[0] not in seconds:
+        got = f", got {words[0]!r}{nearest(words[0], seconds)}" if words else ""
+        known = f"{', '.join(seconds[:-1])} or {seconds[-1]}"
+        raise UsageError(f"after {name} comes {known}{got} (see `kvnode {name} --help`)")
+    return _call(COMMANDS[first + words[0]], first + words[0], words[1:])
+
+
+def _command(name: str) -> Command:
+    if name in COMMANDS:
+        return COMMANDS[name]
+    if name.startswith("-"):
+        meant = nearest(name, ("--version", "--help"))
+        raise UsageError(
+            f"no flag {name} here{meant}; flags stand after the command (see `kvnode --help`)"
+        )
+    raise UsageError(f"no command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
+
+
+def _call(command: Command, name: str, words: list[str]) -> int:
+    arguments = parse(name, command, words)
+    module, _, function = command.handler.partition(":")
+    with interrupts.deferred():  # Extension modules turn an interrupt into other errors.
+        handler = getattr(importlib.import_module(f"kvnode.cli.{module}"), function)
+    interrupts.set_outcome(_OUTCOMES.get(name, f"`kvnode {name}` may or may not have taken effect"))
+    if "certs" not in arguments:
+        return int(handler(arguments))
+    from kvnode.cli.access.credentials import shown  # noqa: PLC0415 (not every command asks nodes)
+
+    with shown(arguments):
+        return int(handler(arguments))
+
+
+def _help(first: str = "") -> str:
+    """Return all commands, or those that begin with a word."""
+    shown = {name: each for name, each in COMMANDS.items() if name.startswith(first)}
+    width = max(map(len, shown))
+    lines = [f"  {name:<{width}} {command.summary}" for name, command in shown.items()]
+    usage = "usage: kvnode COMMAND [ARGUMENTS]     kvnode COMMAND --help     kvnode --version"
+    return "\n".join([_ABOUT, "", usage, "", *lines])

@@ -1,0 +1,170 @@
+"""Ends a command cleanly on Ctrl-C, SIGTERM or SIGHUP, and reports what it had done by then.
+
+All three signals become a KeyboardInterrupt. SIGINT keeps Python's default handler, because only
+then does `asyncio.run` cancel its task in order; the other two call whichever handler SIGINT has at
+that moment. A command calls `set_outcome` whenever the effect of an interrupt changes, and `main`
+prints the latest outcome. Signals that were ignored at the start (nohup) stay ignored.
+
+This module is imported before any handler is installed, so it imports very little.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+
+INTERRUPTED = 130
+"""The status that a command returns after it has reported an interrupt itself."""
+NOTHING_CHANGED = "nothing was changed"
+_FORWARDED = (signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = (signal.SIGINT, *_FORWARDED)
+_REDELIVER_S = 0.01
+
+
+class _State:
+    """The interrupt state of the running command."""
+
+    def __init__(self) -> None:
+        self.outcome: str | Callable[[], str] = NOTHING_CHANGED
+        self.signal = signal.SIGINT
+        self.is_foreground = False
+
+
+_state = _State()
+
+
+def set_outcome(outcome: str | Callable[[], str]) -> None:
+    """Set what is reported as done and not done if the command is interrupted from now on.
+
+    Args:
+        outcome: The text, or a function that computes it at the time of the interrupt.
+    """
+    _state.outcome = outcome
+
+
+def is_termination() -> bool:
+    """Return whether SIGTERM or SIGHUP has arrived, as opposed to Ctrl-C."""
+    return _state.signal != signal.SIGINT
+
+
+def run_in_foreground() -> None:
+    """Declare a command that owns processes and is normally ended by a signal.
+
+    It obeys SIGINT even in a script's background job, and its exit status is the same for every
+    signal.
+    """
+    _state.is_foreground = True
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+
+
+def exit_status() -> int:
+    """Return the exit status of an interrupted command, which is the shell's for that signal."""
+    return 128 + (signal.SIGINT if _state.is_foreground else _state.signal)
+
+
+@contextmanager
+def deferred() -> Iterator[None]:
+    """Delay an interrupt until the end of a short block that must not be left half done."""
+    arrived: list[int] = []
+    if not _is_main_thread() or not callable(before := signal.getsignal(signal.SIGINT)):
+        yield
+        return
+    signal.signal(signal.SIGINT, lambda number, _: arrived.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, before)
+        if arrived:
+            before(signal.SIGINT, None)
+
+
+@contextmanager
+def handled(*, owns_process: bool) -> Iterator[None]:
+    """Handle the signals while a command runs.
+
+    Args:
+        owns_process: The process exits after this block. A signal then ends it directly, because
+            Python would print a traceback for a KeyboardInterrupt during its shutdown. Otherwise
+            the caller's handlers are restored.
+    """
+    global _state  # noqa: PLW0603 (signal handlers belong to the whole process)
+    _state = _State()
+    if not _is_main_thread():
+        yield
+        return
+    before = {number: signal.getsignal(number) for number in _SIGNALS}
+    mask, hook = signal.pthread_sigmask(signal.SIG_BLOCK, []), sys.unraisablehook
+    if before[signal.SIGINT] is signal.SIG_IGN:
+        # Blocked instead of ignored, so that there is a handler for the other signals to call.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number in _FORWARDED:
+        if before[number] is not signal.SIG_IGN:
+            signal.signal(number, _forward)
+
+    def on_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+        # Python discards an interrupt that arrives in a finalizer, so it has to be sent again.
+        if isinstance(unraisable.exc_value, KeyboardInterrupt):
+            _thread.start_new_thread(_redeliver, ())
+        else:
+            hook(unraisable)
+
+    sys.unraisablehook = on_unraisable
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            is_default = owns_process and handler is not signal.SIG_IGN
+            signal.signal(number, signal.SIG_DFL if is_default else handler)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        sys.unraisablehook = hook
+
+
+def ignore_further() -> None:
+    """Ignore interrupts for the rest of `handled`, so that the command's last line is printed."""
+    if _is_main_thread():
+        signal.signal(signal.SIGINT, lambda *_: None)
+
+
+def is_cause_of(error: BaseException | None) -> bool:
+    """Return whether `error` is an interrupt, or was raised while one was being handled."""
+    if isinstance(error, BaseExceptionGroup) and any(map(is_cause_of, error.exceptions)):
+        return True
+    if error is None or isinstance(error, KeyboardInterrupt):
+        return error is not None
+    return is_cause_of(error.__context__)
+
+
+def report() -> None:
+    """Print the outcome of the interrupted command on standard error, if that is still open."""
+    outcome = _state.outcome if isinstance(_state.outcome, str) else _state.outcome()
+    with suppress(OSError, ValueError):
+        print(f"kvnode: interrupted: {outcome}", file=sys.stderr, flush=True)
+
+
+def silence_shutdown() -> None:
+    """Discard Python's complaints at exit about the tasks that an interrupt has abandoned."""
+    if not os.environ.get("KVNODE_DEBUG"):
+        sys.stderr = open(os.devnull, "w")  # noqa: PTH123, SIM115 (open until the process exits)
+
+
+def _forward(number: int, frame: FrameType | None) -> None:
+    _state.signal = signal.Signals(number)
+    if callable(handler := signal.getsignal(signal.SIGINT)):
+        handler(signal.SIGINT, frame)
+
+
+def _redeliver() -> None:
+    time.sleep(_REDELIVER_S)
+    os.kill(os.getpid(), _state.signal)
+
+
+def _is_main_thread() -> bool:
+    threading = sys.modules.get("threading")
+    return threading is None or threading.current_thread() is threading.main_thread()
