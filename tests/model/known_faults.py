@@ -9,5 +9,4 @@ from __future__ import annotations
 
 KNOWN_FAULTS = {
     "limit-is-slow-behind-deletes": "A range with a small limit takes a request per deleted key.",
-    "interrupt-prints-traceback": "Ctrl-C can end a command with a traceback.",
 }
