@@ -123,7 +123,9 @@ def pytest_runtest_makereport(
             report.longrepr = f"this machine lacks what .ci/run promises: {reason}"
     if report.failed:
         file = item.nodeid.partition("::")[0]
-        what = f"--shuffle {file}" if item.config.option.shuffle else f"'{item.nodeid}'"
+        what = (
+            f"--shuffle {file}" if item.config.getoption("shuffle", False) else f"'{item.nodeid}'"
+        )
         report.sections.append(("seed", f"KVNODE_SEED={seeds.run_seed()} pytest {what}"))
     return report
 

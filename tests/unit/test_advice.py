@@ -46,6 +46,8 @@ SAFE = {
     "afterwards remove all but the latest N": "backups, once a new one is whole",
     "remove the backups of other clusters": "what the flag means",
     "delete them all, and say how many": "what the flag means",
+    "an empty one matches nothing": "it describes a range's end key, and advises no step",
+    "remove the text above it": "it is about a file to import, not about stored data",
     # processes, not data
     "kill {} --signal TERM": "a stop in order, of one node, which is to be looked into",
     "kill {}": "proposed only where reads outlive one death, and the disk stays",

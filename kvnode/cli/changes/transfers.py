@@ -17,7 +17,7 @@ import kvclient
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import description, target
-from kvnode.cli.job_warnings import warning_of_failed_jobs
+from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 
 POLL_S = 0.25
 _MOST_POLL_S = 1.0

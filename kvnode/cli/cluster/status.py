@@ -16,9 +16,9 @@ from kvclient.transfers import Transfers, transfers_of
 from kvnode.cli import ask, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target
+from kvnode.cli.cluster.job_warnings import JobWarnings
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
-from kvnode.cli.job_warnings import JobWarnings
 from kvproto import kv_pb2
 
 STARTING_S = 10.0

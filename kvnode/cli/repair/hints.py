@@ -18,8 +18,8 @@ import kvclient
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError
-from kvnode.cli.job_warnings import warning_of_failed_jobs
 
 Ledgers = dict[str, tuple[kvclient.HintLedger, ...] | None]
 

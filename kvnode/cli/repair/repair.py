@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Protocol
 from kvnode.cli import ask, interrupts, terminal
 from kvnode.cli.arguments import Arguments, spelled
 from kvnode.cli.cluster import target
+from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError, UsageError
-from kvnode.cli.job_warnings import warning_of_failed_jobs
 from kvproto import kv_pb2
 
 if TYPE_CHECKING:
