@@ -41,7 +41,6 @@ SAFE = {
     "Only if that folder is lost for good": "nothing is left that could be preferred",
     "--restored does not help while that one lives": "advises against it",
     "this folder was restored or moved here": "what the flag means",
-    "column {} is none of {}: remove it": "of a file that is read, and not changed",
     "holds other files: name a new folder": "which are left alone",
     "afterwards remove all but the latest N": "backups, once a new one is whole",
     "remove the backups of other clusters": "what the flag means",
