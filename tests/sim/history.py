@@ -106,6 +106,8 @@ class Touch:
     attempts: int = 0
     ended_ms: int = 0
     """What the cluster's clock showed by then, at most."""
+    earlier: list[tuple[int, int]] = field(default_factory=list)
+    """The timestamp and expiry of each attempt before the latest. Any of them may have applied."""
 
     @property
     def has_met_nothing(self) -> bool:
@@ -191,6 +193,7 @@ class KeyHistory:
         ]
         found = [(write.stamps[-1], own_ms)]
         for touch in sorted(later, key=lambda touch: touch.stamp):
+            found += [each for each in touch.earlier if each[0] > write.stamps[-1]]
             may_be_over = any(0 < at_ms <= touch.ended_ms for _, at_ms in found)
             may_have_missed = may_miss and may_be_over and self._has_rival(write, touch)
             if touch.is_surely_of(write, known_by_us) and not may_have_missed:

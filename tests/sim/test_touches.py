@@ -55,6 +55,14 @@ def test_a_touch_may_miss_only_what_had_expired_beside_a_rival(own_ms, is_explic
     assert history.expiries(write, own_ms, known_by_us=6) == expiries
 
 
+def test_the_first_attempt_of_a_retried_touch_counts_until_the_touch_is_acknowledged():
+    write = Write(encode_key("default", b"k"), b"v", False, NOTHING_SEEN, 0, stamps=[1], outcome=OK)
+    history = KeyHistory()
+    history.touches.append(Touch(1, 3, 900, OK, ended_us=5, attempts=2, earlier=[(2, 300)]))
+    assert history.expiries(write, 0, known_by_us=4) == {0, 300, 900}
+    assert history.expiries(write, 0, known_by_us=6) == {900}
+
+
 def test_whoever_changes_what_was_touched_meanwhile_replaces_it() -> None:
     """Two requests of one session: one renews it, the other puts back what it had read."""
     world = Cluster(2, nodes=5)

@@ -25,6 +25,8 @@ class _Touching(Call):
         self._touch = touch
 
     def on_sent(self, node: int, session: int) -> None:
+        if self._touch.attempts:
+            self._touch.earlier.append((self._touch.stamp, self._touch.expires_ms))
         self._touch.stamp = self._operation.timestamp
         self._touch.expires_ms = self._operation.expires_ms
         self._touch.attempts += 1
