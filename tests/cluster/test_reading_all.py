@@ -56,7 +56,8 @@ def exported(out: Path) -> Iterator[bytes]:
 
 def backed_up(out: Path) -> Iterator[bytes]:
     folder = BackupFolder(out)
-    (space,) = folder.load().keyspaces
+    (snapshot,) = folder.names()
+    (space,) = folder.load(snapshot).keyspaces
     for name in space.segments:
         yield from (saved.key for saved in keys_of(folder.read(name)))
 

@@ -24,6 +24,7 @@ from kvclient.operation import Lane, LaneState, Operation
 from kvclient.routing import KeyspaceSettings, Topology
 from kvclient.session import Session, pack_pairs
 from kvproto import kv_pb2 as pb
+from tests.support.nodes import free_base
 
 HOUR_MS = 3_600_000
 EPOCH_HLC = 1_800_000_000_000 << 16
@@ -201,7 +202,9 @@ class FakeNode(grpc.GenericRpcHandler):
     async def _start(self) -> None:
         self._server = aio.server(options=(("grpc.so_reuseport", 0),))
         self._server.add_generic_rpc_handlers((self,))
-        self.port = self._server.add_insecure_port(f"127.0.0.1:{self.port}")
+        # A port that the kernel chose could go to an outgoing connection while this node is down.
+        self.port = self.port or free_base(1)
+        self._server.add_insecure_port(f"127.0.0.1:{self.port}")
         await self._server.start()
 
     async def _stop(self) -> None:
