@@ -164,8 +164,10 @@ def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees
         stack.enter_context(working_client(nodes, trees("0.1.0"), "old"))
         for name in nodes.ids:
             for change in (db.create_keyspace, functools.partial(db.alter_keyspace, n=2)):
-                with pytest.raises(kvclient.Unavailable, match="its version"):
+                # The call retries until its timeout, and is uncertain if that interrupts a retry.
+                with pytest.raises((kvclient.Unavailable, kvclient.Uncertain), match="its version"):
                     change("default", timeout=2.0)
+            assert {nodes.status(each).epoch for each in nodes.ids} == {1}
             upgrade(nodes, name)
         db.create_keyspace("orders")
         stack.callback(lambda: LocalCluster.open(directory).stop(["n4"]))
@@ -306,7 +308,11 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
     db.create_user("shop", password="secret", rights=[kvclient.Right("write", "default", "cart:")])
 """
     run(old.python(create_users, nodes.seeds, directory / "certs"))
-    connect = functools.partial(kvclient.Client, tls=directory / "certs", timeout=20)
+    # A denied write that was also sent to a second node, which has not answered, is uncertain.
+    patient = kvclient.Bounds(silence_ms=60_000, hedge_share=0, hedge_burst=0)
+    connect = functools.partial(
+        kvclient.Client, tls=directory / "certs", timeout=20, bounds=patient
+    )
     for name in nodes.ids:
         nodes.stop(name)
         start_upgraded(nodes, name)
