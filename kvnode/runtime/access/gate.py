@@ -16,13 +16,16 @@ import logging
 import ssl
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from hmac import compare_digest
 from time import monotonic
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.users.rights import Role, User
 from kvnode.runtime.access.certificates import Certificates, holder_of
 from kvnode.runtime.access.needs import METHODS, Need
+from kvnode.runtime.access.unauthenticated import Ticket
 from kvnode.runtime.access.visitors import Visitor
 from kvproto.status import Code, StreamEnded
 
@@ -33,12 +36,23 @@ Certificate = Mapping[str, Any] | None
 Find = Callable[[str], User | None]
 
 
-class Way(NamedTuple):
-    """A connection from the node's port to gRPC's own server, behind it."""
+@dataclass(slots=True)
+class Way:
+    """A connection as the gate sees it. Keep one for as long as the connection lasts.
+
+    Attributes:
+        certificate: the one that the caller has proven to own.
+        host: the caller's address.
+        hang_up: closes the connection.
+        ticket: its account as an unauthenticated connection, released when it authenticates.
+        logins: by user name, the password that was accepted on it and the stored hash it matched.
+    """
 
     certificate: Certificate
     host: str
     hang_up: Callable[[], None]
+    ticket: Ticket | None = None
+    logins: dict[str, tuple[bytes, str]] = field(default_factory=dict, repr=False)
 
 
 PLAIN: Final = (
@@ -106,28 +120,46 @@ class Gate:
         Who is not known may have been made a moment ago, elsewhere: that is waited for.
         """
         try:
-            visitor = await self._met(way, authorization)
+            visitor = await self.identify(way, authorization)
             if visitor.is_known or not visitor.name:
                 return visitor
         except StreamEnded:
             if not await self._has_news():
                 raise
-            return await self._met(way, authorization)
-        return await self._met(way, authorization) if await self._has_news() else visitor
+            return await self.identify(way, authorization)
+        return await self.identify(way, authorization) if await self._has_news() else visitor
 
-    async def _met(self, way: Way, authorization: str) -> Visitor:
-        if not authorization:
-            return self.bearer(way)
-        name, password = credentials(authorization)
-        user = await asyncio.wrap_future(self.passwords.check(name, password, way.host))
-        return self._visitor(user, way)
+    async def identify(self, way: Way, authorization: str) -> Visitor:
+        """Do the same as `meet` on any event loop, without waiting for a newer topology."""
+        if authorization:
+            visitor = self._visitor(await self._log_in(way, *credentials(authorization)), way)
+        else:
+            visitor = self.bearer(way)
+        if way.ticket is not None and visitor.is_known:
+            way.ticket.release()
+            way.ticket = None
+        return visitor
+
+    async def _log_in(self, way: Way, name: str, password: str) -> User:
+        """Check a password, unless this connection has proven it already. Raises: StreamEnded.
+
+        gRPC and HTTP repeat the credentials in every call. Remembering them here keeps guesses on
+        other connections from locking this one out.
+        """
+        user, given = self._user(name), password.encode()
+        if user is not None and name in way.logins:
+            accepted, stored = way.logins[name]
+            if stored == user.password and compare_digest(accepted, given):
+                return user
+        # A proxy's connection is shared. Its callers must not guess against `logins` without limit.
+        way.logins.pop(name, None)
+        user = await self.passwords.check(name, password, way.host)
+        way.logins[name] = given, user.password
+        return user
 
     def meet_now(self, way: Way, authorization: str) -> Visitor:
         """Do the same in a thread that waits."""
-        if not authorization:
-            return self.bearer(way)
-        name, password = credentials(authorization)
-        return self._visitor(self.passwords.check(name, password, way.host).result(), way)
+        return asyncio.run(self.identify(way, authorization))
 
     def bearer(self, way: Way) -> Visitor:
         """Return whose a certificate is."""

@@ -1,22 +1,28 @@
-"""Names and passwords: checked by a slow hash, and remembered for a while by a quick one.
+"""Password checks: slow by design, so they are queued, shared, remembered and limited.
 
-    known to be right or wrong --> answered at once          more than TRIES wrong ones a minute -->
-    else, one at a time -------> Argon2, some 50 ms           refused unheard: 10 for each name and
-                                                              host, 100 for each host
+One thread computes one Argon2 hash at a time (64 MiB, four lanes, about 50 ms). Hosts take turns,
+so that one host's guesses do not delay another's login. Results are remembered by a keyed digest.
 
-Laws: a name that does not exist costs and looks like a wrong password; nobody can try passwords
-faster by trying them elsewhere first; the same wrong password again, as from a program that was not
-told of a new one, uses up no try. Tests: tests/unit/runtime/access/test_passwords.py.
+Invariants:
+- Concurrent checks of the same credentials share one hash.
+- A guess counts from the moment it arrives. Once ten guesses for a name (or 100 for all names) from
+  one host are wrong or undecided, the next one waits for them, and is refused if they were wrong.
+- A name that does not exist costs as much as a wrong password, and gets the same answer.
+- Repeating a wrong password, as a program with an outdated one does, uses up no further guess.
+
+Tests: tests/unit/runtime/access/test_passwords.py.
 Source: RFC 9106 (Argon2), its second recommended option, which argon2-cffi has as its default.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import secrets
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from threading import Lock
 from time import monotonic
@@ -25,22 +31,40 @@ from argon2 import PasswordHasher
 from argon2.exceptions import InvalidHashError, VerificationError
 
 from kvnode.core.ring.users.rights import User
-from kvproto.status import Code, StreamEnded
+from kvproto.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100
 """Wrong passwords in `_WHILE_S`: of a name from one host, and of all names from there."""
 _WHILE_S = 60.0
 _KNOWN_MAX = 10_000
 _HOSTS_MAX = 10_000
-_WAITING_MAX = 64
-"""Checks that wait for their turn: at 50 ms each, more would only be late."""
+_WAITING_MAX = 256
+"""Queued checks. At 50 ms each, more could not finish before their connections' deadline."""
 WRONG = "wrong name or password"
 
+_WRONG = Status(Code.UNAUTHENTICATED, WRONG)
+_BUSY = Status(Code.RESOURCE_EXHAUSTED, "too many logins are waiting: try again")
+
 Judge = Callable[[str], User | None]
+_Outcome = User | Status
+"""The user, or the reason for a refusal."""
+
+
+@dataclass(slots=True)
+class _Check:
+    """One set of credentials from one host, and the callers that wait for the outcome."""
+
+    host: str
+    name: bytes
+    """A digest, because the caller chooses the length of a name."""
+    mark: bytes
+    password: str = field(repr=False)
+    user: User | None
+    waiters: set[Future[_Outcome]] = field(default_factory=set)
 
 
 class Passwords:
-    """Checks those who come to one node. May be used by any thread."""
+    """Checks the passwords of one node's callers. Any event loop in any thread may use it."""
 
     def __init__(self, find: Judge, *, now: Callable[[], float] = monotonic) -> None:
         """Args: `find` returns a user by name."""
@@ -51,101 +75,138 @@ class Passwords:
         """The hash of a password that nobody has: what a name costs that does not exist."""
         self._secret = secrets.token_bytes(32)
         self._known: OrderedDict[bytes, bool] = OrderedDict()
-        self._wrong: OrderedDict[tuple[str, str], deque[float]] = OrderedDict()
+        self._wrong: OrderedDict[tuple[str, bytes], deque[float]] = OrderedDict()
+        self._queues: dict[str, dict[bytes, _Check]] = {}
+        """Undecided checks by host and mark. The first check of the first host is decided next."""
+        self._is_working = False
         self._lock = Lock()
-        self._waiting = 0
         self._thread = ThreadPoolExecutor(1, "passwords")
 
-    def hash(self, password: str) -> str:
-        """Return what a password is kept as. Costs as much as a check."""
-        kept: str = self._hasher.hash(password)
-        return kept
+    async def hash(self, password: str) -> str:
+        """Return the form in which a password is stored. It takes its turn among the checks."""
+        return await asyncio.wrap_future(self._thread.submit(self._hasher.hash, password))
 
-    def check(self, name: str, password: str, host: str) -> Future[User]:
-        """Return the user, soon. Raises, there: StreamEnded."""
-        user, answer = self._find(name), Future[User]()
-        mark = self._mark(name, password, user)
+    async def check(self, name: str, password: str, host: str) -> User:
+        """Return the user with these credentials.
+
+        Raises:
+            StreamEnded: UNAUTHENTICATED if they are wrong or `host` has guessed too often, and
+                RESOURCE_EXHAUSTED if too many checks are queued.
+        """
+        user = self._find(name)
+        mark = self._digest(name, "" if user is None else user.password, password)
+        check = _Check(host, self._digest(name), mark, password, user)
+        waiter = Future[_Outcome]()
         with self._lock:
-            if self._is_spent(name, host):
-                text = f"too many wrong passwords from {host}: wait a minute"
-                answer.set_exception(StreamEnded(Code.UNAUTHENTICATED, text))
-            elif (is_right := self._known.get(mark)) is not None:
-                self._known.move_to_end(mark)
-                _answer(answer, user if is_right else None)
-            elif self._waiting >= _WAITING_MAX:
-                text = "too many log in just now"
-                answer.set_exception(StreamEnded(Code.RESOURCE_EXHAUSTED, text))
-            else:
-                self._waiting += 1
-                self._thread.submit(self._judge, answer, mark, user, name, password, host)
-        return answer
+            outcome = self._without_hashing(check, ahead=self._queues.get(host, {}))
+            if outcome is None:
+                check = self._enqueue(check, waiter)
+        if outcome is None:
+            try:
+                outcome = await asyncio.wrap_future(waiter)
+            finally:
+                # The check stays queued: a caller that hangs up has guessed nevertheless.
+                with self._lock:
+                    check.waiters.discard(waiter)
+        if isinstance(outcome, Status):
+            raise StreamEnded(*outcome)
+        return outcome
 
-    def close(self) -> None:
-        """Check nobody any more."""
-        self._thread.shutdown(wait=False, cancel_futures=True)
+    def _digest(self, *parts: str) -> bytes:
+        """Return a digest that reveals nothing without this process's secret."""
+        return hmac.digest(self._secret, ascii(parts).encode(), blake2b)
 
-    def _judge(
-        self,
-        answer: Future[User],
-        mark: bytes,
-        user: User | None,
-        name: str,
-        password: str,
-        host: str,
-    ) -> None:
-        """Do the slow part."""
-        if not answer.set_running_or_notify_cancel():
-            with self._lock:
-                self._waiting -= 1
-            return
-        try:
-            self._nobody = self._nobody or self.hash(secrets.token_hex(16))
-            kept = user.password if user is not None and user.password else self._nobody
-            is_right = self._is_right(kept, password) and kept is not self._nobody
-            with self._lock:
-                self._waiting -= 1
-                self._known[mark] = is_right
+    # ---- the hashing thread --------------------------------------------------------------
+
+    def _decide_next(self) -> None:
+        with self._lock:
+            check = next(iter(next(iter(self._queues.values())).values()))
+            outcome: _Outcome | Exception | None = self._without_hashing(check, ahead={})
+        is_hashed = outcome is None
+        if outcome is None:
+            try:
+                outcome = self._verify(check)
+            except Exception as error:  # noqa: BLE001 (raised in every waiter)
+                outcome, is_hashed = error, False
+        with self._lock:
+            if is_hashed:
+                self._known[check.mark] = outcome is not _WRONG
                 if len(self._known) > _KNOWN_MAX:
                     self._known.popitem(last=False)
-                if not is_right:
-                    self._spend(name, host)
-            _answer(answer, user if is_right else None)
-        except BaseException as bug:
-            answer.set_exception(bug)
-            raise
+                if outcome is _WRONG:
+                    self._spend(check)
+            self._finish(check, outcome)
+            if check.host in self._queues:
+                self._queues[check.host] = self._queues.pop(check.host)  # the next host's turn
+            self._is_working = False
+            self._work()
 
-    def _is_right(self, kept: str, password: str) -> bool:
+    def _verify(self, check: _Check) -> _Outcome:
+        self._nobody = self._nobody or self._hasher.hash(secrets.token_hex(16))
+        user = check.user if check.user is not None and check.user.password else None
         try:
-            return bool(self._hasher.verify(kept, password))
+            is_right = self._hasher.verify(user.password if user else self._nobody, check.password)
         except (VerificationError, InvalidHashError):
-            return False
+            return _WRONG
+        return user if is_right and user is not None else _WRONG
 
-    def _mark(self, name: str, password: str, user: User | None) -> bytes:
-        """Return what a try is remembered by: it says nothing without this process's secret."""
-        kept = "" if user is None else user.password
-        said = "\0".join((name, kept, password)).encode("utf-8", "surrogateescape")
-        return hmac.digest(self._secret, said, blake2b)
+    # ---- under the lock ------------------------------------------------------------------
 
-    # ---- tries, under the lock -----------------------------------------------------------
+    def _without_hashing(self, check: _Check, *, ahead: dict[bytes, _Check]) -> _Outcome | None:
+        """Return the outcome if it is known already. `ahead` are the host's undecided checks."""
+        of_name = _TRIES - self._recently_wrong(check.host, check.name)
+        of_host = _TRIES_OF_HOST - self._recently_wrong(check.host, b"")
+        if of_name <= 0 or of_host <= 0:
+            text = f"too many wrong passwords from {check.host}: wait a minute"
+            return Status(Code.UNAUTHENTICATED, text)
+        is_right = self._known.get(check.mark)
+        if is_right is None:
+            return None
+        # A remembered password must not overtake the guesses that would have used up the limit.
+        if len(ahead) >= of_host or sum(c.name == check.name for c in ahead.values()) >= of_name:
+            return None
+        self._known.move_to_end(check.mark)
+        return check.user if is_right and check.user is not None else _WRONG
 
-    def _is_spent(self, name: str, host: str) -> bool:
-        now = self._now()
-        for place, most in (((host, name), _TRIES), ((host, ""), _TRIES_OF_HOST)):
-            tries = self._wrong.get(place)
-            if tries is not None and len(tries) >= most and now - tries[-most] < _WHILE_S:
-                return True
-        return False
+    def _enqueue(self, check: _Check, waiter: Future[_Outcome]) -> _Check:
+        """Queue a check, or join an equal one. Return the check that `waiter` belongs to."""
+        check = self._queues.setdefault(check.host, {}).setdefault(check.mark, check)
+        check.waiters.add(waiter)
+        if sum(map(len, self._queues.values())) > _WAITING_MAX:
+            # Among equals the last host is chosen, so never the check that is being hashed.
+            longest = max(reversed(self._queues.values()), key=len)
+            dropped = next(reversed(longest.values()))
+            # Its caller has learned that this is not a remembered password, so it was a guess.
+            self._spend(dropped)
+            self._finish(dropped, _BUSY)
+        self._work()
+        return check
 
-    def _spend(self, name: str, host: str) -> None:
-        for place, most in (((host, name), _TRIES), ((host, ""), _TRIES_OF_HOST)):
-            self._wrong.setdefault(place, deque(maxlen=most)).append(self._now())
-            self._wrong.move_to_end(place)
+    def _work(self) -> None:
+        if self._queues and not self._is_working:
+            self._is_working = True
+            self._thread.submit(self._decide_next)
+
+    def _finish(self, check: _Check, outcome: _Outcome | Exception) -> None:
+        queue = self._queues[check.host]
+        del queue[check.mark]
+        if not queue:
+            del self._queues[check.host]
+        for waiter in check.waiters:
+            if not waiter.set_running_or_notify_cancel():
+                continue
+            if isinstance(outcome, Exception):
+                waiter.set_exception(outcome)
+            else:
+                waiter.set_result(outcome)
+
+    def _recently_wrong(self, host: str, name: bytes) -> int:
+        since = self._now() - _WHILE_S
+        return sum(at > since for at in self._wrong.get((host, name), ()))
+
+    def _spend(self, check: _Check) -> None:
+        for name, most in ((check.name, _TRIES), (b"", _TRIES_OF_HOST)):
+            self._wrong.setdefault((check.host, name), deque(maxlen=most)).append(self._now())
+            self._wrong.move_to_end((check.host, name))
         while len(self._wrong) > _HOSTS_MAX:
             self._wrong.popitem(last=False)
-
-
-def _answer(answer: Future[User], user: User | None) -> None:
-    if user is None:
-        answer.set_exception(StreamEnded(Code.UNAUTHENTICATED, WRONG))
-    else:
-        answer.set_result(user)

@@ -28,6 +28,7 @@ from prometheus_client.registry import Collector
 
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.access.pages import CERTIFICATE, guarded, path_of, secured
+from kvnode.runtime.access.unauthenticated import Unauthenticated
 from kvnode.runtime.admin.process import add_process
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
@@ -152,6 +153,8 @@ class HttpServer(Collector):
         """Listen and serve, above the port of the node at `address`; with a gate by TLS, and whom
         it lets in. Raises: ServeError."""
         self.gate = gate
+        self.unauthenticated = Unauthenticated()
+        """The node's one account of unauthenticated connections. Its other port uses it too."""
         self.figures: Figures = tuple
         """What the node tells of itself, once there is one."""
         self.readiness = readiness

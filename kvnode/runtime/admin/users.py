@@ -6,7 +6,6 @@ without that. Tests: tests/cluster/test_users.py.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from typing import Any
 
@@ -62,8 +61,7 @@ class UserCalls:
                 continue
             if len(its.password) > PASSWORD_CHARS_MAX:
                 raise ValueError(f"a password has at most {PASSWORD_CHARS_MAX:,} characters")
-            loop, hashed = asyncio.get_running_loop(), self._gate.passwords.hash
-            its.password = await loop.run_in_executor(None, hashed, its.password)
+            its.password = await self._gate.passwords.hash(its.password)
 
 
 def require_right(changes: Iterable[Change]) -> None:
