@@ -118,6 +118,11 @@ def is_plain(key: bytes) -> bool:
     return key.index(_END, name) + 2 == len(key) and not key.startswith(_HIDDEN, name)
 
 
+def is_part(key: bytes) -> bool:
+    """Return whether this is the key of a part of a large value, or of its card."""
+    return key.startswith(_HIDDEN, key.index(b"\x00", _TOKEN_BYTES) + 2) and not is_entry(key)
+
+
 def is_entry(key: bytes) -> bool:
     """Say whether this is an entry of a collection."""
     return sort_part_at(key) < len(key)

@@ -138,6 +138,16 @@ def is_card_key(key: bytes) -> bool:
     return is_part_key(key) and key.endswith(CARD_KEY_END)
 
 
+def card_key_of(key: bytes) -> bytes:
+    """Return the key of the card that belongs to a part. A card belongs to itself."""
+    return key[: -_INDEX.size] + CARD_KEY_END
+
+
+def first_part_of(key: bytes) -> bytes:
+    """Return the key of the first part of the value that a part or a card belongs to."""
+    return key[: -_INDEX.size] + _INDEX.pack(0)
+
+
 def card_of(stored: bytes) -> Card | None:
     """Return the card that is stored, if it is one."""
     head = len(_CARD) + _CARD_HEAD.size

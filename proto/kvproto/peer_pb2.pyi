@@ -299,6 +299,7 @@ class Hello(_message.Message):
     OWNERS_FIELD_NUMBER: _builtins.int
     VOTES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    OPENS_CURSORS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     incarnation: _builtins.int
     start_number: _builtins.int
@@ -324,6 +325,8 @@ class Hello(_message.Message):
     """the sender knows how topologies are agreed on"""
     counts: _builtins.bool
     """and what counters are"""
+    opens_cursors: _builtins.bool
+    """The sender accepts encrypted cursors of listings."""
     def __init__(
         self,
         *,
@@ -342,10 +345,11 @@ class Hello(_message.Message):
         owners: _builtins.int = ...,
         votes: _builtins.bool = ...,
         counts: _builtins.bool = ...,
+        opens_cursors: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_ms", b"claimed_ms", "counts", b"counts", "final", b"final", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claimed_ms", b"claimed_ms", "counts", b"counts", "final", b"final", "incarnation", b"incarnation", "known_incarnation", b"known_incarnation", "known_start", b"known_start", "node", b"node", "opens_cursors", b"opens_cursors", "owners", b"owners", "place", b"place", "reason", b"reason", "refused", b"refused", "restored", b"restored", "start_number", b"start_number", "votes", b"votes", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

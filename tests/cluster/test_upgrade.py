@@ -14,11 +14,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import grpc
 import pytest
 
 import kvclient
 import kvnode
 from kvnode.cli.cluster.local import LocalCluster
+from kvproto import kv_pb2
 from tests.support import upgrade_client
 from tests.support.nodes import PATIENT, Nodes, finished, until
 from tests.support.releases import RELEASES, TODAY, Tree, unpack
@@ -383,3 +385,32 @@ def test_an_upgraded_node_does_not_let_0_2_0_nodes_crash_on_a_large_collection(l
     db.wait_converged(timeout=60)
     assert_no_node_crashed(nodes)
     assert dict(db.collection("large").range(r=3)) == entries
+
+
+@pytest.mark.slow
+def test_cursors_work_on_every_node_before_during_and_after_an_upgrade(released: Released) -> None:
+    nodes = released("0.2.0")
+    keys = [b"k%d" % number for number in range(12)]
+    with nodes.client(timeout=20) as db:
+        db.put_many(dict.fromkeys(keys, b"v"))
+    found: list[bytes] = []
+    request = kv_pb2.ListRequest(limit=1)
+
+    def list_one_page_on_each_node() -> None:
+        for address in nodes.seeds.split(","):
+            with grpc.insecure_channel(address) as channel:
+                data = channel.unary_unary("/kvnode.v1.KV/List")(request.SerializeToString(), 20)
+            page = kv_pb2.ListResponse.FromString(data)
+            found.extend(entry.key for entry in page.entries)
+            request.cursor = page.next
+            if not page.next:
+                return
+
+    for name in nodes.ids:
+        list_one_page_on_each_node()
+        upgrade(nodes, name)
+    list_one_page_on_each_node()
+    assert b"default" not in request.cursor
+    while request.cursor:
+        list_one_page_on_each_node()
+    assert sorted(found) == sorted(keys)

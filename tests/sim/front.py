@@ -189,7 +189,7 @@ class Front:
             then(None)
             return
         check_page(self._world, self.node, asked, page, began_us)
-        then(encode_page(asked, page).SerializeToString())
+        then(encode_page(self._validator, asked, page).SerializeToString())
 
     def end_streams(self) -> None:
         """End every stream: its client asks elsewhere."""

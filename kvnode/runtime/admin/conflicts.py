@@ -4,6 +4,9 @@ and putting the latter back, out of a backup.
     page token   empty: from the start | 'o' and a storage key: open ones behind it
                  's' and an entry's name: settled ones behind it, in the order of their times
 
+Tokens are encrypted (kvnode.runtime.clients.cursors), because a page can end at a key of another
+keyspace. The plaintext tokens of earlier versions are accepted too.
+
 Laws: a page looks at a bounded number of records, and at `explain_bytes` of values unless its first
 record has more; `next` is the last that it looked at; an entry whose version still lives is listed
 as open alone (a crash came between the log and the prune).
@@ -21,7 +24,14 @@ import grpc
 
 from kvnode.core.batch import Family, is_end
 from kvnode.core.bounds import WRITE_ID_BYTES
-from kvnode.core.keys import StorageKey, decode_key, keyspace_of, partition_of_key
+from kvnode.core.keys import (
+    StorageKey,
+    decode_key,
+    has_head,
+    head_of,
+    keyspace_of,
+    partition_of_key,
+)
 from kvnode.core.messages import ConflictsRestored, ErrorCode, Event, SiblingReport
 from kvnode.core.node import Node
 from kvnode.core.quorum.explain import sibling_reports
@@ -39,7 +49,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, seal
 from kvnode.core.versions.resolve import decide, is_conflict
 from kvnode.runtime.admin.convergence import Figure
-from kvnode.runtime.clients.codec import encode_sibling
+from kvnode.runtime.clients.codec import STATUSES, encode_sibling
+from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
 from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import Refused, Validator, name_node
 from kvnode.runtime.clock import wall_ms
@@ -54,6 +65,10 @@ _PAGE_MAX = 1_000
 _ENTRIES_MAX = 64
 """Of the log, looked at for one page: each may hold a value."""
 _OPEN, _SETTLED = b"o", b"s"
+_FAMILIES = {_OPEN: Family.CONFLICTS, _SETTLED: Family.CONFLICT_LOG}
+_KEY_AT = {_OPEN: 0, _SETTLED: 8}
+"""Where the storage key begins in a name: the name of a log entry begins with its time."""
+_PURPOSE = b"conflicts"
 _STATES = ("", "open", "settled")
 _INVALID = grpc.StatusCode.INVALID_ARGUMENT
 _RULE_MAX = 1_000
@@ -78,14 +93,58 @@ class Conflicts:
     async def answer(self, data: bytes, context: Context) -> bytes:
         """Serve ListConflicts."""
         request = await parsed(kv_pb2.ListConflictsRequest, data, context)
-        if request.state not in _STATES or request.after[:1] not in (b"", _OPEN, _SETTLED):
+        if request.state not in _STATES or request.after[:1] not in (b"", SEALED, *_FAMILIES):
             text = 'state must be "open", "settled" or empty, after the `next` of a page'
             await context.abort(_INVALID, text)
         try:
             require(Role.READ, request.keyspace)
+            if request.after.startswith(SEALED):
+                request.after = self._validator.cursors.open(request.after, purpose=_PURPOSE)
+            elif request.after:
+                request.after = await self._skip_other_keyspaces(request)
         except Refused as refused:
-            await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(refused))
-        return self.page(request).SerializeToString()
+            await context.abort(STATUSES[refused.code], str(refused))
+        response = self.page(request)
+        if response.next:
+            response.next = self._sealed(request, response.next)
+        return response.SerializeToString()
+
+    def _sealed(self, request: kv_pb2.ListConflictsRequest, token: bytes) -> bytes:
+        """Return a page token encrypted, with a length that depends on no other keyspace."""
+        head = self._head(request)
+        head_at = 1 + _KEY_AT[token[:1]] + TOKEN_BYTES
+        if len(token) > 1:
+            token = next_in_range(token, head, head_at=head_at)
+        return self._validator.cursors.seal(token, purpose=_PURPOSE, min_bytes=head_at + len(head))
+
+    async def _skip_other_keyspaces(self, request: kv_pb2.ListConflictsRequest) -> bytes:
+        """Return a plaintext token, advanced to just before the next conflict that it asks for.
+
+        Anyone can forge such a token. If the page began exactly there, the number of pages would
+        show how the token compares with the keys of other keyspaces.
+
+        Raises:
+            Refused: The token does not belong to the requested state.
+        """
+        kind, after, head = request.after[:1], request.after[1:], self._head(request)
+        if kind == _OPEN and request.state == "settled":
+            raise Refused(NO_CURSOR)
+        while True:
+            page = self._engine.scan(_FAMILIES[kind], after + b"\x00", None, _ENTRIES_MAX)
+            for name, _ in page:
+                if has_head(name[_KEY_AT[kind] :], head):
+                    return kind + after
+                after = name
+            if is_end(page, _ENTRIES_MAX):
+                return kind + after
+            await asyncio.sleep(0)
+
+    def _head(self, request: kv_pb2.ListConflictsRequest) -> bytes:
+        """Return the bytes that follow the token in every storage key that a request asks for."""
+        if not request.keyspace:
+            return b""
+        keyspace = self._node.topology.keyspace(request.keyspace)
+        return b"\xff" if keyspace is None else head_of(keyspace.stored)
 
     async def restore(self, data: bytes, context: Context) -> bytes:
         """Serve RestoreConflicts."""
@@ -95,16 +154,15 @@ class Conflicts:
                 require(Role.WRITE, keyspace or DEFAULT_KEYSPACE)
             entries = [entry for each in request.conflicts for entry in self._entries_of(each)]
         except Refused as refused:
-            is_denied = refused.code in (ErrorCode.PERMISSION_DENIED, ErrorCode.UNAUTHENTICATED)
-            code = grpc.StatusCode.PERMISSION_DENIED if is_denied else _INVALID
-            await context.abort(code, str(refused))
+            is_unknown = refused.code is ErrorCode.UNKNOWN_KEYSPACE
+            await context.abort(_INVALID if is_unknown else STATUSES[refused.code], str(refused))
         if not await self._keep(entries):
             text = "the disk is full, or the conflict log is: raise conflict_log_bytes"
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
         return kv_pb2.RestoreConflictsResponse().SerializeToString()
 
     def page(self, request: kv_pb2.ListConflictsRequest) -> kv_pb2.ListConflictsResponse:
-        """Return one page."""
+        """Return one page. The page tokens of the request and the response are plaintext."""
         kind, after = request.after[:1], request.after[1:]
         start = after + b"\x00" if after else b""
         if kind == _SETTLED or request.state == "settled":

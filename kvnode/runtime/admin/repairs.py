@@ -16,13 +16,15 @@ import grpc
 from kvnode.core.antientropy.reaping import Obstacle
 from kvnode.core.antientropy.repair import Part, PartState, Repair
 from kvnode.core.batch import Family
-from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.messages import ErrorCode
+from kvnode.core.keys import Partition, StorageKey, is_part
 from kvnode.core.node import Node
+from kvnode.core.ring.users.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Figure
+from kvnode.runtime.clients.codec import STATUSES
+from kvnode.runtime.clients.rights.permits import require
 from kvnode.runtime.clients.validation import Refused, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
@@ -148,10 +150,10 @@ class RepairCalls:
             asked = self._validator.get(
                 0, kv_pb2.GetRequest(keyspace=request.keyspace, key=request.key), 0
             )
+            if is_part(asked.key):
+                require(Role.READ, asked.keyspace.name)
         except Refused as refused:
-            is_unknown = refused.code is ErrorCode.UNKNOWN_KEYSPACE
-            code = grpc.StatusCode.NOT_FOUND if is_unknown else grpc.StatusCode.INVALID_ARGUMENT
-            await context.abort(code, str(refused))
+            await context.abort(STATUSES[refused.code], str(refused))
             raise
         owners = self._node.stand_in.owners_of(asked.key)
         answer = kv_pb2.WhyNotReapedResponse(node=self._id, owner=self._node.number in owners)

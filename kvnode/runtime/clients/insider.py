@@ -55,7 +55,7 @@ class Insider:
     async def remove_expiry(self, keyspace: str, key: bytes) -> None:
         """Touch a key so that its value never expires. Raises: NotDone."""
         request = kv_pb2.PutRequest(keyspace=keyspace, key=key, ttl_ms=NEVER)
-        await self._write(request, is_touch=True)
+        await self._write(request, flags=kv_pb2.PUT_TOUCH)
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
         """Set a key. Raises: NotDone."""
@@ -75,7 +75,7 @@ class Insider:
         return result
 
     async def _write(
-        self, request: kv_pb2.PutRequest | kv_pb2.DeleteRequest, *, is_touch: bool = False
+        self, request: kv_pb2.PutRequest | kv_pb2.DeleteRequest, *, flags: int = 0
     ) -> None:
         now_ms = wall_ms()
         try:
@@ -86,10 +86,10 @@ class Insider:
                 write_id=os.urandom(16),
                 timestamp=self._clock.tick(now_ms),
                 begun_ms=now_ms,
+                flags=flags,
             )
         except Refused as exc:
             raise NotDone(str(exc)) from exc
-        put = put._replace(is_touch=is_touch)
         await self._run(ClientOps(SessionId(0), (), (put,)), request.ByteSize())
 
     async def _run(self, ops: ClientOps, size: int) -> Result:

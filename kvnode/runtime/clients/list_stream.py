@@ -119,4 +119,4 @@ class ListStreams:
         if isinstance(result, Failure):
             failure = encode_failure(result, self._validator)
             return kv_pb2.ListResponse(failure=failure), result.code
-        return await encode_in_steps(request, result), 0
+        return await encode_in_steps(self._validator, request, result), 0

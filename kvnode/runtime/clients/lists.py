@@ -1,10 +1,13 @@
 """Pages of listings, for clients: what a ListRequest means, and what its answer says; and what a
 RestoreRequest brings back of them.
 
-    cursor   u8 format 1 | u64 the keyspace's life | the place: see kvnode.core.spans.messages
+    position   u64 the keyspace's life | the place: see kvnode.core.spans.messages
+    cursor     the position, encrypted (kvnode.runtime.clients.cursors)
+               or u8 format 1 | the position, as version 0.2.0 writes and reads it
 
 A cursor names a place in the order of tokens, and no node: any node goes on from it, after any
 restart and change of the topology. One of another listing is refused, as far as that shows.
+A cursor only narrows the range that the request names, so a forged one gives access to nothing.
 
 Tests: tests/unit/runtime/clients/test_lists.py. Source: docs/other-languages.md.
 """
@@ -16,22 +19,25 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import assert_never
 
-from kvnode.core.bounds import PAGE_KEYS
+from kvnode.core.bounds import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.spans.messages import ClientList, ClientLists, Listed, ListResult, Span, What
 from kvnode.core.spans.naming import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
+from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
 from kvnode.runtime.clients.validation import Refused, Validator
 from kvproto import kv_pb2
 from kvproto.expiry import requested_expiry
 
 _STEP = 256
 """Rows that are encoded at a time: a millisecond at most."""
-_FORMAT = 1
-_HEAD = struct.Struct(">BQ")
-_TOKEN_BYTES = 8
+_PLAINTEXT = b"\x01"
+_PURPOSE = b"keys"
+_LIFE = struct.Struct(">Q")
+_PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
+"""More than any storage key has: escaping at most doubles a key."""
 _WHATS = tuple(What)
 
 
@@ -82,37 +88,58 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
             raise Refused("with_entries needs LIST_COLLECTIONS and no collection")
         what = What.ITEMS
     if request.cursor:
-        span = _behind(get.keyspace, request.cursor, span)
+        span = _behind(validator, get.keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
     return ClientList(
         1, get.keyspace, span, what, get.r, limit, get.deadline_us, is_bare=request.bare
     )
 
 
-def encode_page(request: ClientList, result: ListResult) -> kv_pb2.ListResponse:
+def encode_page(
+    validator: Validator, request: ClientList, result: ListResult
+) -> kv_pb2.ListResponse:
     """Return the answer with a page."""
-    response, rows = _begun(request, result)
+    response, rows = _begun(validator, request, result)
     _tell(response, request, rows)
     return response
 
 
-async def encode_in_steps(request: ClientList, result: ListResult) -> kv_pb2.ListResponse:
+async def encode_in_steps(
+    validator: Validator, request: ClientList, result: ListResult
+) -> kv_pb2.ListResponse:
     """Return the same, and let others have their turns meanwhile: all at once takes some ms."""
-    response, rows = _begun(request, result)
+    response, rows = _begun(validator, request, result)
     for at in range(0, len(rows), _STEP):
         _tell(response, request, rows[at : at + _STEP])
         await asyncio.sleep(0)
     return response
 
 
-def _begun(request: ClientList, result: ListResult) -> tuple[kv_pb2.ListResponse, Sequence[Listed]]:
+def _begun(
+    validator: Validator, request: ClientList, result: ListResult
+) -> tuple[kv_pb2.ListResponse, Sequence[Listed]]:
     """Return an answer without its rows, and these."""
     if request.what is What.COLLECTIONS:
         result = _of_collections(result)
     response = kv_pb2.ListResponse(count=result.total)
     if result.place:
-        response.next = _HEAD.pack(_FORMAT, request.keyspace.life) + result.place
+        response.next = _cursor(validator, request, result.place)
     return response, result.listed
+
+
+def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
+    """Return the cursor from which a listing continues at `place`."""
+    position = _LIFE.pack(request.keyspace.life) + _within(request.span, place)
+    if not validator.peers_open_cursors():
+        return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
+    least = _LIFE.size + TOKEN_BYTES + len(request.span.head)
+    return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)
+
+
+def _within(span: Span, place: bytes) -> bytes:
+    """Return an equivalent place that names no key outside the span."""
+    # The scan of one collection, which is the only span with an end, meets no other keys.
+    return place if span.end else next_in_range(place, span.head)
 
 
 def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Listed]) -> None:
@@ -209,16 +236,22 @@ def _of_collections(result: ListResult) -> ListResult:
     return ListResult(result.id, tuple(firsts.values()), len(firsts), place)
 
 
-def _behind(keyspace: Keyspace, cursor: bytes, span: Span) -> Span:
+def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: Span) -> Span:
     """Return what is left of a span. Raises: Refused."""
-    place = cursor[_HEAD.size :]
-    if len(place) < _TOKEN_BYTES or cursor[0] != _FORMAT:
-        raise Refused("this is no cursor of a listing")
-    if _HEAD.unpack_from(cursor)[1] != keyspace.life:
+    if cursor.startswith(SEALED):
+        position = validator.cursors.open(cursor, purpose=_PURPOSE)
+    else:
+        position = cursor[len(_PLAINTEXT) :] if cursor.startswith(_PLAINTEXT) else b""
+    place = position[_LIFE.size :]
+    if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
+        raise Refused(NO_CURSOR)
+    if _LIFE.unpack_from(position)[0] != keyspace.life:
         text = f"keyspace {keyspace.name!r} was dropped since this listing began: begin anew"
         raise Refused(text)
     if place < span.start or (span.end and place > span.end):
         raise Refused("the cursor is of another listing")
+    # Otherwise a caller could compare a place of its choice with the keys of other users.
+    place = _within(span, place)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)
 
 

@@ -159,7 +159,7 @@ class Leftovers:
                 if is_card_key(seen.key):
                     await self._look_at(seen)
                 else:
-                    await self._adopt(seen)
+                    await adopt(self._store, seen.keyspace, seen.key)
             except NotDone as exc:
                 log.debug("leftovers_wait why=%s", exc)  # for the next pass
             except Exception as exc:
@@ -197,28 +197,37 @@ class Leftovers:
         await self._store.delete(seen.keyspace, seen.key)
         log.info("leftovers_removed parts=%d", card.count)
 
-    async def _adopt(self, seen: _Seen) -> None:
-        """Make a card for a manifest that has none, and remove the expiry of its parts."""
-        for manifest in _manifests(await self._store.get(seen.keyspace, seen.key)):
-            name = manifest.card(seen.key)
-            first = next(manifest.keys(seen.key), None)
-            if await self._store.get(seen.keyspace, name):
-                await self._keep_parts(seen, manifest, last=name)
-            elif first is not None and await self._store.get(seen.keyspace, first):
-                await self._keep_parts(seen, manifest, last=first)
-                card = Card(count=manifest.count, key=seen.key)
-                await self._store.put(seen.keyspace, name, card.encoded())
 
-    async def _keep_parts(self, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
-        """Remove the expiry of all parts if the key `last` has one.
+async def adopt(store: Store, keyspace: str, key: bytes, *, is_card_enough: bool = False) -> None:
+    """Make a card for a manifest that has none, and remove the expiry of its parts.
 
-        That key is changed after all others, so that an interrupted attempt is repeated.
-        """
-        if await self._store.expires(seen.keyspace, last):
-            for part in manifest.keys(seen.key):
-                if part != last:
-                    await self._store.remove_expiry(seen.keyspace, part)
-            await self._store.remove_expiry(seen.keyspace, last)
+    With `is_card_enough`, parts that already have a card are left as they are.
+
+    Raises:
+        NotDone: A read or a write failed.
+    """
+    seen = _Seen(keyspace, key)
+    for manifest in _manifests(await store.get(keyspace, key)):
+        name = manifest.card(key)
+        first = next(manifest.keys(key), None)
+        if await store.get(keyspace, name):
+            if not is_card_enough:
+                await _keep_parts(store, seen, manifest, last=name)
+        elif first is not None and await store.get(keyspace, first):
+            await _keep_parts(store, seen, manifest, last=first)
+            await store.put(keyspace, name, Card(count=manifest.count, key=key).encoded())
+
+
+async def _keep_parts(store: Store, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
+    """Remove the expiry of all parts if the key `last` has one.
+
+    That key is changed after all others, so that an interrupted attempt is repeated.
+    """
+    if await store.expires(seen.keyspace, last):
+        for part in manifest.keys(seen.key):
+            if part != last:
+                await store.remove_expiry(seen.keyspace, part)
+        await store.remove_expiry(seen.keyspace, last)
 
 
 def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 import grpc
@@ -31,10 +32,12 @@ from kvnode.core.node import Node
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.busy_keys import BusyKeys
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all, serialized
+from kvnode.runtime.clients.insider import Insider
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStreams
 from kvnode.runtime.clients.lists import Listings
 from kvnode.runtime.clients.pairs import Pairs
+from kvnode.runtime.clients.part_guard import PartGuard
 from kvnode.runtime.clients.pipeline import ClientStream, payload, shortened
 from kvnode.runtime.clients.unary import Context, UnaryCall, UnaryCalls, parse
 from kvnode.runtime.clients.validation import Refused, Validator
@@ -93,7 +96,11 @@ class ClientService:
         """Of answers that are not read yet."""
         self._beat: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        self.gate = AdmissionGate(limits, submit=pump.submit, refuse=self._push, now_us=now_us)
+        insider = Insider(self, validator, node.clock)
+        self._parts = PartGuard(insider, answer=self._push, fail=pump.fail)
+        self.gate = AdmissionGate(
+            limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
+        )
         self.latencies, self.busy_keys = Latencies(pump.tracing), BusyKeys()
         self.listings = Listings(pump.submit)
         self._unary = UnaryCalls(self, validator, limits, node.clock, self.listings, self.latencies)
@@ -140,7 +147,7 @@ class ClientService:
 
     def answer(self, session: SessionId, results: list[Result]) -> None:
         """Send the core's results to a client; if it is gone they are dropped."""
-        self._push(session, results)
+        self._parts.deliver(session, results)
         self.gate.on_answered(session, results)
 
     def _push(self, session: SessionId, results: list[Result]) -> None:
@@ -282,7 +289,7 @@ class ClientService:
         elif gets or puts:
             stream.hold(size)
             ops = ClientOps(stream.session, gets, puts)
-            self.gate.enter(stream.session, ops, size=size)
+            self._parts.admit(ops, partial(self.gate.enter, stream.session, size=size))
         if failures:
             stream.push(list(failures))
         if stream.owed:
@@ -322,6 +329,7 @@ class ClientService:
         """A stream has ended."""
         del self._sessions[stream.session]
         stream.forget()
+        self._parts.forget(stream.session)
         self.gate.leave(stream.session)
         self._pairs.leave(stream)
 
@@ -372,16 +380,20 @@ class ClientService:
             ids = (get.id for get in ops.gets), (put.id for put in ops.puts)
             call.push(refuse_all(*ids, ErrorCode.OVERLOADED, self._crowded, OVERLOADED_RETRY_MS))
             return ops.session
+        self._parts.admit(ops, partial(self._enter_unary, share, size))
+        return ops.session
+
+    def _enter_unary(self, share: object, size: int, ops: ClientOps) -> None:
         self.gate.enter(share, ops, size=size)
         if self.gate.waiting:
             self._keep_beating()
-        return ops.session
 
     def forget(self, session: SessionId) -> None:
         """A unary call has ended."""
         call = self._sessions.pop(session)
         assert isinstance(call, UnaryCall)
         self._asked.give_back(call.size)
+        self._parts.forget(session)
 
     def kept(self, result: Result, context: Context) -> Result:
         """Return what to answer a unary call; its bytes count until the caller has read them."""

@@ -199,7 +199,7 @@ class UnaryCalls:
         result = await self._latencies.tracing.step("list", trace, self._listings.page(asked))
         if isinstance(result, Failure):
             raise Failed(result)
-        page = (await encode_in_steps(asked, result)).SerializeToString()
+        page = (await encode_in_steps(self._validator, asked, result)).SerializeToString()
         # Until it is read it takes the room that a value of its size would.
         kept = self._host.kept(GetResult(1, page, b"", 0, 0, None), context)
         if isinstance(kept, Failure):
@@ -234,12 +234,13 @@ class UnaryCalls:
                 raise Refused(f"by must be at most {TOTAL_MAX:,} either way, got {by:,}")
             timeout_ms = _timeout_ms(context, self._limits)
             put = self._validator.put(
-                1, request, timeout_ms, write_id=_UNNAMED, timestamp=now_ms << 16, begun_ms=now_ms
-            )
+                1, request, timeout_ms, write_id=_UNNAMED, timestamp=now_ms << 16, begun_ms=now_ms,
+                flags=kv_pb2.PUT_INCREMENT,
+            )  # fmt: skip
         except Refused as exc:
             raise refused(exc, Outcome.NOT_APPLIED) from exc
         share, trace = ("unary", context.peer()), trace_of(context.invocation_metadata())
-        result = await self._increments.add(put._replace(is_increment=True), by, share, trace)
+        result = await self._increments.add(put, by, share, trace)
         if isinstance(result, Failure):
             raise Failed(result)
         assert isinstance(result, PutResult)
@@ -269,7 +270,7 @@ class UnaryCalls:
         request = kv_pb2.PutRequest(
             keyspace=asked.keyspace, key=asked.key, entry=entry, ttl_ms=asked.ttl_ms, w=asked.w
         )
-        result, _ = await self._written(request, context, is_touch=True)
+        result, _ = await self._written(request, context, flags=kv_pb2.PUT_TOUCH)
         acked = [name_node(self._validator, node) for node in result.acked]
         is_found = result.number != b"0"
         return kv_pb2.TouchResponse(found=is_found, acked_by=acked).SerializeToString()
@@ -303,7 +304,7 @@ class UnaryCalls:
         request: kv_pb2.PutRequest | kv_pb2.DeleteRequest,
         context: Context,
         *,
-        is_touch: bool = False,
+        flags: int = 0,
     ) -> tuple[PutResult, int]:
         """Write for a caller that may not know of stamps: here this node is the client. Return the
         result, and the stamp.
@@ -326,11 +327,11 @@ class UnaryCalls:
             timeout_ms = _timeout_ms(context, self._limits)
             try:
                 put = self._validator.put(
-                    1, request, timeout_ms, write_id=write_id, timestamp=stamp, begun_ms=begun_ms
-                )
+                    1, request, timeout_ms, write_id=write_id, timestamp=stamp, begun_ms=begun_ms,
+                    flags=flags,
+                )  # fmt: skip
             except Refused as exc:
                 raise refused(exc, outcome) from exc
-            put = put._replace(is_touch=is_touch)
             result = await self._run(ClientOps(SessionId(0), (), (put,)), outcome, context, size)
             if isinstance(result, Failure):
                 if outcome is Outcome.UNCERTAIN:

@@ -36,6 +36,7 @@ from kvnode.core.versions.context import ForgedContext, open_context, open_water
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of
 from kvnode.runtime.clients.columns import Refused as Refused
+from kvnode.runtime.clients.cursors import CursorCipher
 from kvproto import kv_pb2, peer_pb2
 from kvproto.expiry import NEVER, requested_expiry
 from kvproto.parts import is_part_key
@@ -73,7 +74,11 @@ class Validator:
         *,
         cluster_key: bytes,
         now_us: Callable[[], Instant],
+        peers_open_cursors: Callable[[], bool] = lambda: True,
     ) -> None:
+        """`peers_open_cursors` returns whether all other nodes accept encrypted cursors."""
+        self.cursors = CursorCipher(cluster_key)
+        self.peers_open_cursors = peers_open_cursors
         self._topology = topology
         self._limits = limits
         self._key = cluster_key
@@ -183,14 +188,16 @@ class Validator:
         write_id: bytes,
         timestamp: int,
         begun_ms: int,
+        flags: int = 0,
     ) -> ClientPut:
-        """Return the write of a unary call. Its ttl counts from `begun_ms`. Raises: Refused."""
+        """Return the write of a unary call. Its ttl counts from `begun_ms`, and `flags` makes it
+        an increment or a touch. Raises: Refused."""
         is_put = isinstance(request, kv_pb2.PutRequest)
         ttl_ms = 0
         if isinstance(request, kv_pb2.PutRequest):
             ttl_ms = request.ttl_ms or 1_000 * (self._keyspace(request.keyspace).ttl_s or 0)
-        key, collection, flags = _called(request)
-        flags |= 0 if is_put else kv_pb2.PUT_DELETE
+        key, collection, entry_flag = _called(request)
+        flags |= entry_flag | (0 if is_put else kv_pb2.PUT_DELETE)
         return self._put(
             op_id, self._keyspace(request.keyspace), key, collection,
             request.value if isinstance(request, kv_pb2.PutRequest) else b"", request.context,

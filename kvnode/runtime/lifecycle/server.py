@@ -115,7 +115,11 @@ class Server:
         self._site = site
         self.readiness = site.readiness
         self._validator = (Validator if site.gate is None else Judge)(
-            lambda: node.topology, limits, cluster_key=birth.key, now_us=now_us
+            lambda: node.topology,
+            limits,
+            cluster_key=birth.key,
+            now_us=now_us,
+            peers_open_cursors=identity.peers_open_cursors,
         )
 
     @classmethod

@@ -85,6 +85,8 @@ class Identity(Following):
         self._unwritten: deque[WriteBatch] = deque()
         """Waits for room: one for each life that began meanwhile."""
         self._start_before: bytes | None = None
+        self._opens_cursors: dict[int, bool] = {}
+        """By member number, from the latest hello of each peer."""
 
     def begin_life(self) -> None:
         """Load what is known of starts, and make this one durable before anything is issued."""
@@ -109,6 +111,11 @@ class Identity(Following):
         if member is not None:
             self._node.agreement.on_able(member.number, is_able=hello.votes)
             self._node.coordinator.on_able_to_count(member.number, is_able=hello.counts)
+            self._opens_cursors[member.number] = hello.opens_cursors
+
+    def peers_open_cursors(self) -> bool:
+        """Return whether no member is known to run a version without encrypted cursors."""
+        return all(self._opens_cursors.get(each.number, True) for each in self.topology.members)
 
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return what this node says first to `to`."""
@@ -126,6 +133,7 @@ class Identity(Following):
             owners=digest_of_owners(self.topology),
             votes=True,
             counts=True,
+            opens_cursors=True,
         )
 
     def is_news_to(self, frame: peer_pb2.PeerFrame) -> bool:

@@ -12,10 +12,6 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-_PARTS: Final = b"\0kvnode.part\0"
-"""How the keys of parts of large values begin (kvproto.parts), which nobody can guess: whoever may
-read anything in a keyspace may have what its values consist of."""
-
 
 class Role(StrEnum):
     """What somebody may do. The names are part of the wire."""
@@ -40,7 +36,7 @@ class Right(NamedTuple):
         return (
             self.role in (role, Role.ADMIN)
             and self.keyspace in ("", keyspace)
-            and prefix.startswith((self.prefix, _PARTS))
+            and prefix.startswith(self.prefix)
         )
 
 
@@ -58,6 +54,12 @@ class User:
     def may(self, role: Role, keyspace: str = "", prefix: bytes = b"") -> bool:
         """Say whether the user may do this with every key that begins so."""
         return any(right.covers(role, keyspace, prefix) for right in self.rights)
+
+    def may_somewhere(self, role: Role, keyspace: str = "") -> bool:
+        """Return whether the user has the role for any key of a keyspace, or of any keyspace."""
+        return any(
+            right.covers(role, keyspace or right.keyspace, right.prefix) for right in self.rights
+        )
 
 
 ADMINISTRATOR: Final = User(name="admin", rights=(Right(Role.ADMIN),))

@@ -3,6 +3,9 @@
 Laws: nothing begins that its caller may not do; who is no user any more is told so, and hung up on,
 to say anew who they are. Tests: tests/unit/runtime/clients/test_permits.py,
 tests/cluster/test_users.py. Source: docs/security.md.
+
+An operation on a part of a large value passes here if the user has the role for any key of the
+keyspace. kvnode.runtime.clients.part_guard completes the check before the operation begins.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from kvnode.core.keys import decode_key
+from kvnode.core.keys import decode_key, is_part
 from kvnode.core.messages import (
     ClientDigest,
     ClientGet,
@@ -69,7 +72,7 @@ class Judge(Validator):
             return asks, answers
         user, allowed = visitor.find(), []
         for ask in asks:
-            _, key, _ = decode_key(ask.key)
+            key = b"" if is_part(ask.key) else decode_key(ask.key).partition_part
             if user is not None and user.may(Role.READ, ask.keyspace.name, key):
                 allowed.append(ask)
             else:
@@ -96,11 +99,13 @@ class Judge(Validator):
         write_id: bytes,
         timestamp: int,
         begun_ms: int,
+        flags: int = 0,
     ) -> ClientPut:
         """Return the write of a unary call. Raises: Refused."""
         put = super().put(
-            op_id, request, timeout_ms, write_id=write_id, timestamp=timestamp, begun_ms=begun_ms
-        )
+            op_id, request, timeout_ms, write_id=write_id, timestamp=timestamp, begun_ms=begun_ms,
+            flags=flags,
+        )  # fmt: skip
         return _required(put)
 
 
@@ -146,14 +151,28 @@ def _refusal(user: User | None, op: ClientGet | ClientPut) -> Refused | None:
     """Return why an operation is not for its caller; None: it is."""
     if user is None:
         return Refused(GONE, ErrorCode.UNAUTHENTICATED)
-    _, key, _ = decode_key(op.key)
+    keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
     roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
     if isinstance(op, ClientPut) and op.is_increment:
         roles.append(Role.READ)  # its answer tells the number
     for role in roles:
-        if not user.may(role, op.keyspace.name, key):
-            return denied(user, role, op.keyspace.name)
+        if not is_part(op.key):
+            is_allowed = user.may(role, keyspace, key)
+        elif len(roles) > 1:
+            is_allowed = user.may(role, keyspace)  # No large value is made by increments.
+        else:
+            is_allowed = user.may_somewhere(role, keyspace)
+        if not is_allowed:
+            return denied(user, role, keyspace)
     return None
+
+
+def limited_user() -> User | None:
+    """Return the calling user, unless the caller may read and write everything."""
+    visitor = HERE.get()
+    if visitor.is_free or (user := visitor.find()) is None:
+        return None  # A node, or a removed user whose operations have already been refused.
+    return None if user.may(Role.READ) and user.may(Role.WRITE) else user
 
 
 def list_for_caller(
@@ -161,7 +180,7 @@ def list_for_caller(
 ) -> ClientList:
     """Return what a request asks of the core, if its caller may read all that it could tell.
     Raises: Refused."""
-    whole = request.what == kv_pb2.LIST_RECORDS or request.prefix.startswith(b"\0")
+    whole = request.what == kv_pb2.LIST_RECORDS  # No other listing includes parts.
     prefix = request.collection or (b"" if whole else request.prefix)
     require(Role.READ, request.keyspace or DEFAULT_KEYSPACE, prefix)
     judged = HERE.set(ANYBODY)

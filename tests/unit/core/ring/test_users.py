@@ -46,9 +46,13 @@ def test_who_administers_a_place_may_read_and_write_there():
     assert not ada.may(ADMIN)
 
 
-def test_parts_of_large_values_are_open_to_readers_of_some_keys():
-    assert user(Right(READ, "carts", b"cart:")).may(READ, "carts", b"\0kvnode.part\0" + bytes(36))
-    assert not user(Right(READ, "carts", b"cart:")).may(READ, "orders", b"\0kvnode.part\0")
+def test_a_prefix_right_does_not_cover_parts_by_their_own_keys():
+    reader = user(Right(READ, "carts", b"cart:"))
+    assert not reader.may(READ, "carts", b"\0kvnode.part\0" + bytes(36))
+    assert reader.may_somewhere(READ, "carts")
+    assert reader.may_somewhere(READ)
+    assert not reader.may_somewhere(READ, "orders")
+    assert not reader.may_somewhere(Role.WRITE, "carts")
 
 
 def test_users_come_change_and_go():

@@ -27,7 +27,7 @@ def asked(**fields: Any) -> ClientList:
 
 
 def cursor(request: ClientList, place: bytes) -> bytes:
-    return encode_page(request, ListResult(1, (), 0, place)).next
+    return encode_page(validator(), request, ListResult(1, (), 0, place)).next
 
 
 def test_what_is_not_named_is_as_of_a_get_and_a_page_is_bounded() -> None:
@@ -45,14 +45,14 @@ def test_a_cursor_says_where_the_next_page_begins() -> None:
     place = encode_key("default", b"room", b"entry")
     next_page = asked(collection=b"room", reverse=True, cursor=cursor(down, place))
     assert next_page.span == down.span._replace(end=place)
-    assert not encode_page(request, ListResult(1, (), 0, b"")).next
+    assert not encode_page(validator(), request, ListResult(1, (), 0, b"")).next
 
 
 def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
     made, _, again = lives_of_carts()
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
     old = kv_pb2.ListRequest(keyspace="carts", cursor=cursor(page, b"12345678"))
-    assert list_of(validator(made), old, 1_000).span.start == b"12345678"
+    assert list_of(validator(made), old, 1_000).span.start.startswith(b"12345678")
     with pytest.raises(Refused, match="dropped since this listing began"):
         list_of(validator(again), old, 1_000)
 
@@ -78,7 +78,7 @@ def test_bad_input_is_refused_by_name(bad: dict[str, Any], why: str) -> None:
 def test_entries_are_told_by_their_own_names() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     rows = (Listed(key, b"v", b"c", 3, 4, 1), Listed(entry))
-    told = encode_page(asked(what=What.ITEMS), ListResult(1, rows, 2, b""))
+    told = encode_page(validator(), asked(what=What.ITEMS), ListResult(1, rows, 2, b""))
     assert [each.key for each in told.entries] == [b"k", b"entry"]
     first = told.entries[0]
     assert (first.value, first.context, first.timestamp, first.expires_ms) == (b"v", b"c", 3, 4)
@@ -95,21 +95,21 @@ def test_collections_are_told_once_each_and_a_page_ends_behind_the_last() -> Non
     ]
     rows = tuple(map(Listed, keys))
 
-    told = encode_page(request, ListResult(1, rows, 4, keys[-1] + b"\x00"))
+    told = encode_page(validator(), request, ListResult(1, rows, 4, keys[-1] + b"\x00"))
 
     assert [each.key for each in told.entries] == [b"room", b"hall"]
     assert told.count == 2
     start = asked(what=What.COLLECTIONS, cursor=told.next).span.start
     assert start == encode_key("default", b"hall")[:-1] + b"\x02"
-    assert not encode_page(request, ListResult(1, rows, 4, b"")).next
-    assert encode_page(request, ListResult(1, rows[:1], 1, keys[0])).next
+    assert not encode_page(validator(), request, ListResult(1, rows, 4, b"")).next
+    assert encode_page(validator(), request, ListResult(1, rows[:1], 1, keys[0])).next
 
 
 def test_what_records_tell_is_written_as_it_was() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     several = record(version("a1", ms=1, key=key), version("b1", ms=2, key=key))
     rows = Listed(key, encode(key, several)), Listed(entry, encode(entry, record(tombstone("a1"))))
-    told = encode_page(asked(what=What.RECORDS), ListResult(1, rows, 2, b""))
+    told = encode_page(validator(), asked(what=What.RECORDS), ListResult(1, rows, 2, b""))
     request = kv_pb2.RestoreRequest(keyspace="siblings", entries=told.entries)
 
     writes, expired = writes_of(validator(), request, 1_000, now_ms=WALL_MS)
@@ -188,7 +188,7 @@ def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:
     request = asked(what=kv_pb2.LIST_COLLECTIONS, with_entries=True)
     assert (request.what, request.span.is_entries_only) == (What.ITEMS, True)
     row = Listed(encode_key("default", b"ro\x00om", b"entry"), b"value")
-    [entry] = encode_page(request, ListResult(1, (row,), 1, b"")).entries
+    [entry] = encode_page(validator(), request, ListResult(1, (row,), 1, b"")).entries
     assert (entry.collection, entry.key, entry.value) == (b"ro\x00om", b"entry", b"value")
     for fields in ({}, {"what": kv_pb2.LIST_COLLECTIONS, "collection": b"room"}):
         with pytest.raises(Refused, match="with_entries"):

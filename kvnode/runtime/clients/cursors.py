@@ -1,0 +1,92 @@
+"""Cursors of listings, which must not reveal where a scan stopped.
+
+A scan passes the keys of all keyspaces, so it can stop at a key that its caller may not read. Two
+things keep that key secret. `next_in_range` replaces it by a position that contains only its token,
+so the length of a cursor does not depend on it. `CursorCipher` then encrypts the position.
+
+    sealed   u8 format 2 | 16 random bytes | AES-SIV of (u16 length | position | zero padding)
+
+The key is derived from the cluster key, so every node opens the cursors of every other node, also
+after a restart. The random bytes keep two cursors for one position from being equal.
+
+Tests: tests/unit/runtime/clients/test_cursors.py. Source: docs/decisions/0028-parts-and-cursors.md.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from kvnode.runtime.clients.columns import Refused
+
+SEALED = b"\x02"
+"""The first byte of an encrypted cursor."""
+TOKEN_BYTES = 8
+NO_CURSOR = "this is no cursor of a listing"
+
+_NONCE_BYTES = 16
+_CIPHER_KEY_BYTES = 64
+_PADDING_BYTES = 32
+_LENGTH = struct.Struct(">H")
+
+
+class CursorCipher:
+    """Encrypts and authenticates the positions of listings."""
+
+    def __init__(self, cluster_key: bytes) -> None:
+        derivation = HKDF(SHA256(), _CIPHER_KEY_BYTES, salt=None, info=b"kvnode cursors")
+        self._cipher = AESSIV(derivation.derive(cluster_key))
+
+    def seal(self, position: bytes, *, purpose: bytes, min_bytes: int) -> bytes:
+        """Return the cursor for a position.
+
+        Args:
+            position: Where the listing continues.
+            purpose: The kind of listing. The cursor is valid for no other kind.
+            min_bytes: All positions up to this length give cursors of the same length.
+        """
+        size = _LENGTH.size + max(len(position), min_bytes)
+        size += -size % _PADDING_BYTES
+        padded = (_LENGTH.pack(len(position)) + position).ljust(size, b"\0")
+        nonce = os.urandom(_NONCE_BYTES)
+        encrypted: bytes = self._cipher.encrypt(padded, [purpose, nonce])
+        return SEALED + nonce + encrypted
+
+    def open(self, cursor: bytes, *, purpose: bytes) -> bytes:
+        """Return the position in a cursor that begins with `SEALED`.
+
+        Raises:
+            Refused: This cluster did not issue the cursor for this purpose.
+        """
+        start = len(SEALED) + _NONCE_BYTES
+        if len(cursor) < start + _PADDING_BYTES:
+            raise Refused(NO_CURSOR)
+        nonce = cursor[len(SEALED) : start]
+        try:
+            padded: bytes = self._cipher.decrypt(cursor[start:], [purpose, nonce])
+        except InvalidTag:
+            raise Refused(NO_CURSOR) from None
+        (length,) = _LENGTH.unpack_from(padded)
+        return padded[_LENGTH.size : _LENGTH.size + length]
+
+
+def next_in_range(position: bytes, head: bytes, *, head_at: int = TOKEN_BYTES) -> bytes:
+    """Advance a position past everything with its token that a listing cannot return.
+
+    No key of the listing lies between the position and the result. Of a key outside the listing,
+    only the first `head_at` bytes remain.
+
+    Args:
+        position: A storage key, or a position between two storage keys.
+        head: The bytes that follow the token in every key of the listing.
+        head_at: Where the token ends.
+    """
+    token, rest = position[:head_at], position[head_at:]
+    if rest.startswith(head):
+        return position
+    return token + (head if rest < head else b"\xff")  # No keyspace name contains the byte FF.

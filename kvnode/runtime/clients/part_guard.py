@@ -1,0 +1,240 @@
+"""Applies the rights to the key of a large value to its parts.
+
+The key of a part is a hash, so it does not show which value the part belongs to. The card that is
+stored with the parts does (kvproto.parts). If a user's rights cover only some keys of a keyspace,
+`PartGuard` reads the card before it lets an operation on a part begin.
+
+The card therefore decides who has access, and such a user cannot reassign it: the user cannot
+delete a card, change its key or its count, or create one for parts that already exist.
+
+Version 0.1.0 wrote no cards. When such a user reads a manifest that has none, the node writes the
+card before it returns the manifest.
+
+Tests: tests/unit/runtime/clients/test_part_guard.py, tests/cluster/test_rights.py.
+Source: docs/decisions/0028-parts-and-cursors.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from contextvars import Context
+from typing import Any
+
+from kvnode.core.keys import StorageKey, decode_key, is_part
+from kvnode.core.messages import (
+    ClientGet,
+    ClientOps,
+    ClientPut,
+    DigestResult,
+    ErrorCode,
+    GetResult,
+    Outcome,
+    Result,
+    SessionId,
+)
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.users.rights import Role, User
+from kvnode.runtime.clients.codec import never_begun
+from kvnode.runtime.clients.insider import NotDone
+from kvnode.runtime.clients.orphaned_parts import Store, adopt
+from kvnode.runtime.clients.rights.permits import denied, limited_user
+from kvnode.runtime.clients.validation import Refused
+from kvproto.parts import MANIFEST_MARK, Card, card_key_of, card_of, first_part_of, is_card_key
+
+Operation = ClientGet | ClientPut
+
+
+class PartGuard:
+    """Holds back operations on parts until their card has been read."""
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        answer: Callable[[SessionId, list[Result]], None],
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        """Create the guard of one node.
+
+        Args:
+            store: The node's own client, which has all rights.
+            answer: Sends results to a client.
+            fail: Ends the node because of a bug.
+        """
+        self._store = store
+        self._answer = answer
+        self._fail = fail
+        self._tasks: dict[SessionId, dict[asyncio.Task[None], None]] = {}
+        self._reads: dict[SessionId, dict[int, StorageKey]] = {}
+        """The unanswered gets of users with prefix rights, by session and id."""
+
+    def admit(self, ops: ClientOps, begin: Callable[[ClientOps], None]) -> None:
+        """Pass the current caller's operations to `begin`, now or once they are allowed.
+
+        An operation that is not allowed is answered with a failure instead.
+        """
+        user = limited_user()
+        if user is None:
+            begin(ops)
+            return
+        every: list[Operation] = [*ops.gets, *ops.puts]
+        held = [op for op in every if _needs_card(user, op)]
+        for get in ops.gets:
+            if not user.may(Role.READ, get.keyspace.name) and not is_part(get.key):
+                self._reads.setdefault(ops.session, {})[get.id] = get.key
+        if held:
+            self._spawn(ops.session, self._check_all(user, ops.session, held, begin))
+            gets = [get for get in ops.gets if not _needs_card(user, get)]
+            puts = [put for put in ops.puts if not _needs_card(user, put)]
+            ops = ClientOps(ops.session, gets, puts)
+        begin(ops)
+
+    def deliver(self, session: SessionId, results: list[Result]) -> None:
+        """Send results to a client. A manifest is sent once its parts have a card."""
+        if reads := self._reads.get(session):
+            ready = []
+            for result in results:
+                # A digest has the id of a get that the client sent to another node.
+                key = None if isinstance(result, DigestResult) else reads.pop(result.id, None)
+                if key is not None and _has_manifest(result):
+                    self._spawn(session, self._deliver_manifest(session, key, result))
+                else:
+                    ready.append(result)
+            results = ready
+        if results:
+            self._answer(session, results)
+
+    def forget(self, session: SessionId) -> None:
+        """Abandon the work for a session that has ended."""
+        self._reads.pop(session, None)
+        for task in self._tasks.pop(session, ()):
+            task.cancel()
+
+    def _spawn(self, session: SessionId, work: Coroutine[Any, Any, None]) -> None:
+        # The empty context has no caller, so the task reads and writes as the node.
+        task = asyncio.create_task(work, context=Context())
+        tasks = self._tasks.setdefault(session, {})
+        tasks[task] = None
+
+        def done(_: object) -> None:
+            del tasks[task]
+            if not task.cancelled() and (bug := task.exception()) is not None:
+                self._fail(bug)
+
+        task.add_done_callback(done)
+
+    async def _deliver_manifest(self, session: SessionId, key: StorageKey, result: Result) -> None:
+        keyspace, name, entry = decode_key(key)
+        if not entry:
+            with suppress(NotDone):  # The reads of the parts report what is wrong.
+                await adopt(self._store, keyspace, name, is_card_enough=True)
+        self._answer(session, [result])
+
+    async def _check_all(
+        self,
+        user: User,
+        session: SessionId,
+        held: Sequence[Operation],
+        begin: Callable[[ClientOps], None],
+    ) -> None:
+        access = PartAccess(self._store, user)
+        gets, puts, failures = list[ClientGet](), list[ClientPut](), list[Result]()
+        for op in held:
+            try:
+                await access.require(op)
+            except Refused as refused:
+                outcome = Outcome.NONE if isinstance(op, ClientGet) else Outcome.NOT_APPLIED
+                failures.append(never_begun(op.id, outcome, refused.code, str(refused)))
+                continue
+            if isinstance(op, ClientGet):
+                # Other replicas give this user no digest of a part, so a direct read cannot work.
+                gets.append(op._replace(epoch=0))
+            else:
+                puts.append(op)
+        begin(ClientOps(session, gets, puts))
+        if failures:
+            self._answer(session, failures)
+
+
+class PartAccess:
+    """Decides about one user's operations on parts. Each key is read at most once."""
+
+    def __init__(self, store: Store, user: User) -> None:
+        self._store = store
+        self._user = user
+        self._known: dict[tuple[str, bytes], tuple[bytes, ...]] = {}
+        self._failure = ""
+
+    async def require(self, op: Operation) -> None:
+        """Check an operation on a part or a card.
+
+        Raises:
+            Refused: The user lacks the right, or the card cannot be read now.
+        """
+        keyspace, key = op.keyspace, decode_key(op.key).partition_part
+        role = Role.READ if isinstance(op, ClientGet) else Role.WRITE
+        stored = await self._values(keyspace, card_key_of(key))
+        cards = [card for card in map(card_of, stored) if card is not None]
+        if len(cards) < len(stored):
+            is_allowed = False
+        elif isinstance(op, ClientPut) and is_card_key(key) and not op.is_touch:
+            is_allowed = await self._may_write_card(op, key, cards)
+        elif cards:
+            is_allowed = all(self._user.may(role, keyspace.name, card.key) for card in cards)
+        else:
+            # Clients must be able to find out that the parts of a value are gone.
+            is_allowed = role is Role.READ and not await self._values(keyspace, key)
+        if not is_allowed:
+            raise denied(self._user, role, keyspace.name)
+
+    async def _may_write_card(self, put: ClientPut, key: bytes, cards: Sequence[Card]) -> bool:
+        user, keyspace = self._user, put.keyspace.name
+        writes_all = user.may(Role.WRITE, keyspace)
+        if put.is_delete:
+            return writes_all and not cards  # A backup contains the tombstones of cards.
+        new = card_of(put.value)
+        if new is None or not user.may(Role.WRITE, keyspace, new.key):
+            return False
+        if cards:
+            return all((card.key, card.count) == (new.key, new.count) for card in cards)
+        if writes_all and not user.may(Role.READ, keyspace, new.key):
+            return True  # A restore writes parts and cards in any order, and gains no access.
+        return not await self._values(put.keyspace, first_part_of(key))
+
+    async def _values(self, keyspace: Keyspace, key: bytes) -> tuple[bytes, ...]:
+        """Return the values of a key. Raises: Refused."""
+        name = keyspace.name, key
+        if name not in self._known and not self._failure:
+            try:
+                found = await self._store.get(*name)
+                if not found and keyspace.r + keyspace.w <= keyspace.n:
+                    found = await self._store.get(*name, r=keyspace.n)  # The quorums can miss.
+                self._known[name] = found
+            except NotDone as exc:
+                self._failure = f"the rights to a large value cannot be checked now: {exc}"
+        if name not in self._known:
+            raise Refused(self._failure, ErrorCode.UNAVAILABLE)
+        return self._known[name]
+
+
+def _needs_card(user: User, op: Operation) -> bool:
+    """Return whether the user's rights to the whole keyspace do not decide an operation."""
+    if not is_part(op.key):
+        return False
+    keyspace = op.keyspace.name
+    if isinstance(op, ClientGet):
+        return not user.may(Role.READ, keyspace)
+    if not user.may(Role.WRITE, keyspace):
+        return True
+    # A user who could reassign a card could read its parts.
+    return is_card_key(decode_key(op.key).partition_part) and not user.may(Role.READ, keyspace)
+
+
+def _has_manifest(result: Result) -> bool:
+    if not isinstance(result, GetResult):
+        return False
+    siblings = result.detail.siblings if result.detail else ()
+    values = (result.value or b"", *(sibling.value for sibling in siblings))
+    return any(value.startswith(MANIFEST_MARK) for value in values)

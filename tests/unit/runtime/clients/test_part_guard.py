@@ -1,0 +1,89 @@
+"""The card of a large value decides who may read and write its parts."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvnode.core.messages import ErrorCode
+from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.users.rights import Right, Role, User
+from kvnode.runtime.clients.insider import NotDone
+from kvnode.runtime.clients.part_guard import PartAccess
+from kvnode.runtime.clients.validation import Refused
+from kvproto import kv_pb2
+from kvproto.parts import Card, Manifest
+from tests.unit.core.builders import topology
+from tests.unit.runtime.builders import validator
+
+ANN = User(name="ann", rights=(Right(Role.READ, "", b"ann:"), Right(Role.WRITE, "", b"ann:")))
+RESTORER = User(name="restorer", rights=(Right(Role.WRITE),))
+MANIFEST = Manifest(size=2, part_bytes=1, name=bytes(32))
+CARD, (FIRST, SECOND) = MANIFEST.card(b"ann:1"), MANIFEST.keys(b"ann:1")
+OWN, OTHER = Card(count=2, key=b"ann:1").encoded(), Card(count=2, key=b"bob:1").encoded()
+GET = kv_pb2.GetRequest(key=SECOND)
+PUT = kv_pb2.PutRequest(key=SECOND)
+DENIED = ErrorCode.PERMISSION_DENIED
+
+
+class Store:
+    def __init__(self, values, *, needs_r=0):
+        self.values, self.needs_r = values, needs_r
+
+    async def get(self, keyspace, key, *, r=0):
+        if self.values is None:
+            raise NotDone("too few replicas")
+        return self.values.get(key, ()) if r >= self.needs_r else ()
+
+
+def refusal(user, request, store, checker=None):
+    checker = checker or validator()
+    if isinstance(request, kv_pb2.GetRequest):
+        op = checker.get(1, request, 0)
+    else:
+        op = checker.put(1, request, 0, write_id=bytes(16), timestamp=1, begun_ms=1)
+    try:
+        asyncio.run(PartAccess(store, user).require(op))
+    except Refused as refused:
+        return refused.code
+    return None
+
+
+def put_card(value):
+    return kv_pb2.PutRequest(key=CARD, value=value)
+
+
+CASES = {
+    "read own part": (ANN, GET, {CARD: (OWN,)}, None),
+    "write own part": (ANN, PUT, {CARD: (OWN,)}, None),
+    "read other part": (ANN, GET, {CARD: (OTHER,)}, DENIED),
+    "write other part": (ANN, PUT, {CARD: (OTHER,)}, DENIED),
+    "conflicting cards": (ANN, GET, {CARD: (OWN, OTHER)}, DENIED),
+    "unreadable card": (ANN, GET, {CARD: (b"x",)}, DENIED),
+    "read absent part": (ANN, GET, {}, None),
+    "read part without card": (ANN, GET, {SECOND: (b"x",)}, DENIED),
+    "write part without card": (ANN, PUT, {}, DENIED),
+    "create card": (ANN, put_card(OWN), {}, None),
+    "repeat card": (ANN, put_card(OWN), {CARD: (OWN,), FIRST: (b"x",)}, None),
+    "create card for other key": (ANN, put_card(OTHER), {}, DENIED),
+    "create card for existing parts": (ANN, put_card(OWN), {FIRST: (b"x",)}, DENIED),
+    "reassign card": (ANN, put_card(OWN), {CARD: (OTHER,)}, DENIED),
+    "shorten card": (ANN, put_card(Card(count=1, key=b"ann:1").encoded()), {CARD: (OWN,)}, DENIED),
+    "overwrite card": (ANN, put_card(b"x"), {CARD: (OWN,)}, DENIED),
+    "delete card": (ANN, kv_pb2.DeleteRequest(key=CARD), {CARD: (OWN,)}, DENIED),
+    "restore card after parts": (RESTORER, put_card(OWN), {FIRST: (b"x",)}, None),
+    "restore deleted card": (RESTORER, kv_pb2.DeleteRequest(key=CARD), {}, None),
+    "card unavailable": (ANN, GET, None, ErrorCode.UNAVAILABLE),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_an_operation_on_a_part_is_decided_by_its_card(case):
+    user, request, values, expected = CASES[case]
+    assert refusal(user, request, Store(values)) is expected
+
+
+def test_all_replicas_are_asked_for_a_card_that_a_small_quorum_missed():
+    weak = validator(topology(keyspaces=[Keyspace(name="default", r=1, w=1)]))
+    assert refusal(ANN, PUT, Store({CARD: (OWN,)}, needs_r=3), weak) is None
