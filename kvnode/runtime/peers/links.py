@@ -83,7 +83,8 @@ class Peer:
         self.epoch = 0
         """In force there when it was last heard."""
         self._life = 0
-        self._refused_why = ""
+        self._logged_refusal: tuple[str, int] | None = None
+        """The reason and log level of the last refusal, so that each is logged once."""
         self._is_behind = False
         """It answered our last hello by an older topology, by which we may be no member."""
         self.clock = ClockNews(member.number)
@@ -128,16 +129,19 @@ class Peer:
         if frame.hello.refused and frame.hello.final:
             self._identity.on_refused_for_good(frame.hello.reason)
         if frame.hello.refused:
-            self._complain(frame.hello.reason)
+            # While a node joins, one side does not know the current members yet. That needs no
+            # operator: the next hello carries the topology, or the joining node raises the alarm.
+            is_joining = self._is_behind or self._identity.is_outside
+            self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
         if self._identity.is_outside:
-            self._complain(self._identity.why_apart)
+            self._complain(self._identity.why_apart, logging.WARNING)
         if why := self._identity.outdated(frame.hello):
             self._complain(why)
         if why := judge(self.id, self._identity.known_life(self.id), frame.hello):
             self._complain(why)  # that life will hear it when it dials us
         if frame.hello.node != self.id:
             self._complain(f"{frame.hello.node!r} answers at {self.address}")
-        self._refused_why = ""
+        self._logged_refusal = None
         self._identity.on_hello(frame.hello)
         self._identity.on_linked(frame)
         self._life = frame.hello.incarnation
@@ -202,10 +206,10 @@ class Peer:
         if self.link.is_overfull or self.bulk.is_overfull:
             self.end("too much unsent")
 
-    def _complain(self, why: str) -> NoReturn:
-        if why != self._refused_why:
-            self._refused_why = why
-            log.error("peer_refused peer=%s why=%s", self.id, why)
+    def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
+        if (why, level) != self._logged_refusal:
+            self._logged_refusal = (why, level)
+            log.log(level, "peer_refused peer=%s why=%s", self.id, why)
         raise BadFrame(why)
 
     def _note_clock(self, theirs_ms: int) -> None:

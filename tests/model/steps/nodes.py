@@ -33,9 +33,6 @@ def _can_fail(layout, node):
 def _expect_empty_store(world, node):
     """Accept the errors that a node causes when it starts without the data that it once had."""
     world.health.expect(node, "store_is_new ", "store_is_older ")
-    for newer in set(NODES) - set(FOUNDERS):
-        # The node knows only its cluster.toml until it has heard from a member.
-        world.health.expect(newer, f"peer_refused peer={node} why={newer!r} is no member")
 
 
 @step()
@@ -168,10 +165,6 @@ class ChangeMembers(Step):
             # The node starts before it is added, and the log asks the operator to add it.
             waits = f"why={self.joining} is no member of cluster"
             world.health.expect(self.joining, f"alarm apart {waits}")
-            for member in NODES:
-                world.health.expect(member, f"peer_refused peer={self.joining} {waits}")
-                refused = f"peer_refused peer={member} why={self.joining!r} is no member"
-                world.health.expect(self.joining, refused)
         verb = "replace" if self.joining and self.leaving else "add" if self.joining else "remove"
         words = [verb, self.leaving, self.joining, "--lost" if self.is_lost else None]
         change = world.cluster.async_change(" ".join(filter(None, words)), _CHANGE_S)

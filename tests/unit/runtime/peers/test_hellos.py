@@ -87,6 +87,22 @@ def test_who_refuses_us_is_told_of_once_and_asked_again(caplog: pytest.LogCaptur
     assert [record.message for record in ours] == ["peer_refused peer=n2 why=n1 is alive"]
 
 
+def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
+    async def test():
+        async with Rig() as rig:
+            rig.other.header = rig.other.header._replace(epoch=0)
+            rig.other.hello = peer_pb2.Hello(refused=True, reason="n2 is no member", votes=True)
+            for _ in range(4):
+                await rig.other.dialled.get()
+
+    with caplog.at_level(logging.WARNING, "kvnode"):
+        run(test)
+    ours = [record for record in caplog.records if record.name.startswith("kvnode")]
+    assert [(record.levelname, record.message) for record in ours] == [
+        ("WARNING", "peer_refused peer=n2 why=n2 is no member")
+    ]
+
+
 @pytest.mark.parametrize("votes", [True, False])
 def test_who_refuses_us_by_an_older_topology_is_told_ours_if_it_knows_of_changes(
     votes: bool,
