@@ -42,7 +42,7 @@ from kvproto.frames import (
     settings,
     unpadded,
 )
-from kvproto.hpack import BadHeaders, decoded, encoded
+from kvproto.headers import HEADERS_BYTES_MAX, HeaderDecoder, encode_headers
 from kvproto.messages import MESSAGE_HEAD, Messages, check_message_size
 from kvproto.status import Code, Status
 
@@ -57,7 +57,6 @@ _WINDOW_FIRST, _WINDOW_MOST = (1 << 16) - 1, (1 << 31) - 1
 _WINDOW_AGAIN = 1 << 30
 """So much is let in again once it has come. What holds a sender up is TCP: the stream is alone."""
 
-_HEADERS_BYTES_MAX = 1 << 16
 _DETAILS_CHARS_MAX = 512
 """Of a status: gRPC takes headers of 8 KiB, and a character may become twelve."""
 
@@ -113,6 +112,7 @@ class Connection:
         self._block: bytes | None = None
         """Of headers that came in part."""
         self._block_flags = 0
+        self._decoder = HeaderDecoder()
         self._taken = 0
         self._frame_most = _FRAME_FIRST
         self._window_start = _WINDOW_FIRST
@@ -219,7 +219,7 @@ class Connection:
         return self._pings
 
     def _say_headers(self, headers: dict[str, str], flags: int = 0) -> None:
-        block = b"".join(encoded(headers))
+        block = encode_headers(headers)
         self.out.append(frame(Kind.HEADERS, flags | END_HEADERS, _STREAM, block))
 
     def _send_more(self) -> None:
@@ -276,6 +276,8 @@ class Connection:
         self, data: bytes, begin: int, end: int, flags: int, messages: list[bytes]
     ) -> None:
         """Take a frame of data, or what has come of it."""
+        if self.headers is None and not self._is_client:
+            raise BadBytes("data before the request's headers")
         size = end - begin
         self._taken += size
         if self._taken >= _WINDOW_AGAIN:
@@ -362,13 +364,10 @@ class Connection:
             raise BadBytes("headers without a beginning")
         else:
             self._block += payload
-        if len(self._block) > _HEADERS_BYTES_MAX:
+        if len(self._block) > HEADERS_BYTES_MAX:
             raise BadBytes("headers without end")
         if flags & END_HEADERS:
-            try:
-                headers = decoded(self._block)
-            except BadHeaders as error:
-                raise BadBytes(str(error)) from None
+            headers = self._decoder.decode(self._block)
             self._block = None
             self._heed(headers, is_last=bool(self._block_flags & END_STREAM))
 

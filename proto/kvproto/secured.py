@@ -24,7 +24,10 @@ HANDSHAKE: Final = 0x16
 """The first byte of whoever speaks TLS."""
 NO_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port speaks no TLS\n"
 """What one who speaks TLS is told where nobody does: their library takes it for what it is."""
-_READ_BYTES = 1 << 18
+_READ_BYTES = 1 << 14
+"""The most that one TLS record holds."""
+_FEED_BYTES = 1 << 16
+"""Input is given to OpenSSL in pieces of this size, because its buffer never shrinks again."""
 
 _OURS = "the other side refuses our certificate"
 _REASONS = {
@@ -77,15 +80,16 @@ class Secured(asyncio.Transport, asyncio.Protocol):
         """There is a connection: begin to meet."""
         self._below = cast("asyncio.Transport", transport)
         self._above.connection_made(self)
-        self._meet()
+        self._meet(b"")
 
     def data_received(self, data: bytes) -> None:
         """Take what came."""
-        self._in.write(data)
+        if self._why is not None:
+            return  # Nothing after a failure can be decrypted, so none of it is kept.
         if self._unsaid is None:
-            self._read()
-        elif self._why is None:
-            self._meet()
+            self._read(data)
+        else:
+            self._meet(data)
 
     def pause_writing(self) -> None:
         """Too much is unsent."""
@@ -106,7 +110,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
         if self._unsaid is not None:
             self._unsaid.append(bytes(data))
             return
-        if self._below.is_closing():
+        if self._why is not None or self._below.is_closing():
             return
         left = memoryview(data)
         while left:  # a record at a time
@@ -119,7 +123,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Hang up once all is sent; the other side can tell that from a cut."""
-        if self._unsaid is None and not self._below.is_closing():
+        if self._unsaid is None and self._why is None and not self._below.is_closing():
             with suppress(ssl.SSLError):  # whose answer is not waited for
                 self._tls.unwrap()
             self._flush()
@@ -165,30 +169,43 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     # ---- inside --------------------------------------------------------------------------
 
-    def _meet(self) -> None:
-        try:
-            self._tls.do_handshake()
-        except ssl.SSLWantReadError:
-            self._flush()
-            return
-        except ssl.SSLError as error:
-            self._part(error)
-            return
+    def _meet(self, data: bytes) -> None:
+        while True:
+            self._in.write(data[:_FEED_BYTES])
+            data = data[_FEED_BYTES:]
+            try:
+                self._tls.do_handshake()
+                break
+            except ssl.SSLWantReadError:
+                self._flush()
+                if not data:
+                    return
+            except ssl.SSLError as error:
+                self._part(error)
+                return
         unsaid, self._unsaid = self._unsaid, None
         self._flush()
         if unsaid:
             self.writelines(unsaid)
-        self._read()
+        self._read(data)
 
-    def _read(self) -> None:
+    def _read(self, data: bytes) -> None:
         """Hand on all that has come whole."""
         told: list[bytes] = []
         try:
-            with suppress(ssl.SSLWantReadError):  # of what is cut off the rest will come
-                while self._in.pending or self._tls.pending():
-                    told.append(self._tls.read(_READ_BYTES))
-                    if not told[-1]:
-                        break
+            while True:
+                self._in.write(data[:_FEED_BYTES])
+                data = data[_FEED_BYTES:]
+                try:
+                    while self._in.pending or self._tls.pending():
+                        told.append(self._tls.read(_READ_BYTES))
+                        if not told[-1]:
+                            data = b""
+                            break
+                except ssl.SSLWantReadError:
+                    pass  # The rest of the record is still to come.
+                if not data:
+                    break
         except ssl.SSLError as error:
             self._part(error)
             return

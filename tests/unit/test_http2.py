@@ -15,8 +15,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvproto import hpack, http2, huffman
+from kvproto import http2
 from kvproto.frames import PREFACE, BadBytes, Kind, frame, is_single
+from kvproto.headers import HeaderDecoder, encode_headers
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
 from kvproto.status import Code, Status
@@ -83,7 +84,7 @@ def message(data: bytes, *, zipped: int = 0) -> bytes:
 
 
 def literal(name: str, value: str) -> bytes:
-    return b"".join(hpack.encoded({name: value}))
+    return encode_headers({name: value})
 
 
 # --- messages -------------------------------------------------------------------------------------
@@ -217,15 +218,17 @@ plain = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=300
 
 @given(st.dictionaries(plain, plain, max_size=8))
 def test_headers_are_read_as_they_were_written(headers: dict[str, str]) -> None:
-    assert hpack.decoded(b"".join(hpack.encoded(headers))) == headers
+    assert HeaderDecoder().decode(encode_headers(headers)) == headers
 
 
-@given(st.integers(0, 1 << 28), st.integers(4, 7))
-def test_a_number_is_read_as_it_was_written(value: int, bits: int) -> None:
-    data = hpack._integer(value, bits)
-    reader = hpack._Reader(data)
-    assert reader.integer(bits) == value
-    assert reader.at == len(data)
+def test_header_names_are_spelled_out_because_0_2_0_lacks_most_of_the_static_table() -> None:
+    assert encode_headers({"authorization": "x"}) == b"\x10\x0dauthorization\x01x"
+
+
+def test_a_password_is_not_logged_at_debug_level(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG")
+    HeaderDecoder().decode(b"\x40" + literal("authorization", "secret")[1:])
+    assert not caplog.records
 
 
 @given(st.sampled_from(Code), st.text(max_size=http2._DETAILS_CHARS_MAX), st.booleans())
@@ -240,7 +243,7 @@ def test_a_status_is_heard_as_it_was_said(code: Code, details: str, has_spoken: 
     assert client.headers is not None
     assert client.headers[":status"] == "200"
     *_, last = frames(data)
-    assert hpack.decoded(last.payload).get("grpc-message", "").isascii()
+    assert HeaderDecoder().decode(last.payload).get("grpc-message", "").isascii()
 
 
 def test_details_that_no_header_holds_are_cut_and_those_that_are_no_text_mended() -> None:
@@ -438,63 +441,27 @@ def test_headers_may_be_padded_prioritised_and_continued(is_cut: bool) -> None:
 
 def test_headers_are_read_however_they_are_packed() -> None:
     indexed, resized, coded = b"\x83", b"\x3f\xe1\x1f", b"\x42\x82\x64\x02"
-    block = indexed + resized + b"\x40\x01a\x01b" + b"\x10\x01c\x01d" + b"\x04\x02/x"
-    assert hpack.decoded(block) == {":method": "POST", ":path": "/x", "a": "b", "c": "d"}
-    assert hpack.decoded(block + coded)[":method"] == "302"
+    block = resized + indexed + b"\x40\x01a\x01b" + b"\x10\x01c\x01d" + b"\x04\x02/x"
+    assert HeaderDecoder().decode(block) == {":method": "POST", ":path": "/x", "a": "b", "c": "d"}
+    assert HeaderDecoder().decode(block + coded)[":method"] == "302"
 
 
-def test_what_refers_to_a_table_that_is_not_kept_is_read_over() -> None:
-    whole, by_name = b"\xbe", b"\x7e\x01x"
-    assert hpack.decoded(whole + by_name + literal("a", "b")).get("a") == "b"
+def test_a_later_block_may_refer_to_a_header_of_an_earlier_one() -> None:
+    decoder = HeaderDecoder()
+    assert decoder.decode(b"\x40\x01a\x01b") == decoder.decode(b"\xbe") == {"a": "b"}
 
 
-# --- Huffman's code -------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("packed", "text"),
-    [
-        ("f1e3c2e5f23a6ba0ab90f4ff", b"www.example.com"),
-        ("a8eb10649cbf", b"no-cache"),
-        ("25a849e95ba97d7f", b"custom-key"),
-        ("25a849e95bb8e8b4bf", b"custom-value"),
-        ("6402", b"302"),
-        ("640eff", b"307"),
-        ("aec3771a4b", b"private"),
-        ("d07abe941054d444a8200595040b8166e082a62d1bff", b"Mon, 21 Oct 2013 20:13:21 GMT"),
-        ("9d29ad171863c78f0b97c8e9ae82ae43d3", b"https://www.example.com"),
-        ("9bd9ab", b"gzip"),
-        (
-            "94e7821dd7f2e6c7b335dfdfcd5b3960d5af27087f3672c1ab270fb5291f9587316065c003ed4ee5b1063d5007",
-            b"foo=ASDJKHQKBZXOQWEOPIUAXQWEOIU; max-age=3600; version=1",
-        ),
-        ("", b""),
-    ],
-)
-def test_texts_of_the_rfc_are_unpacked(packed: str, text: bytes) -> None:
-    """Those of RFC 7541, appendix C."""
-    assert huffman.unpacked(bytes.fromhex(packed)) == text
-
-
-@given(st.binary(max_size=60))
-def test_every_character_has_a_code(text: bytes) -> None:
-    codes = {character: f"{code:b}"[1:] for code, character in huffman._codes()}
-    assert len(codes) == 256
-    bits = "".join(codes[character] for character in text)
-    bits += "1" * (-len(bits) % 8)
-    assert huffman.unpacked(int(bits or "0", 2).to_bytes(len(bits) // 8, "big")) == text
-
-
-@pytest.mark.parametrize("packed", [b"\xff", b"\x07\xff", b"\x00", b"\xff\xff\xff\xff\xff"])
-def test_what_nobody_can_have_packed_is_refused(packed: bytes) -> None:
-    with pytest.raises(ValueError, match="a code"):
-        huffman.unpacked(packed)
+def test_a_server_refuses_data_before_the_headers_of_the_request() -> None:
+    with pytest.raises(BadBytes, match="data before"):
+        Connection().receive(frame(Kind.DATA, 0, 1, pack(">BI", 0, MESSAGE_BYTES_MAX)))
 
 
 # --- what is refused ------------------------------------------------------------------------------
 
 PART = frame(Kind.DATA, 0, 1, message(b"part")[:-1])
 TOO_LARGE = frame(0xBE, 0, 0, bytes(http2.FRAME_BYTES_MAX + 1))
+EXPANDING = b"\x40\x01a\x64" + bytes(100) + b"\xbe" * 200
+"""A header of 100 bytes, and 200 references to it."""
 CONTINUED = frame(Kind.CONTINUATION, 0, 1, bytes(1 << 14))
 
 
@@ -521,9 +488,12 @@ CONTINUED = frame(Kind.CONTINUATION, 0, 1, bytes(1 << 14))
         ("more streams than one", frame(Kind.RST_STREAM, 0, 3, bytes(4))),
         ("headers without a beginning", frame(Kind.CONTINUATION, END_HEADERS, 1)),
         ("headers without end", frame(Kind.HEADERS, 0, 1) + 5 * CONTINUED),
-        ("a number without end", frame(Kind.HEADERS, END_HEADERS, 1, b"\xff" * 9)),
-        ("headers are cut off", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a")),
-        ("headers are cut off", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a\2b")),
+        ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\xff" * 9)),
+        ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\xbe")),
+        ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a\x81\xff")),
+        ("headers of more than", frame(Kind.HEADERS, END_HEADERS, 1, EXPANDING)),
+        ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a")),
+        ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a\2b")),
     ],
 )
 def test_bad_bytes_are_refused_with_the_reason(why: str, data: bytes) -> None:

@@ -19,8 +19,9 @@ import grpc
 import pytest
 import uvloop
 
-from kvproto import frames, hpack, stream
+from kvproto import frames, stream
 from kvproto.frames import Kind, frame
+from kvproto.headers import encode_headers
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.stream import Dialled, Served, ask, dial
 from tests.support.nodes import free_base
@@ -754,7 +755,7 @@ def test_a_message_that_came_in_part_is_lost_with_the_connection(
 
 def test_a_server_may_say_all_before_it_is_asked(run: Callable[[Act], None]) -> None:
     word = frame(Kind.DATA, 0, 1, pack(">BI", 0, 5) + b"early")
-    last = frame(Kind.HEADERS, 5, 1, b"".join(hpack.encoded({"grpc-status": "8"})))
+    last = frame(Kind.HEADERS, 5, 1, encode_headers({"grpc-status": "8"}))
 
     async def act() -> None:
         async with parrot(SETTINGS + word + last) as (address, _):
@@ -766,7 +767,7 @@ def test_a_server_may_say_all_before_it_is_asked(run: Callable[[Act], None]) -> 
 
 
 def test_a_client_may_greet_first_and_ask_later(run: Callable[[Act], None]) -> None:
-    asked = frame(Kind.HEADERS, 4, 1, b"".join(hpack.encoded({":path": "/test/Echo"})))
+    asked = frame(Kind.HEADERS, 4, 1, encode_headers({":path": "/test/Echo"}))
 
     async def act() -> None:
         async with served(listen) as (address, ends):
