@@ -11,7 +11,6 @@ tests/cluster/test_secured.py. Source: docs/security.md.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import ssl
 from base64 import b64decode
@@ -156,10 +155,6 @@ class Gate:
         user = await self.passwords.check(name, password, way.host)
         way.logins[name] = given, user.password
         return user
-
-    def meet_now(self, way: Way, authorization: str) -> Visitor:
-        """Do the same in a thread that waits."""
-        return asyncio.run(self.identify(way, authorization))
 
     def bearer(self, way: Way) -> Visitor:
         """Return whose a certificate is."""

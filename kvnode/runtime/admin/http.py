@@ -1,46 +1,39 @@
-"""What a node tells over HTTP: a page for people, `/metrics` for Prometheus, `/live`, `/ready`.
+"""The routes of a node's HTTP port: the web UI, `/metrics` for Prometheus, `/live` and `/ready`.
 
-Served by a thread of its own from plain figures, so that neither a scrape nor a slow reader costs
-the node's loop anything, and open before the store is: whoever starts dead nodes anew must not take
-one for dead that rebuilds its store. Laws: whoever asks whether the node lives is told, however
-many others are connected, and whatever a scrape waits for; what is no page is an error; who goes
-away leaves nothing in the log.
+The port opens before the store does, so that a supervisor does not kill a node that is rebuilding
+its store. Handlers run in the port's own thread (kvnode.runtime.admin.http_port) and never block
+it: a probe is answered whatever a scrape or the node's loop is waiting for. Every route accepts GET
+and HEAD only.
 Tests: tests/unit/runtime/admin/test_http.py, tests/cluster/test_services.py.
 """
 
 from __future__ import annotations
 
-import socket
-import ssl
-import sys
+import asyncio
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from http import HTTPStatus
 from pathlib import Path
-from socketserver import ThreadingMixIn
 from typing import Any
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.access.pages import CERTIFICATE, guarded, path_of, secured
+from kvnode.runtime.access.pages import authorize, refusal
 from kvnode.runtime.access.unauthenticated import Unauthenticated
+from kvnode.runtime.admin.http_port import Handler, HttpPort, Request, Response, Site
 from kvnode.runtime.admin.process import add_process
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
-from kvnode.runtime.sockets import listen
+from kvproto.status import StreamEnded
 
-_CONNECTIONS_MAX = 16
-"""For one more the oldest is hung up on: a probe takes a moment, who stays is idle."""
 _SCRAPES_MAX = 4
-"""At a time. They ask the store, which may have to wait for its disk."""
-_BACKLOG = 64
-"""Connections that may wait to be taken."""
-_POLL_S = 0.05
+"""At a time, each in a worker thread. They ask the store, which may have to wait for its disk."""
+_METHODS = ("GET", "HEAD")
 _LIVE, _READY = ("/live", "/livez", "/healthz"), ("/ready", "/readyz")
 """With the names that Kubernetes gives its own. `/healthz` asks what costs least if it is wrong: a
 node that is not ready refuses by itself, and one that is taken for dead is killed."""
@@ -68,82 +61,11 @@ _UNKNOWN = """not found: there are
   /ready    200 while the node takes requests, else 503 and why it does not (/readyz)
 """
 
-_UNAVAILABLE = "503 Service Unavailable"
+_UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
 _ELSEWHERE = "a node on loopback is asked by that name: http://localhost, or its address"
 
-Route = Callable[[dict[str, Any], Any], Iterable[bytes]]
 Figures = Callable[[], Iterable[tuple[str, str, str, float]]]
 """Yields (kind: counter or gauge, name, help, value)."""
-
-
-class _Server(ThreadingMixIn, WSGIServer):
-    daemon_threads = True
-
-    def __init__(self, listening: socket.socket, gate: Gate | None) -> None:
-        self._gate = gate
-        super().__init__(listening.getsockname()[:2], _Silent, bind_and_activate=False)
-        self.socket.close()
-        self.socket = listening
-        # Not HTTPServer's: it asks the name service for this machine's name, however long.
-        self.server_name, self.server_port = listening.getsockname()[:2]
-        self.setup_environ()
-        self._connected: dict[socket.socket, None] = {}
-        """In the order in which they came."""
-        self._lock = threading.Lock()
-
-    def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve in a thread of its own; if there are too many, the oldest ends."""
-        with self._lock:
-            self._connected[request] = None
-            if len(self._connected) > _CONNECTIONS_MAX:
-                oldest = next(iter(self._connected))
-                del self._connected[oldest]
-                with suppress(OSError):  # gone by itself
-                    oldest.shutdown(socket.SHUT_RDWR)
-        super().process_request(request, client_address)
-
-    def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Serve, in the thread: by TLS, if there is a gate."""
-        try:
-            if self._gate is not None:
-                request = self._secured(request, self._gate, client_address[0])
-            super().process_request_thread(request, client_address)
-        except OSError:
-            self.shutdown_request(request)
-        finally:
-            with self._lock:
-                self._connected.pop(request, None)
-
-    def _secured(self, request: socket.socket, gate: Gate, host: str) -> socket.socket:
-        """Meet by TLS. Raises: OSError."""
-        try:
-            met = secured(request, gate, host)
-        finally:
-            with self._lock:
-                is_kept = self._connected.pop(request, True) is None
-        with self._lock:
-            if is_kept:
-                self._connected[met] = None
-        return met
-
-    def handle_error(self, request: Any, client_address: Any) -> None:
-        """Tell of bugs alone: a check of the port that ends in a reset is none."""
-        if not isinstance(sys.exception(), OSError):
-            super().handle_error(request, client_address)
-
-
-class _Silent(WSGIRequestHandler):
-    timeout = 5
-
-    def get_environ(self) -> dict[str, Any]:
-        """Return what is known of a request, with what its client has proven."""
-        environ = super().get_environ()
-        if isinstance(self.connection, ssl.SSLSocket):
-            environ[CERTIFICATE] = self.connection.getpeercert()
-        return environ
-
-    def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 (the base's name)
-        """Say nothing: the node's log is for the node."""
 
 
 class HttpServer(Collector):
@@ -158,15 +80,16 @@ class HttpServer(Collector):
         self.figures: Figures = tuple
         """What the node tells of itself, once there is one."""
         self.readiness = readiness
-        self.tell_cluster: Callable[[int], bytes] | None = None
+        self.tell_cluster: Callable[[int], Awaitable[bytes]] | None = None
         """Returns the cluster as JSON, without the ring for who knows that of this epoch."""
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
+        self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
         self.registry = CollectorRegistry()
         """Who tells figures of a kind that `figures` does not know."""
         self.registry.register(self)
         add_process(self.registry)
         self._metrics = make_wsgi_app(self.registry)
-        self.routes: dict[str, Route] = {
+        self.routes: dict[str, Handler] = {
             **dict.fromkeys(_LIVE, self._tell_live),
             **dict.fromkeys(_READY, self._tell_ready),
             "/metrics": self._scrape,
@@ -176,14 +99,10 @@ class HttpServer(Collector):
         """Who may have which: kvnode.runtime.access.needs."""
         place = http_address(address)
         try:
-            self._servers = [_Server(each, gate) for each in listen(place, backlog=_BACKLOG)]
+            self._port = HttpPort(place, Site(self._answer, gate, self.unauthenticated))
         except OSError as exc:
             what = f"{place} (metrics and health) cannot be listened on"
             raise ServeError(f"{what}: {exc.strerror}") from exc
-        for server in self._servers:
-            server.set_app(self._answer if gate is None else guarded(self._answer, gate))
-            serve = partial(server.serve_forever, _POLL_S)
-            threading.Thread(target=serve, name="http", daemon=True).start()
 
     def collect(self) -> Iterator[Any]:
         """Yield the figures, for a scrape."""
@@ -195,66 +114,100 @@ class HttpServer(Collector):
 
     def close(self) -> None:
         """Stop serving."""
-        for server in self._servers:
-            server.shutdown()
-            server.server_close()
+        self._port.close()
+        self._scrapers.shutdown(wait=False)
 
-    def _answer(self, environ: dict[str, Any], start: Any) -> Iterable[bytes]:
-        route = self.routes.get(path_of(environ))
-        return _text(start, "404 Not Found", _UNKNOWN) if route is None else route(environ, start)
+    async def _answer(self, request: Request) -> Response:
+        """Check a request's permission, path and method, in that order, and run its route."""
+        if self.gate is not None:
+            authorization = request.headers.get("authorization", "")
+            try:
+                await authorize(self.gate, request.way, request.path, authorization)
+            except StreamEnded as refused:
+                code, why = refused.status
+                status, headers = refusal(code)
+                return _text(status, f"{why}\n", headers)
+        route = self.routes.get(request.path)
+        if route is None:
+            return _text(HTTPStatus.NOT_FOUND, _UNKNOWN)
+        if request.method not in _METHODS:
+            allow = [("Allow", ", ".join(_METHODS))]
+            return _text(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n", allow)
+        return await route(request)
 
-    def _tell_live(self, _: dict[str, Any], start: Any) -> Iterable[bytes]:
-        return _say(start, "" if self.readiness.is_live() else "it stands still")
+    async def _tell_live(self, _: Request) -> Response:
+        return _probe("" if self.readiness.is_live() else "it stands still")
 
-    def _tell_ready(self, _: dict[str, Any], start: Any) -> Iterable[bytes]:
-        return _say(start, self.readiness.why_not)
+    async def _tell_ready(self, _: Request) -> Response:
+        return _probe(self.readiness.why_not)
 
-    def _tell_cluster(self, environ: dict[str, Any], start: Any) -> Iterable[bytes]:
-        if _is_lured(environ):
-            return _text(start, "403 Forbidden", f"{_ELSEWHERE}\n")
+    async def _tell_cluster(self, request: Request) -> Response:
+        if _is_lured(request):
+            return _text(HTTPStatus.FORBIDDEN, f"{_ELSEWHERE}\n")
         if self.tell_cluster is None:
-            return _text(start, _UNAVAILABLE, f"{self.readiness.why_not}\n")
-        epoch = environ.get("QUERY_STRING", "").removeprefix("epoch=")
+            return _text(_UNAVAILABLE, f"{self.readiness.why_not}\n")
         try:
-            told = self.tell_cluster(int(epoch) if epoch.isdecimal() else -1)
+            return _content("application/json", await self.tell_cluster(_known_epoch(request)))
         except TimeoutError:
-            return _text(start, _UNAVAILABLE, "the node is too busy to tell\n")
-        return _send(start, "application/json", told)
+            return _text(_UNAVAILABLE, "the node is too busy to tell\n")
 
-    def _scrape(self, environ: dict[str, Any], start: Any) -> Iterable[bytes]:
+    async def _scrape(self, request: Request) -> Response:
         if not self._scrapes.acquire(blocking=False):
-            return _text(start, _UNAVAILABLE, "busy\n")
-        try:
-            page: Iterable[bytes] = self._metrics(environ, start)
-            return page
-        finally:
-            self._scrapes.release()
+            return _text(_UNAVAILABLE, "busy\n")
+        scrape = self._scrapers.submit(self._render_metrics, request)
+        # A client that disconnects cancels this handler, but its worker stays busy until it ends.
+        scrape.add_done_callback(lambda _: self._scrapes.release())
+        return await asyncio.wrap_future(scrape)
+
+    def _render_metrics(self, request: Request) -> Response:
+        """Call prometheus_client's application, which negotiates the format and compression."""
+        environ = {
+            "REQUEST_METHOD": "GET",
+            "PATH_INFO": request.path,
+            "QUERY_STRING": request.query,
+            "HTTP_ACCEPT": request.headers.get("accept"),
+            "HTTP_ACCEPT_ENCODING": request.headers.get("accept-encoding"),
+        }
+        headers: list[tuple[str, str]] = []
+        body = b"".join(self._metrics(environ, lambda _status, given: headers.extend(given)))
+        return Response(HTTPStatus.OK, headers, body)
 
 
-def _is_lured(environ: dict[str, Any]) -> bool:
+def _known_epoch(request: Request) -> int:
+    """Return the epoch whose ring the web UI already has, or -1."""
+    epoch = request.query.removeprefix("epoch=")
+    try:
+        return int(epoch) if epoch.isdecimal() else -1
+    except ValueError:  # more digits than Python converts
+        return -1
+
+
+def _is_lured(request: Request) -> bool:
     """Say whether a browser was led here by a name that somebody else gave to loopback: his page
     would read along."""
-    host: str = environ.get("HTTP_HOST", "localhost")
+    host = request.headers.get("host", "localhost")
     name = host if host.endswith("]") else host.rpartition(":")[0] or host
-    return is_loopback(environ["SERVER_NAME"]) and not is_loopback(name)
+    return is_loopback(request.local_host) and not is_loopback(name)
 
 
-def _send_file(name: str, kind: str, _: dict[str, Any], start: Any) -> Iterable[bytes]:
-    return _send(start, f"{kind}; charset=utf-8", (_FOLDER / name).read_bytes())
+async def _send_file(name: str, kind: str, _: Request) -> Response:
+    return _content(f"{kind}; charset=utf-8", _file(name))
 
 
-def _send(start: Any, kind: str, body: bytes) -> Iterable[bytes]:
-    start("200 OK", [("Content-Type", kind), *_GUARDS])
-    return [body]
+@cache
+def _file(name: str) -> bytes:
+    """Return a file of the web UI. It is read once, so the port rarely waits for a disk."""
+    return (_FOLDER / name).read_bytes()
 
 
-def _say(start: Any, why_not: str) -> Iterable[bytes]:
-    """Answer a probe."""
-    if why_not:
-        return _text(start, _UNAVAILABLE, f"no: {why_not}\n")
-    return _text(start, "200 OK", "ok\n")
+def _content(kind: str, body: bytes) -> Response:
+    return Response(HTTPStatus.OK, [("Content-Type", kind), *_GUARDS], body)
 
 
-def _text(start: Any, status: str, text: str) -> Iterable[bytes]:
-    start(status, [("Content-Type", "text/plain; charset=utf-8")])
-    return [text.encode()]
+def _probe(why_not: str) -> Response:
+    return _text(_UNAVAILABLE, f"no: {why_not}\n") if why_not else _text(HTTPStatus.OK, "ok\n")
+
+
+def _text(status: HTTPStatus, text: str, headers: Sequence[tuple[str, str]] = ()) -> Response:
+    content_type = ("Content-Type", "text/plain; charset=utf-8")
+    return Response(status, [content_type, *headers], text.encode())

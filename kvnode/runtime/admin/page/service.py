@@ -66,14 +66,18 @@ class PageService:
             work.certificate_s = int(self._certificates.seconds_left())
         return work
 
-    def tell(self, known_epoch: int) -> bytes:
-        """Return the cluster as JSON; for a thread that waits. Raises: TimeoutError."""
-        asked = asyncio.run_coroutine_threadsafe(self._overview.tell(known_epoch), self._loop)
-        try:
-            return json.dumps(asked.result(_PATIENCE_S), separators=(",", ":")).encode()
-        except TimeoutError:
-            asked.cancel()
-            raise
+    async def tell(self, known_epoch: int) -> bytes:
+        """Return the cluster as JSON. Runs on the HTTP port's loop, not on the node's.
+
+        Raises:
+            TimeoutError: the node's loop is stalled or has ended.
+        """
+        if self._loop.is_closed():
+            raise TimeoutError
+        overview = asyncio.run_coroutine_threadsafe(self._overview.tell(known_epoch), self._loop)
+        async with asyncio.timeout(_PATIENCE_S):
+            cluster = await asyncio.wrap_future(overview)
+        return json.dumps(cluster, separators=(",", ":")).encode()
 
     async def _get_work(self, _: bytes, __: Any) -> bytes:
         return self.work().SerializeToString()

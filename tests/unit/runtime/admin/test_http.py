@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import gzip
 import http.client
 import platform
 import socket
-import struct
 import sys
 import threading
 from collections.abc import Iterator
@@ -126,7 +127,7 @@ def test_the_page_is_told_why_there_is_no_cluster_yet_and_when_a_node_is_too_bus
     site.readiness.begin("it opens its store")
     assert site.page("/cluster.json") == (503, "it opens its store\n")
 
-    def tell(epoch: int) -> bytes:
+    async def tell(epoch: int) -> bytes:
         if epoch == 7:
             raise TimeoutError
         return b"%d" % epoch
@@ -135,6 +136,7 @@ def test_the_page_is_told_why_there_is_no_cluster_yet_and_when_a_node_is_too_bus
     assert site.page("/cluster.json") == (200, "-1")
     assert site.page("/cluster.json?epoch=3") == (200, "3")
     assert site.page("/cluster.json?epoch=-1") == (200, "-1")
+    assert site.page("/cluster.json?epoch=" + "1" * 5_000) == (200, "-1")
     assert site.page("/cluster.json?epoch=7") == (503, "the node is too busy to tell\n")
 
 
@@ -166,16 +168,6 @@ def test_it_is_served_over_ipv6_too() -> None:
         assert site.page("/live") == (200, "ok\n")
 
 
-def test_connections_on_which_nobody_speaks_do_not_keep_probes_out(site: Site) -> None:
-    """Sixteen did, and an orchestrator would have killed a node that was well."""
-    with ExitStack() as stack:
-        idle = [socket.create_connection(("127.0.0.1", site.port), 10) for _ in range(16)]
-        for each in idle:
-            stack.enter_context(closing(each))
-        assert site.page("/live") == (200, "ok\n")
-        assert idle[0].recv(1) == b"", "the oldest makes room"
-
-
 def test_scrapes_that_hang_are_bounded_and_keep_no_probe_out(site: Site) -> None:
     site.may_answer.clear()
     with ExitStack() as stack:
@@ -190,15 +182,48 @@ def test_scrapes_that_hang_are_bounded_and_keep_no_probe_out(site: Site) -> None
         assert waiting.getresponse().status == 200
 
 
-def test_a_check_of_the_port_that_ends_in_a_reset_leaves_no_word(
-    site: Site, capfd: pytest.CaptureFixture[str]
-) -> None:
-    """Each left a traceback in the node's log."""
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        checker = socket.create_connection(listening.getsockname())
-        taken, address = listening.accept()
-        checker.send(b"G")
-        checker.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        checker.close()
-        site.server._servers[0].process_request_thread(taken, address)
-    assert capfd.readouterr().err == ""
+def exchange(site: Site, method: str, path: str, headers: str = "") -> tuple[str, bytes]:
+    """Return the head of a response in lower case, and all the bytes that follow it."""
+    with socket.create_connection((site.host, site.port), 10) as connection:
+        connection.sendall(f"{method} {path} HTTP/1.0\r\n{headers}\r\n".encode())
+        with connection.makefile("rb") as response:
+            head, _, body = response.read().partition(b"\r\n\r\n")
+    return head.decode().lower() + "\r\n", body
+
+
+def test_head_returns_the_status_and_length_of_get_without_a_body(site: Site) -> None:
+    for path in (*site.server.routes, "/none"):
+        get_head, get_body = exchange(site, "GET", path)
+        head, body = exchange(site, "HEAD", path)
+        assert body == b"", path
+        assert head.splitlines()[0] == get_head.splitlines()[0]
+        if path != "/metrics":  # its length changes between scrapes
+            assert f"content-length: {len(get_body)}\r\n" in head
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE", "BREW"])
+def test_other_methods_are_refused_with_the_allowed_ones(site: Site, method: str) -> None:
+    for path in site.server.routes:
+        head, _ = exchange(site, method, path)
+        assert " 405 " in head.splitlines()[0], path
+        assert "allow: get, head\r\n" in head
+
+
+def test_a_scrape_chooses_its_format_and_compression(site: Site) -> None:
+    wishes = "Accept: application/openmetrics-text; version=1.0.0\r\nAccept-Encoding: gzip\r\n"
+    head, body = exchange(site, "GET", "/metrics", wishes)
+    assert "content-type: application/openmetrics-text" in head
+    assert gzip.decompress(body).endswith(b"# EOF\n")
+
+
+def test_a_probe_is_answered_while_the_web_ui_waits_for_a_stalled_node(site: Site) -> None:
+    async def never(_epoch: int) -> bytes:
+        site.asked.release()
+        return await asyncio.Future()
+
+    site.server.tell_cluster = never
+    with closing(http.client.HTTPConnection(site.host, site.port, timeout=10)) as waiting:
+        waiting.request("GET", "/cluster.json")
+        assert site.asked.acquire(timeout=10)
+        assert site.page("/live") == (200, "ok\n")
+        assert site.page("/metrics")[0] == 200
