@@ -1,7 +1,8 @@
-"""Compiles the few functions that have a text in C too, where there is a compiler.
+"""Compiles the optional C extension when a wheel is built.
 
-Without one, or where anything goes wrong, they are left out: the Python text does the same
-(kvnode.core.replica.common_writes.lone). Tests: tests/unit/test_packaging.py.
+Every function of the extension also exists in Python (kvnode.core.replica.common_writes.lone), so
+a build that cannot compile it prints a warning and continues. With KVNODE_REQUIRE_EXTENSION=1 the
+build fails instead. Tests: tests/unit/test_packaging.py, tests/unit/test_extension.py.
 """
 
 from __future__ import annotations
@@ -18,27 +19,55 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 SOURCE = Path("kvnode/core/versions/_lone.c")
 _SHARED = {"linux": ["-shared"], "darwin": ["-bundle", "-undefined", "dynamic_lookup"]}
+_REQUIRE = "KVNODE_REQUIRE_EXTENSION"
+
+
+class NotCompiledError(Exception):
+    """The extension could not be compiled. The message gives the reason."""
+
+
+def compile_extension(root: Path, headers: Path) -> Path:
+    """Compile the extension below `root` for every Python from 3.11 on, and return its file.
+
+    Raises:
+        NotCompiledError: The platform is not supported, a tool is missing or the compiler failed.
+    """
+    source = root / SOURCE
+    made = source.with_suffix(".abi3.so")
+    made.unlink(missing_ok=True)  # it may have been built from an older source
+    if sys.platform not in _SHARED or sys.byteorder != "little":
+        raise NotCompiledError("it supports only little-endian Linux and macOS")
+    name = os.environ.get("CC", "cc")
+    compiler = shutil.which(name)
+    if compiler is None:
+        raise NotCompiledError(f"the compiler {name!r} was not found")
+    if not (headers / "Python.h").exists():
+        raise NotCompiledError(f"{headers / 'Python.h'} is missing")
+    # A function outside the stable ABI is not declared, and calling one must not compile.
+    flags = ["-O2", "-fPIC", "-Werror=implicit-function-declaration", *_SHARED[sys.platform]]
+    fresh = made.with_name(f"{made.name}.{os.getpid()}")
+    command = [compiler, *flags, f"-I{headers}", str(source), "-o", str(fresh)]
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode:
+        fresh.unlink(missing_ok=True)
+        raise NotCompiledError(f"{name} failed:\n{done.stderr}")
+    return fresh.replace(made)  # atomic, in case another build runs concurrently
 
 
 def compiled(root: Path) -> Path | None:
-    """Compile, for every Python from 3.11 on; return what was made, if anything."""
-    source = root / SOURCE
-    made = source.with_suffix(".abi3.so")
-    made.unlink(missing_ok=True)  # it may be of an older text
-    compiler = shutil.which(os.environ.get("CC", "cc"))
-    headers = Path(sysconfig.get_path("include"))
-    is_known = sys.platform in _SHARED and sys.byteorder == "little"
-    if compiler is None or not is_known or not (headers / "Python.h").exists():
+    """Compile the extension with this Python's headers. Return None if it is left out.
+
+    Raises:
+        NotCompiledError: It cannot be compiled, and the environment requires it.
+    """
+    try:
+        return compile_extension(root, Path(sysconfig.get_path("include")))
+    except NotCompiledError as error:
+        if os.environ.get(_REQUIRE, "") not in ("", "0"):
+            error.add_note(f"{_REQUIRE} is set, so kvnode is not built without its C extension.")
+            raise
+        sys.stderr.write(f"warning: kvnode is built without its C extension: {error}\n")
         return None
-    command = [compiler, "-O2", "-fPIC", *_SHARED[sys.platform], f"-I{headers}"]
-    fresh = made.with_name(f"{made.name}.{os.getpid()}")
-    done = subprocess.run(
-        [*command, str(source), "-o", str(fresh)], capture_output=True, check=False
-    )
-    if done.returncode:
-        fresh.unlink(missing_ok=True)
-        return None
-    return fresh.replace(made)  # whole, whoever else is at it
 
 
 class CustomBuildHook(BuildHookInterface):  # type: ignore[type-arg]

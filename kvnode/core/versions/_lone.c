@@ -5,10 +5,20 @@
 
    Little-endian machines only. The layout is that of kvnode.core.versions.layout. */
 #define Py_LIMITED_API 0x030B0000
-#define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
 #include <string.h>
+
+/* A module built with the headers of any Python from 3.11 on must run on all of them.
+   Py_LIMITED_API alone does not ensure that, so this file follows two more rules:
+
+   - Reference counts change only through the functions Py_IncRef and Py_DecRef. The macros are
+     compiled in, and from 3.12 on they assume that None is immortal, which it is not in 3.11.
+   - No format string contains '#'. From 3.13 on the headers select a variant of Py_BuildValue that
+     refuses such a format in earlier versions.
+
+   tests/unit/test_extension.py checks both. */
+static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 
 enum { HEAD = 6, META = 64, SEALED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512 };
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
@@ -155,12 +165,12 @@ static PyObject *taken(PyObject *module, PyObject *const *args, Py_ssize_t count
     uint32_t owner = (uint32_t)PyLong_AsUnsignedLong(args[3]);
     size_t most = PyLong_AsSize_t(args[4]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, sent_bytes, most, &sent)) Py_RETURN_NONE;
+    if (!read_lone(key, sent_bytes, most, &sent)) return none();
     uint64_t before = 0;
     int lasts = is_lasting(&sent);
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &held_bytes)) return NULL;
-        if (!read_lone(key, held_bytes, most, &held) || !has_seen(&sent, &held)) Py_RETURN_NONE;
+        if (!read_lone(key, held_bytes, most, &held) || !has_seen(&sent, &held)) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = sum_of(TREE_SEED, parts, 2);
         lasts = lasts && is_lasting(&held);
@@ -169,7 +179,7 @@ static PyObject *taken(PyObject *module, PyObject *const *args, Py_ssize_t count
     size_t place = 0;
     for (uint32_t each; place < sent.votes; place++) {
         memcpy(&each, votes + VOTE * place, 4);
-        if (each == owner) Py_RETURN_NONE;
+        if (each == owner) return none();
         if (each > owner) break;
     }
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(sent.all.size + VOTE));
@@ -248,28 +258,28 @@ static PyObject *renewed(PyObject *module, PyObject *const *args, Py_ssize_t cou
     uint8_t memory[MEMORY_MAX];
     int extra = 0, lasts = !flags && !expires;
     uint64_t before = 0;
-    if (most > ENTRIES || id.size != ID || !PyDict_Check(args[2])) Py_RETURN_NONE;
-    if ((size_t)PyDict_Size(args[2]) > most) Py_RETURN_NONE;
+    if (most > ENTRIES || id.size != ID || !PyDict_Check(args[2])) return none();
+    if ((size_t)PyDict_Size(args[2]) > most) return none();
     if (args[1] != Py_None) {
         if (!bytes_of(args[1], &held_bytes)) return NULL;
-        if (!read_lone(key, held_bytes, most, &held) || held.timestamp >= timestamp) Py_RETURN_NONE;
-        if ((extra = remembered(id.at, &held, memory)) < 0) Py_RETURN_NONE;
+        if (!read_lone(key, held_bytes, most, &held) || held.timestamp >= timestamp) return none();
+        if ((extra = remembered(id.at, &held, memory)) < 0) return none();
         entries = held.entries;
         memcpy(vector, held.all.at + HEAD, 16 * entries);
         for (size_t each = 1; each < entries; each++)
-            if (vector[each - 1].life >= vector[each].life) Py_RETURN_NONE;
+            if (vector[each - 1].life >= vector[each].life) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = sum_of(TREE_SEED, parts, 2);
         lasts = lasts && is_lasting(&held);
     }
     PyObject *life, *latest_of;
     for (Py_ssize_t place = 0; PyDict_Next(args[2], &place, &life, &latest_of);) {
-        if (entries == most) Py_RETURN_NONE;
+        if (entries == most) return none();
         entries = covered(vector, entries, PyLong_AsUnsignedLongLong(life), PyLong_AsUnsignedLongLong(latest_of));
     }
     entries = covered(vector, entries, actor, counter);
     if (PyErr_Occurred()) return NULL;
-    if (entries > most) Py_RETURN_NONE;
+    if (entries > most) return none();
     size_t at = HEAD + 16 * entries, end = at + META, payload = end + VOTE_HEAD + VOTE;
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(payload + extra + value.size));
     if (!made) return NULL;
@@ -315,14 +325,15 @@ static PyObject *told(PyObject *module, PyObject *const *args, Py_ssize_t count)
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
     size_t most = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, data, most, &lone)) Py_RETURN_NONE;
+    if (!read_lone(key, data, most, &lone)) return none();
     size_t value = lone.payload + lone.extra;
     Bytes core[] = {{data.at, lone.end}};
     PyObject *found = copied(data.at + value, data.size - value);
     if (!found) return NULL;
-    return Py_BuildValue("(NKKNy#K)", found, lone.timestamp,
-                         lone.expires, PyBool_FromLong(lone.flags & 1), data.at + HEAD,
-                         (Py_ssize_t)(16 * lone.entries), sum_of(DIGEST_SEED, core, 1));
+    PyObject *vector = copied(data.at + HEAD, 16 * lone.entries);
+    if (!vector) { Py_DecRef(found); return NULL; }
+    return Py_BuildValue("(NKKNNK)", found, lone.timestamp, lone.expires,
+                         PyBool_FromLong(lone.flags & 1), vector, sum_of(DIGEST_SEED, core, 1));
 }
 
 static PyObject *digest(PyObject *module, PyObject *const *args, Py_ssize_t count) {
@@ -333,7 +344,7 @@ static PyObject *digest(PyObject *module, PyObject *const *args, Py_ssize_t coun
     if (!bytes_of(args[0], &key) || !bytes_of(args[1], &data)) return NULL;
     size_t most = PyLong_AsSize_t(args[2]);
     if (PyErr_Occurred()) return NULL;
-    if (!read_lone(key, data, most, &lone)) Py_RETURN_NONE;
+    if (!read_lone(key, data, most, &lone)) return none();
     Bytes core[] = {{data.at, lone.end}};
     return PyLong_FromUnsignedLongLong(sum_of(DIGEST_SEED, core, 1));
 }
@@ -405,7 +416,7 @@ static PyObject *sealed(PyObject *module, PyObject *const *args, Py_ssize_t coun
     (void)module;
     if (count != 3) { PyErr_SetString(PyExc_TypeError, "sealed() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[0], &secret) || !bytes_of(args[1], &key) || !bytes_of(args[2], &vector)) return NULL;
-    if (!secret.size || secret.size > 64) Py_RETURN_NONE;
+    if (!secret.size || secret.size > 64) return none();
     size_t size = CONTEXT_HEAD + vector.size;
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(size + MAC));
     if (!made) return NULL;
@@ -423,19 +434,22 @@ static PyObject *opened(PyObject *module, PyObject *const *args, Py_ssize_t coun
     if (!bytes_of(args[0], &secret) || !bytes_of(args[1], &key) || !bytes_of(args[2], &data)) return NULL;
     size_t most = PyLong_AsSize_t(args[3]);
     if (PyErr_Occurred()) return NULL;
-    if (!secret.size || secret.size > 64 || data.size < CONTEXT_HEAD + MAC) Py_RETURN_NONE;
+    if (!secret.size || secret.size > 64 || data.size < CONTEXT_HEAD + MAC) return none();
     size_t pairs = data.size - CONTEXT_HEAD - MAC;
-    if (data.at[0] != 1 || data.at[1] || data.at[2] || pairs % 16 || pairs / 16 > most) Py_RETURN_NONE;
+    if (data.at[0] != 1 || data.at[1] || data.at[2] || pairs % 16 || pairs / 16 > most) return none();
     uint8_t mac[MAC], differs = 0;
     mac_of(secret, key, (Bytes){data.at, data.size - MAC}, mac);
     for (int each = 0; each < MAC; each++) differs |= mac[each] ^ data.at[data.size - MAC + each];
-    if (differs) Py_RETURN_NONE;
+    if (differs) return none();
     PyObject *made = PyDict_New();
     for (size_t at = CONTEXT_HEAD; made && at < data.size - MAC; at += 16) {
         PyObject *life = PyLong_FromUnsignedLongLong(word(data.at + at));
         PyObject *latest_of = PyLong_FromUnsignedLongLong(word(data.at + at + 8));
-        if (!life || !latest_of || PyDict_SetItem(made, life, latest_of) < 0) Py_CLEAR(made);
-        Py_XDECREF(life); Py_XDECREF(latest_of);
+        if (!life || !latest_of || PyDict_SetItem(made, life, latest_of) < 0) {
+            Py_DecRef(made);
+            made = NULL;
+        }
+        Py_DecRef(life); Py_DecRef(latest_of);
     }
     return made;
 }
@@ -461,7 +475,7 @@ static int is_meant(Bytes key, Bytes head, int is_plain) {
 static int append(PyObject *list, uint64_t number) {
     PyObject *made = PyLong_FromUnsignedLongLong(number);
     int is_done = made && !PyList_Append(list, made);
-    Py_XDECREF(made);
+    Py_DecRef(made);
     return is_done;
 }
 
@@ -485,7 +499,7 @@ static PyObject *sliced(PyObject *module, PyObject *const *args, Py_ssize_t coun
     (void)module;
     if (count != 3) { PyErr_SetString(PyExc_TypeError, "sliced() takes 3 arguments"); return NULL; }
     if (!bytes_of(args[1], &head)) return NULL;
-    if (!PyList_Check(args[0])) Py_RETURN_NONE;
+    if (!PyList_Check(args[0])) return none();
     int is_plain = PyObject_IsTrue(args[2]) == 1;
     PyObject *rows = PyList_New(0), *states = PyList_New(0), *lasts = PyList_New(0), *made = NULL;
     int is_told = rows && states && lasts;
@@ -497,9 +511,9 @@ static PyObject *sliced(PyObject *module, PyObject *const *args, Py_ssize_t coun
         if (which) is_told = which > 0 && add_state(states, lasts, key, data) && !PyList_Append(rows, pair);
     }
     if (is_told) made = Py_BuildValue("(ONN)", rows, PyList_AsTuple(states), PyList_AsTuple(lasts));
-    Py_XDECREF(rows); Py_XDECREF(states); Py_XDECREF(lasts);
+    Py_DecRef(rows); Py_DecRef(states); Py_DecRef(lasts);
     if (made || PyErr_Occurred()) return made;
-    Py_RETURN_NONE;
+    return none();
 }
 
 static PyMethodDef methods[] = {

@@ -68,6 +68,8 @@ try:
     from kvnode.core.versions import _lone
 except ImportError:  # there was no compiler
     _lone = None  # type: ignore[assignment]
+HAS_EXTENSION = _lone is not None
+"""Whether the C extension is loaded."""
 
 
 def compiled(name: str) -> Any:

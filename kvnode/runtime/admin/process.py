@@ -14,15 +14,20 @@ from prometheus_client.core import InfoMetricFamily
 from prometheus_client.registry import Collector, CollectorRegistry
 
 import kvnode
+from kvnode.core.versions.record import HAS_EXTENSION
 
 
 class Build(Collector):
     """Which kvnode this is."""
 
     def collect(self) -> Iterator[InfoMetricFamily]:
-        """Yield its versions, for a scrape."""
-        versions = {"version": kvnode.__version__, "python": platform.python_version()}
-        yield InfoMetricFamily("kvnode_build", "Which kvnode this is.", value=versions)
+        """Yield the versions of kvnode and Python, and whether the C extension is loaded."""
+        labels = {
+            "version": kvnode.__version__,
+            "python": platform.python_version(),
+            "with_c_extension": "true" if HAS_EXTENSION else "false",
+        }
+        yield InfoMetricFamily("kvnode_build", "Which kvnode this is.", value=labels)
 
 
 def add_process(registry: CollectorRegistry) -> None:
