@@ -63,11 +63,13 @@ class Latencies:
         self._of[operation][code].note(now_us() - since)
 
     def __iter__(self) -> Iterator[tuple[str, str, Histogram]]:
-        """Yield the histograms with operation and outcome: failures only where there were any."""
+        """Yield the histogram of every operation and outcome, including the empty ones.
+
+        Prometheus cannot see the first error of a series that did not exist before that error.
+        """
         for operation, outcomes in self._of.items():
             for outcome, histogram in zip(OUTCOMES, outcomes, strict=True):
-                if outcome == "ok" or any(histogram.counts):
-                    yield operation, outcome, histogram
+                yield operation, outcome, histogram
 
 
 class Unanswered:

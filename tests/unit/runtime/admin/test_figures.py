@@ -33,8 +33,14 @@ def test_latencies_are_a_histogram_by_operation_and_outcome():
     assert said["_bucket", ("le", "0.063"), put, failed] == 0
 
 
-def test_what_never_happened_is_told_as_none_and_failures_only_once_they_did():
-    known = Latencies()
-    assert [(operation, outcome) for operation, outcome, _ in known] == [
-        (operation, "ok") for operation in OPERATIONS
-    ]
+def test_every_error_is_exported_at_zero_before_it_first_happens():
+    registry = CollectorRegistry()
+    registry.register(Timings(Latencies()))
+    (family,) = registry.collect()
+    counts = {
+        (one.labels["operation"], one.labels["outcome"]): one.value
+        for one in family.samples
+        if one.name == f"{NAME}_count"
+    }
+    outcomes = ["ok", *(code.name.lower() for code in ErrorCode)]
+    assert counts == {(operation, outcome): 0 for operation in OPERATIONS for outcome in outcomes}
