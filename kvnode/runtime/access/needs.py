@@ -54,6 +54,7 @@ METHODS: Final[dict[str, Need]] = {
     "/grpc.health.v1.Health/Check": Need.ANYONE,
     "/grpc.health.v1.Health/List": Need.ANYONE,
     "/grpc.health.v1.Health/Watch": Need.ANYONE,
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Need.KNOWN,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Need.KNOWN,
 }
 HTTP_ROUTES: Final[dict[str, Need]] = {

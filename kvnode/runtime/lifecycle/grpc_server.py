@@ -12,13 +12,13 @@ from typing import Protocol
 import grpc
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH
-from grpc_reflection.v1alpha import reflection
 
 from kvnode.core.limits import Limits
 from kvnode.runtime.access.behind import interceptors
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.grpc_wire import server_options
+from kvnode.runtime.lifecycle.reflection import add_reflection
 from kvproto import kv_pb2, page_pb2, peer_pb2  # noqa: F401 (their descriptors, for reflection)
 
 SERVICES = ("kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer", "kvnode.v1.Page")
@@ -39,5 +39,5 @@ def make_server(
     for service in services:
         server.add_generic_rpc_handlers((service.handler(),))
     health_pb2_grpc.add_HealthServicer_to_server(health, server)
-    reflection.enable_server_reflection((*SERVICES, HEALTH, reflection.SERVICE_NAME), server)
+    add_reflection(server, (*SERVICES, HEALTH))
     return server

@@ -22,6 +22,7 @@ def test_each_method_of_each_service_says_who_may_call_it():
         for service in wire.DESCRIPTOR.services_by_name.values()
         for method in service.methods
     }
+    methods.add("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")  # has no module
     assert methods == METHODS.keys()
 
 
