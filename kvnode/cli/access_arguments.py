@@ -70,6 +70,9 @@ def _settings(parser: Parser) -> None:
             help=f"may {what}: all, or a keyspace, or its keys that begin so; may be repeated",
         )  # fmt: skip
     parser.add_argument(
+        "--no-rights", action="store_true", help="no access to any data, as for a metrics scraper"
+    )
+    parser.add_argument(
         "--password", action="store_true",
         help="ask for a password, or read it from a pipe; else a certificate alone counts",
     )  # fmt: skip
@@ -78,7 +81,6 @@ def _settings(parser: Parser) -> None:
 def _alter(parser: Parser) -> None:
     _settings(parser)
     parser.add_argument("--no-password", action="store_true", help="take the password away")
-    parser.add_argument("--no-rights", action="store_true", help="take all rights away")
 
 
 COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {

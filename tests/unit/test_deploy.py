@@ -16,12 +16,13 @@ from pathlib import Path
 
 import pytest
 
+import kvnode
 from kvnode.cli.arguments import COMMANDS, parse
 from kvnode.runtime.access.needs import HTTP_ROUTES, Need
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs/deploy"
 UNIT = (DEPLOY / "kvnode@.service").read_text()
-PODS = (DEPLOY / "kubernetes.yaml").read_text()
+PODS = (DEPLOY / "kubernetes-node.yaml").read_text()
 IMAGE = (DEPLOY / "Containerfile").read_text()
 
 
@@ -40,7 +41,7 @@ def test_systemd_takes_the_unit(tmp_path):
 @pytest.mark.skipif(shutil.which("kubeconform") is None, reason="no kubeconform here")
 def test_kubernetes_takes_the_manifests():
     schemas = os.environ.get("KUBECONFORM_SCHEMAS", "default")
-    takes("kubeconform", "-strict", "-schema-location", schemas, DEPLOY / "kubernetes.yaml")
+    takes("kubeconform", "-strict", "-schema-location", schemas, *DEPLOY.glob("kubernetes*.yaml"))
 
 
 def test_kvnode_takes_the_commands():
@@ -66,3 +67,17 @@ def test_the_image_is_made_of_files_that_there_are():
 def test_whose_the_data_is_is_said_alike():
     (user,) = re.findall(r"^USER (\d+):", IMAGE, re.MULTILINE)
     assert f"runAsUser: {user}, fsGroup: {user}" in PODS
+
+
+def test_the_image_has_the_same_name_and_this_version_as_its_tag_everywhere():
+    manual = (DEPLOY.parent / "running.md").read_text()
+    named = re.findall(r"(?:--tag|image:) ([\w./:-]+)", IMAGE + PODS + manual)
+    named += re.findall(r"^ +(\S*kvnode\S*) serve ", manual, re.MULTILINE)
+    assert named == [f"localhost/kvnode:{kvnode.__version__}"] * 4
+
+
+def test_the_image_is_built_with_a_compiler_and_requires_the_extension():
+    before_pip = IMAGE[: IMAGE.index("pip install")]
+    (packages,) = re.findall(r"apt-get install (.+)", before_pip)
+    assert {"gcc", "libc6-dev"} <= set(packages.split())
+    assert "\nENV KVNODE_REQUIRE_EXTENSION=1\n" in before_pip

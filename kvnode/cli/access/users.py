@@ -52,14 +52,15 @@ def show(arguments: Arguments) -> int:
 def add(arguments: Arguments) -> int:
     """Make a user."""
     rights = _rights(arguments)
-    if not rights:
-        raise UsageError(f"say what {arguments.name} may: --read, --write or --admin")
+    if not rights and not arguments.no_rights:
+        raise UsageError(f"say what {arguments.name} may: --read, --write, --admin or --no-rights")
     with target.client(arguments) as client:
         password = _password(arguments.name) if arguments.password else None
         client.create_user(
             arguments.name, password=password, rights=rights, timeout=arguments.timeout
         )
-    print(f"{arguments.name} may {', '.join(map(right_text, rights))}")
+    granted = f"may {', '.join(map(right_text, rights))}" if rights else "has no rights"
+    print(f"{arguments.name} {granted}")
     return 0
 
 
