@@ -36,7 +36,7 @@ from kvclient.results import (
     Sibling,
 )
 from kvclient.retry import Code, Refusal
-from kvclient.tracing import of_frame
+from kvclient.tracing import trace_frame
 from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 from kvproto.large import LARGE_BYTES, with_values
@@ -104,8 +104,8 @@ def encode_frame(
         puts=_puts(puts, () if is_large else values, table, now) if puts else None,
         sent_ms=int((now + slept_s) * 1000),
         digests=_digests(digests, table) if digests else None,
-        trace=of_frame(operations),
     )
+    trace_frame(request, operations)
     if is_large:
         return with_values(request, "puts", "value", values)
     return request.SerializeToString()

@@ -22,7 +22,7 @@ from kvclient.errors import InvalidRequest
 from kvclient.lifetime import NO_EXPIRY, TTL, ExpiresAt, Lifetime, ttl_seconds
 from kvclient.names import Entry, Name
 from kvclient.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Operation
-from kvclient.tracing import of_request
+from kvclient.tracing import trace_request
 from kvproto import kv_pb2 as pb
 
 Key: TypeAlias = str | bytes
@@ -119,7 +119,7 @@ def listing(
     None means no bound. An empty upper bound matches nothing, because no key sorts before it.
     """
     start, end = bounds
-    return pb.ListRequest(
+    request = pb.ListRequest(
         keyspace=keyspace,
         collection=collection,
         prefix=_part_bytes(prefix),
@@ -128,9 +128,10 @@ def listing(
         reverse=is_reverse,
         what=what,
         r=quorum("r", r),
-        trace=of_request(),
         bare=True,
     )
+    trace_request(request)
+    return request
 
 
 def row_limit(limit: int | None) -> int | None:

@@ -1,8 +1,8 @@
-"""Spans for whoever collects traces, by OpenTelemetry's own packages.
+"""Exports a node's spans to a collector with the OpenTelemetry SDK.
 
-Where OTEL_EXPORTER_OTLP_ENDPOINT names a collector, spans go there; all of OpenTelemetry's other
-variables hold as well. Laws: without that variable nothing is loaded; without the packages the node
-serves, and says what is missing. Tests: tests/unit/runtime/test_tracing.py.
+The SDK is loaded only if the environment names an OTLP endpoint, and its other environment
+variables apply as well. If the SDK is not installed, the node logs a warning and serves without it.
+Tests: tests/unit/runtime/test_tracing.py, tests/cluster/test_opentelemetry.py.
 Source: https://opentelemetry.io/docs/specs/otel/protocol/exporter/
 """
 
@@ -10,65 +10,93 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
+import threading
 from typing import Any, Final
 
+import kvnode
 from kvproto.traces import Trace
 
 log = logging.getLogger(__name__)
 
-_WHERE: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+_ENDPOINT_VARIABLES: Final = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+_FLUSH_S: Final = 3.0
+"""How long a node that stops waits for the collector to accept its last spans."""
 
 
-class Exported:
-    """A span of OpenTelemetry's."""
+class ExportedSpan:
+    """An OpenTelemetry span, and the trace context for the work that is done within it."""
 
-    def __init__(self, span: Any) -> None:
+    def __init__(self, span: Any, parent: Trace) -> None:
         self._span = span
         own = span.get_span_context()
-        ids = own.trace_id.to_bytes(16, "big"), own.span_id.to_bytes(8, "big")
-        self.trace = Trace(*ids, int(own.trace_flags))
+        self.trace = parent
+        if own.is_valid:  # a disabled SDK may return a span without ids
+            ids = own.trace_id.to_bytes(16, "big"), own.span_id.to_bytes(8, "big")
+            self.trace = Trace(*ids, int(own.trace_flags), own.trace_state.to_header())
 
     def end(self, error: str) -> None:
-        """It is over."""
+        """End the span. `error` names the failure, and is empty if the operation succeeded."""
         if error:
+            from opentelemetry.trace import StatusCode  # noqa: PLC0415 (optional)
+
             self._span.set_attribute("error.type", error)
+            self._span.set_status(StatusCode.ERROR, error)
         self._span.end()
 
 
-def spans_for(node: str) -> Callable[[str, Trace], Exported] | None:
-    """Return what begins a span of this node; None: nobody collects them."""
-    if not any(map(os.environ.get, _WHERE)):
-        return None
-    try:
-        # All below is loaded for those who trace, and may not be installed.
-        from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415
-            OTLPSpanExporter,
-        )
-        from opentelemetry.sdk.resources import Resource  # noqa: PLC0415
-        from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
-        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
-    except ImportError as exc:
-        log.warning("traces_not_exported why=pip install 'kvnode[traces]': %s", exc)
-        return None
-    os.environ.setdefault("OTEL_SERVICE_NAME", "kvnode")
-    provider = TracerProvider(resource=Resource.create({"service.instance.id": node}))
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
-    return spans_of(provider.get_tracer("kvnode"))
+class SpanExporter:
+    """Creates the spans of a node with an OpenTelemetry tracer provider."""
 
+    def __init__(self, provider: Any) -> None:
+        self._provider = provider
+        self._tracer = provider.get_tracer("kvnode")
 
-def spans_of(tracer: Any) -> Callable[[str, Trace], Exported]:
-    """Return what begins a span by a tracer."""
-    from opentelemetry import trace as api  # noqa: PLC0415
+    def begin_span(self, name: str, trace: Trace) -> ExportedSpan:
+        """Start a server span as a child of the remote span that `trace` identifies."""
+        from opentelemetry import trace as api  # noqa: PLC0415 (optional)
 
-    def begin(name: str, trace: Trace) -> Exported:
         parent = api.SpanContext(
             int.from_bytes(trace.trace_id, "big"),
             int.from_bytes(trace.parent_id, "big"),
             is_remote=True,
             trace_flags=api.TraceFlags(trace.flags),
+            trace_state=api.TraceState.from_header([trace.state]),
         )
         within = api.set_span_in_context(api.NonRecordingSpan(parent))
-        return Exported(tracer.start_span(name, within, api.SpanKind.SERVER))
+        return ExportedSpan(self._tracer.start_span(name, within, api.SpanKind.SERVER), trace)
 
-    return begin
+    def close(self) -> None:
+        """Send the spans that are still queued. Blocks for a few seconds at most."""
+        # The provider's shutdown takes no timeout, and keeps retrying if the collector is down.
+        flush = threading.Thread(target=self._provider.shutdown, name="span-flush", daemon=True)
+        flush.start()
+        flush.join(_FLUSH_S)
+        if flush.is_alive():
+            log.warning("spans_not_flushed waited_s=%g", _FLUSH_S)
+
+
+def exporter_for(node: str) -> SpanExporter | None:
+    """Return the exporter for the node with this id, or None if spans are not exported."""
+    if not any(map(os.environ.get, _ENDPOINT_VARIABLES)):
+        return None
+    try:
+        # These packages are optional, and slow to import.
+        from opentelemetry.exporter.otlp.proto.http.trace_exporter import (  # noqa: PLC0415
+            OTLPSpanExporter,
+        )
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource  # noqa: PLC0415
+        from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
+        from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
+    except ImportError as exc:
+        log.warning("traces_not_exported why=pip install 'kvnode[traces]': %s", exc)
+        return None
+    defaults = {
+        "service.name": "kvnode",
+        "service.instance.id": node,
+        "service.version": kvnode.__version__,
+    }
+    # Attributes that are passed to `create` override the environment, so it is applied again here.
+    resource = Resource.create({**defaults, **OTELResourceDetector().detect().attributes})
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    return SpanExporter(provider)

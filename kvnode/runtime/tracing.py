@@ -14,9 +14,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from kvnode.core.messages import ClientOps, ClientPut, Failure, ReplicaRead, ReplicaWrite
+from kvnode.core.messages import (
+    ClientOps,
+    ClientPut,
+    Failure,
+    ReplicaRead,
+    ReplicaReadReply,
+    ReplicaWrite,
+    ReplicaWriteReply,
+    Status,
+)
 from kvproto import kv_pb2, peer_pb2
-from kvproto.traces import Trace, of_header, pack, unpack
+from kvproto.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
 """Operations that are traced at a time; more are done untraced."""
@@ -57,14 +66,14 @@ class Tracing:
     def hear_client(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
         """A client's frame says that some of it is traced."""
         names = dict.fromkeys(frame.gets.id, "get") | dict.fromkeys(frame.puts.id, "put")
-        self._hear(session, frame.trace, names)
+        self._hear(session, frame, names)
 
     def hear_node(self, node: int, frame: peer_pb2.PeerFrame) -> None:
         """Another node's frame says that some of what it asks for is traced."""
         names = dict.fromkeys(frame.reads.id, "replica get")
         names |= dict.fromkeys(frame.writes.id, "replica put")
         names |= dict.fromkeys(frame.forwards.puts.id, "put")
-        self._hear(-node, frame.trace, names)
+        self._hear(-node, frame, names)
 
     def hear_call(self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps) -> None:
         """A unary call for one operation may be traced."""
@@ -72,8 +81,8 @@ class Tracing:
             number = ops.gets[0].id if ops.gets else ops.puts[0].id
             self.begin(session, number, "get" if ops.gets else "put", trace)
 
-    def _hear(self, origin: int, traces: bytes, names: Mapping[int, str]) -> None:
-        for number, trace in unpack(traces).items():
+    def _hear(self, origin: int, frame: Carrier, names: Mapping[int, str]) -> None:
+        for number, trace in extract(frame).items():
             if number in names:
                 self.begin(origin, number, names[number], trace)
 
@@ -83,18 +92,21 @@ class Tracing:
             span = self._begin_span(name, trace)
             self.open[origin, number] = Open(trace if span is None else span.trace, span)
 
-    def tell(self, messages: Iterable[Any]) -> bytes:
-        """Return what a frame with these says of traces."""
+    def propagate(self, frame: Carrier, messages: Iterable[Any]) -> None:
+        """Add the trace context of the requests among `messages` to the frame that carries them."""
         asks = [message.id for message in messages if isinstance(message, _ASKS)]
         found = ((number, self.open.get(self._asked_by(number) or (0, 0))) for number in asks)
-        return pack([(number, each.trace) for number, each in found if each is not None])
+        inject(frame, [(number, each.trace) for number, each in found if each is not None])
 
     def end(self, origin: int, answers: Iterable[Any]) -> None:
-        """Operations were answered."""
+        """End the spans of the operations that these answers complete."""
         for answer in answers:
-            found = self.open.pop((origin, answer.id), None)
-            if found is not None and found.span is not None:
-                found.span.end(_error_of(answer))
+            # One reply acknowledges a whole range of consecutive writes.
+            more = answer.more if isinstance(answer, ReplicaWriteReply) else 0
+            for number in range(answer.id, answer.id + more + 1):
+                found = self.open.pop((origin, number), None)
+                if found is not None and found.span is not None:
+                    found.span.end(_error_of(answer))
 
     def end_call(self, session: int, answer: Any) -> None:
         """A unary call was answered: that is for all that is traced of it."""
@@ -103,6 +115,11 @@ class Tracing:
     def forget(self, origin: int) -> None:
         """Nobody is there to be answered any more."""
         self._end_all(origin, "gone")
+
+    def close(self) -> None:
+        """End the spans of all operations that are still unanswered, because the node stops."""
+        for origin in dict.fromkeys(origin for origin, _ in self.open):
+            self.forget(origin)
 
     def _end_all(self, origin: int, error: str) -> None:
         for key in [key for key in self.open if key[0] == origin]:
@@ -128,9 +145,17 @@ class Tracing:
 
 def trace_of(metadata: Iterable[tuple[str, Any]]) -> Trace | None:
     """Return the trace to which a unary call belongs, as W3C has it in HTTP."""
-    headers = (str(value) for name, value in metadata if name == "traceparent")
-    return next(filter(None, map(of_header, headers)), None)
+    parents, states = [], []
+    for name, value in metadata:
+        if name == "traceparent":
+            parents.append(str(value))
+        elif name == "tracestate":
+            states.append(str(value))
+    return next(filter(None, (of_header(each, ",".join(states)) for each in parents)), None)
 
 
 def _error_of(answer: Any) -> str:
+    """Return the name of the failure that an answer reports, or "" if it reports none."""
+    if isinstance(answer, ReplicaWriteReply | ReplicaReadReply):
+        return "" if answer.status in (Status.DONE, Status.UNPROVEN) else answer.status.name.lower()
     return answer.code.name.lower() if isinstance(answer, Failure) else ""

@@ -454,6 +454,26 @@ class ListRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TraceStateEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     KEYSPACE_FIELD_NUMBER: _builtins.int
     COLLECTION_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
@@ -470,6 +490,7 @@ class ListRequest(_message.Message):
     BARE_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     WITH_ENTRIES_FIELD_NUMBER: _builtins.int
+    TRACE_STATE_FIELD_NUMBER: _builtins.int
     keyspace: _builtins.str
     """empty: "default" """
     collection: _builtins.bytes
@@ -503,6 +524,10 @@ class ListRequest(_message.Message):
     """With LIST_COLLECTIONS: return the entries of the collections as items, each with its `collection`, instead of
     their names. A node of 0.2.0 ignores this and returns names, which have no `collection`.
     """
+    @_builtins.property
+    def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """of a stream: see PipelineRequest; by the id 0"""
+
     def __init__(
         self,
         *,
@@ -522,10 +547,11 @@ class ListRequest(_message.Message):
         bare: _builtins.bool = ...,
         cluster_id: _builtins.bytes = ...,
         with_entries: _builtins.bool = ...,
+        trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bare", b"bare", "cluster_id", b"cluster_id", "collection", b"collection", "cursor", b"cursor", "end", b"end", "id", b"id", "keyspace", b"keyspace", "limit", b"limit", "prefix", b"prefix", "r", b"r", "reverse", b"reverse", "start", b"start", "timeout_ms", b"timeout_ms", "trace", b"trace", "trace_state", b"trace_state", "what", b"what", "with_entries", b"with_entries"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -802,6 +828,26 @@ class PipelineRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TraceStateEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     FORMAT_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     KEYSPACES_FIELD_NUMBER: _builtins.int
@@ -814,6 +860,7 @@ class PipelineRequest(_message.Message):
     SENT_MS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    TRACE_STATE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     epoch: _builtins.int
@@ -847,6 +894,10 @@ class PipelineRequest(_message.Message):
     def digests(self) -> Global___Digests:
         """of nodes that name themselves in their frames"""
 
+    @_builtins.property
+    def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """the W3C tracestate of operations in `trace`, by their id"""
+
     def __init__(
         self,
         *,
@@ -862,10 +913,11 @@ class PipelineRequest(_message.Message):
         sent_ms: _builtins.int = ...,
         cluster_id: _builtins.bytes = ...,
         digests: Global___Digests | None = ...,
+        trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["digests", b"digests", "gets", b"gets", "puts", b"puts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "sent_ms", b"sent_ms", "trace", b"trace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bulk", b"bulk", "cluster_id", b"cluster_id", "digests", b"digests", "epoch", b"epoch", "format", b"format", "gets", b"gets", "identity", b"identity", "keyspaces", b"keyspaces", "pair", b"pair", "puts", b"puts", "sent_ms", b"sent_ms", "trace", b"trace", "trace_state", b"trace_state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

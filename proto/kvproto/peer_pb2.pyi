@@ -137,6 +137,26 @@ Global___BallotKind: _TypeAlias = BallotKind  # noqa: Y015
 class PeerFrame(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TraceStateEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     FORMAT_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
@@ -159,6 +179,7 @@ class PeerFrame(_message.Message):
     SETTLE_TELLS_FIELD_NUMBER: _builtins.int
     BALLOTS_FIELD_NUMBER: _builtins.int
     STANDING_FIELD_NUMBER: _builtins.int
+    TRACE_STATE_FIELD_NUMBER: _builtins.int
     format: _builtins.int
     """1"""
     cluster: _builtins.bytes
@@ -203,6 +224,10 @@ class PeerFrame(_message.Message):
     def ballots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Ballot]: ...
     @_builtins.property
     def standing(self) -> Global___Standing: ...
+    @_builtins.property
+    def trace_state(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+        """as in PipelineRequest"""
+
     def __init__(
         self,
         *,
@@ -228,10 +253,11 @@ class PeerFrame(_message.Message):
         settle_tells: Global___SettleTells | None = ...,
         ballots: _abc.Iterable[Global___Ballot] | None = ...,
         standing: Global___Standing | None = ...,
+        trace_state: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ballots", b"ballots", "cluster", b"cluster", "epoch", b"epoch", "exchange_asks", b"exchange_asks", "exchange_tells", b"exchange_tells", "format", b"format", "forward_failures", b"forward_failures", "forward_results", b"forward_results", "forwards", b"forwards", "heartbeat", b"heartbeat", "hello", b"hello", "hlc", b"hlc", "identity", b"identity", "read_replies", b"read_replies", "reads", b"reads", "settle_asks", b"settle_asks", "settle_tells", b"settle_tells", "standing", b"standing", "topology", b"topology", "trace", b"trace", "trace_state", b"trace_state", "write_replies", b"write_replies", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

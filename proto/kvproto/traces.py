@@ -3,6 +3,9 @@
     frame   id u64 | trace id 16 bytes | parent id 8 bytes | flags u8, little-endian; then the next
     header  00-<32 hex digits>-<16 hex digits>-<2 hex digits>
 
+The `tracestate` of an operation travels in a field of its own, `trace_state`, because nodes of
+0.2.0 accept only entries of exactly this size in `trace`.
+
 Law: what is no trace context is none, and never an error: nothing that is traced depends on it.
 Tests: tests/unit/test_traces.py. Source: https://www.w3.org/TR/trace-context/
 """
@@ -11,14 +14,22 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from collections.abc import Iterable, MutableMapping, Sequence
+from typing import Final, NamedTuple, Protocol
 
 _ENTRY: Final = struct.Struct("<Q16s8sB")
 _HEADER: Final = re.compile(
     r"(?!ff)[0-9a-f]{2}-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(?:-.*)?"
 )
+_STATE_MEMBER: Final = re.compile(
+    r"([a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13})"
+    r"=[\x20-\x2b\x2d-\x3c\x3e-\x7e]{1,256}"
+)
 SAMPLED: Final = 1
+STATE_CHARS_MAX: Final = 512
+"""The longest `tracestate` that is passed on. W3C asks for at least this much."""
+_STATE_MEMBERS_MAX: Final = 32
+_LONG_MEMBER_CHARS: Final = 128
 
 
 class Trace(NamedTuple):
@@ -27,11 +38,55 @@ class Trace(NamedTuple):
     trace_id: bytes
     parent_id: bytes
     flags: int = SAMPLED
+    state: str = ""
+    """The `tracestate` header: data of tracing vendors, which is passed on unchanged."""
+
+
+class Carrier(Protocol):
+    """A protobuf message that carries the trace context of its operations."""
+
+    trace: bytes
+
+    @property
+    def trace_state(self) -> MutableMapping[int, str]:
+        """The `tracestate` of the operations that have one, by id."""
+
+
+def inject(message: Carrier, traced: Sequence[tuple[int, Trace]]) -> None:
+    """Write the trace context of these operations, each given with its id, into a message."""
+    message.trace = pack(traced)
+    for number, trace in traced:
+        if trace.state:
+            message.trace_state[number] = trace.state
+
+
+def extract(message: Carrier) -> dict[int, Trace]:
+    """Return the trace context of a message's operations, by id."""
+    traces, states = unpack(message.trace), message.trace_state
+    for number in traces.keys() & states.keys():
+        traces[number] = traces[number]._replace(state=valid_state(states[number]))
+    return traces
+
+
+def valid_state(header: str) -> str:
+    """Return the part of a `tracestate` header to pass on, which is empty if it is malformed.
+
+    A header that is too long loses whole members: first the long ones, then those at its end.
+    """
+    parts = header.split(",", _STATE_MEMBERS_MAX)
+    members = [member for part in parts if (member := part.strip(" \t"))]
+    keys = {match[1] for match in map(_STATE_MEMBER.fullmatch, members) if match}
+    if len(parts) > _STATE_MEMBERS_MAX or len(keys) != len(members):
+        return ""
+    while len(state := ",".join(members)) > STATE_CHARS_MAX:
+        long = [member for member in members if len(member) > _LONG_MEMBER_CHARS]
+        members.remove((long or members)[-1])
+    return state
 
 
 def pack(traced: Iterable[tuple[int, Trace]]) -> bytes:
     """Return what a frame says of these operations; empty: none is traced."""
-    return b"".join([_ENTRY.pack(number, *trace) for number, trace in traced])
+    return b"".join([_ENTRY.pack(number, *trace[:3]) for number, trace in traced])
 
 
 def unpack(data: bytes) -> dict[int, Trace]:
@@ -42,13 +97,13 @@ def unpack(data: bytes) -> dict[int, Trace]:
     return {number: trace for number, trace in found if _is_one(trace)}
 
 
-def of_header(text: str) -> Trace | None:
-    """Return the trace that a `traceparent` names."""
+def of_header(text: str, state: str = "") -> Trace | None:
+    """Return the trace that a `traceparent` header names, with its `tracestate` header."""
     match = _HEADER.fullmatch(text)
     if match is None:
         return None
     trace = Trace(bytes.fromhex(match[1]), bytes.fromhex(match[2]), int(match[3], 16))
-    return trace if _is_one(trace) else None
+    return trace._replace(state=valid_state(state)) if _is_one(trace) else None
 
 
 def _is_one(trace: Trace) -> bool:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvproto.traces import Trace, of_header, pack, unpack
+from kvproto import kv_pb2
+from kvproto.traces import Trace, extract, inject, of_header, pack, unpack, valid_state
 
 ONE = Trace(bytes(range(16)), bytes(range(8)), 1)
 HEADER = "00-000102030405060708090a0b0c0d0e0f-0001020304050607-01"
@@ -33,3 +34,40 @@ def test_a_header_is_read_as_w3c_has_it():
 )
 def test_a_header_that_is_none_is_ignored(text: str):
     assert of_header(text) is None
+
+
+def test_tracestate_travels_without_changing_the_field_that_older_nodes_read():
+    frame = kv_pb2.PipelineRequest()
+    traced = {7: ONE._replace(state="a=1"), 8: ONE}
+    inject(frame, [*traced.items()])
+    assert extract(frame) == traced
+    assert frame.trace == pack([(7, ONE), (8, ONE)])
+    assert len(frame.trace) == 2 * 33
+
+
+def test_a_malformed_tracestate_is_dropped_and_its_trace_is_kept():
+    frame = kv_pb2.PipelineRequest(trace=pack([(7, ONE)]), trace_state={7: "?", 8: "a=1"})
+    assert extract(frame) == {7: ONE}
+    assert of_header(HEADER, "?") == ONE
+
+
+def members(count: int, chars: int) -> list[str]:
+    return [f"k{number:02}=".ljust(chars, "v") for number in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ("a=1, ,\t1@b=x y ", "a=1,1@b=x y"),
+        ("a=1,a=2", ""),
+        ("a=1,B=2", ""),
+        ("a=\u00e4", ""),
+        (",".join(members(32, 5)), ",".join(members(32, 5))),
+        (",".join(members(33, 5)), ""),
+        (",".join(members(6, 100)), ",".join(members(5, 100))),
+        (",".join(["long=" + "v" * 200, *members(4, 100)]), ",".join(members(4, 100))),
+    ],
+    ids=range(8),
+)
+def test_tracestate_is_validated_and_truncated_by_whole_members(header: str, expected: str):
+    assert valid_state(header) == expected

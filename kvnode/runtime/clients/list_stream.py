@@ -22,7 +22,7 @@ from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
-from kvproto.traces import unpack
+from kvproto.traces import extract
 
 TOGETHER = 32
 
@@ -111,7 +111,7 @@ class ListStreams:
             if why := self._why_closed():
                 raise Refused(why, ErrorCode.UNAVAILABLE)
             request = list_for_caller(self._validator, asked, asked.timeout_ms)
-            trace = unpack(asked.trace).get(0)
+            trace = extract(asked).get(0)
             page = self._listings.page(request)
             result = await self._latencies.tracing.step("list", trace, page)
         except Refused as exc:

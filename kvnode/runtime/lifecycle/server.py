@@ -46,7 +46,7 @@ from kvnode.runtime.clients.rights.permits import Judge
 from kvnode.runtime.clients.service import SERVICE as CLIENTS
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.exporting import spans_for
+from kvnode.runtime.exporting import exporter_for
 from kvnode.runtime.grpc_wire import QUIET_MS
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
 from kvnode.runtime.lifecycle.ending import end_if_removed, watch_for_the_end
@@ -181,6 +181,9 @@ class Server:
                 await self._serve(stop)
             finally:
                 self._watchdog.stop()
+                if self._exporter is not None:  # the process ends without running exit handlers
+                    self._pump.tracing.close()
+                    self._exporter.close()
             watch.cancel()
 
     def _put_together(self, codec: PeerCodec) -> None:
@@ -205,7 +208,9 @@ class Server:
             on_alarm=self._on_alarm,
         )
         pump.scheduler.gap_s = Coalescing(waited_seconds, self._limits).gap_s
-        pump.tracing.begin_span = spans_for(self.identity.id)
+        self._exporter = exporter_for(self.identity.id)
+        if self._exporter is not None:
+            pump.tracing.begin_span = self._exporter.begin_span
         self._clients = ClientService(
             self.node,
             self._validator,

@@ -261,7 +261,7 @@ class Link:
             frame.heartbeat.wall_ms = wall_ms()
             frame.heartbeat.seq = self._peer.begin_beat()
         if (tracing := self._peer.pump.tracing).open:
-            frame.trace = tracing.tell(messages)
+            tracing.propagate(frame, messages)
         return self._peer.codec.encode(frame, messages)
 
     def _close(self) -> None:

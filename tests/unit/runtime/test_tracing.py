@@ -3,9 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
+import threading
+from types import SimpleNamespace
 
 import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from kvnode.core.messages import (
     ErrorCode,
@@ -14,6 +20,7 @@ from kvnode.core.messages import (
     PutResult,
     ReplicaRead,
     ReplicaReadReply,
+    ReplicaWriteReply,
     Status,
 )
 from kvnode.core.versions.record import Encoded
@@ -21,7 +28,9 @@ from kvnode.runtime import exporting, tracing
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
-from kvproto.traces import Trace, pack, unpack
+from kvproto.traces import Trace, extract, pack
+from tests.support.collector import collecting
+from tests.support.nodes import until
 from tests.unit.core.builders import KEY
 
 CALLER = Trace(b"t" * 16, b"caller--")
@@ -63,6 +72,13 @@ def read(number: int) -> ReplicaRead:
     return ReplicaRead(number, KEY, 0, b"")
 
 
+def propagated(traces: Tracing, *messages) -> dict[int, Trace]:
+    """Return the trace context in a frame that carries these messages to a peer."""
+    frame = peer_pb2.PeerFrame()
+    traces.propagate(frame, messages)
+    return extract(frame)
+
+
 def got(number: int) -> GetResult:
     return GetResult(number, b"v", b"", 0, 0, None)
 
@@ -70,18 +86,18 @@ def got(number: int) -> GetResult:
 def test_owners_hear_under_which_trace_they_are_asked():
     traces = tracing_of({101: (5, 1), 102: (5, 2)})
     traces.hear_client(5, gets(g1=CALLER))
-    told = traces.tell([read(101), read(102), read(103)])
-    assert unpack(told) == {101: CALLER}, "the client's own trace, where nobody collects spans"
+    told = propagated(traces, read(101), read(102), read(103))
+    assert told == {101: CALLER}, "the client's own trace, where nobody collects spans"
     traces.end(5, [got(2), got(1)])
     assert traces.open == {}
-    assert traces.tell([read(101)]) == b""
+    assert propagated(traces, read(101)) == {}
 
 
 def test_where_spans_are_collected_what_follows_lies_within_them():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
     traces.hear_client(5, gets(g1=CALLER))
-    assert unpack(traces.tell([read(101)])) == {101: CALLER._replace(parent_id=b"get-----")}
+    assert propagated(traces, read(101)) == {101: CALLER._replace(parent_id=b"get-----")}
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
     assert spans.ended == [("get", CALLER, "timeout")]
 
@@ -93,11 +109,49 @@ def test_an_owner_tells_of_its_part_and_answers_do_not_pass_for_questions():
     frame.reads.id.append(101)
     traces.hear_node(2, frame)
     answer = ReplicaReadReply(101, Status.DONE, Encoded(b""), True)
-    assert traces.tell([answer]) == b""
+    assert propagated(traces, answer) == {}
     traces.end(-3, [answer])
     assert spans.ended == []
     traces.end(-2, [answer])
     assert spans.ended == [("replica get", CALLER, "")]
+
+
+def replicating(spans: Spans, *numbers: int) -> Tracing:
+    """Return the tracing of a replica that has received these traced writes from node 2."""
+    traces = tracing_of({}, spans)
+    frame = peer_pb2.PeerFrame(trace=pack((number, CALLER) for number in numbers))
+    frame.writes.id.extend(numbers)
+    traces.hear_node(2, frame)
+    return traces
+
+
+def test_an_ack_range_ends_the_spans_of_all_its_writes():
+    spans = Spans()
+    traces = replicating(spans, 11, 12, 13)
+    traces.end(-2, [ReplicaWriteReply(10, Status.DONE, Encoded(b""), more=2)])
+    assert spans.ended == [("replica put", CALLER, "")] * 2
+    assert [*traces.open] == [(-2, 13)]
+
+
+def test_the_span_of_a_replica_that_refuses_has_an_error():
+    spans = Spans()
+    replicating(spans, 11).end(-2, [ReplicaWriteReply(11, Status.REFUSED_FULL, Encoded(b""))])
+    assert spans.ended == [("replica put", CALLER, "refused_full")]
+
+
+def test_a_node_that_stops_ends_its_open_spans():
+    spans = Spans()
+    replicating(spans, 11, 12).close()
+    assert spans.ended == [("replica put", CALLER, "gone")] * 2
+
+
+def test_a_collector_that_hangs_does_not_keep_a_node_from_stopping(monkeypatch, caplog):
+    monkeypatch.setattr(exporting, "_FLUSH_S", 0.01)
+    is_released = threading.Event()
+    provider = SimpleNamespace(get_tracer=lambda _: None, shutdown=is_released.wait)
+    exporting.SpanExporter(provider).close()
+    is_released.set()
+    assert "spans_not_flushed" in caplog.text
 
 
 def test_what_nobody_waits_for_is_forgotten_and_what_is_kept_is_bounded(monkeypatch):
@@ -144,10 +198,10 @@ def test_a_step_ends_as_its_work_does():
 
 
 def test_without_a_collector_nothing_is_loaded(monkeypatch):
-    for name in exporting._WHERE:
+    for name in exporting._ENDPOINT_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     before = set(sys.modules)
-    assert exporting.spans_for("n1") is None
+    assert exporting.exporter_for("n1") is None
     assert not [name for name in set(sys.modules) - before if name.startswith("opentelemetry")]
 
 
@@ -155,19 +209,16 @@ def test_without_the_packages_a_node_serves_and_says_what_is_missing(monkeypatch
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.resources", None)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    assert exporting.spans_for("n1") is None
+    assert exporting.exporter_for("n1") is None
     assert "pip install 'kvnode[traces]'" in caplog.text
 
 
 def test_opentelemetrys_spans_are_children_of_the_callers():
-    sdk = pytest.importorskip("opentelemetry.sdk.trace")
-    export = pytest.importorskip("opentelemetry.sdk.trace.export")
-    memory = pytest.importorskip("opentelemetry.sdk.trace.export.in_memory_span_exporter")
-    kept, provider = memory.InMemorySpanExporter(), sdk.TracerProvider()
-    provider.add_span_processor(export.SimpleSpanProcessor(kept))
-    traces = tracing_of({101: (5, 1)}, exporting.spans_of(provider.get_tracer("test")))
+    kept, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(kept))
+    traces = tracing_of({101: (5, 1)}, exporting.SpanExporter(provider).begin_span)
     traces.hear_client(5, gets(g1=CALLER))
-    (within,) = unpack(traces.tell([read(101)])).values()
+    (within,) = propagated(traces, read(101)).values()
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
     (span,) = kept.get_finished_spans()
     assert span.name == "get"
@@ -175,3 +226,26 @@ def test_opentelemetrys_spans_are_children_of_the_callers():
     assert span.context.trace_id.to_bytes(16, "big") == within.trace_id == CALLER.trace_id
     assert span.context.span_id.to_bytes(8, "big") == within.parent_id
     assert span.attributes == {"error.type": "timeout"}
+    assert span.status.status_code.name == "ERROR"
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, ("kvnode", "n1")),
+        ({"OTEL_SERVICE_NAME": "shop"}, ("shop", "n1")),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=a,service.instance.id=b"}, ("a", "b")),
+        ({"OTEL_SERVICE_NAME": "a", "OTEL_RESOURCE_ATTRIBUTES": "service.name=b"}, ("a", "n1")),
+    ],
+)
+def test_the_environment_overrides_the_default_resource(variables, expected, monkeypatch):
+    with collecting() as collector:
+        for name in [name for name in os.environ if name.startswith("OTEL_")]:
+            monkeypatch.delenv(name)
+        for name, value in (collector.variables | variables).items():
+            monkeypatch.setenv(name, value)
+        exporter = exporting.exporter_for("n1")
+        exporter.begin_span("get", CALLER).end("")
+        exporter.close()
+        ((resource, _),) = until(lambda: collector.spans)
+    assert (resource["service.name"], resource["service.instance.id"]) == expected
