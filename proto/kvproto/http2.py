@@ -250,6 +250,8 @@ class Connection:
         messages: list[bytes] = []
         if self._lacking:
             data = self._take_lacking(data, messages)
+            if self.status is not None:
+                return messages
         if self._rest:
             data = self._rest + data
         at, end = 0, len(data)
@@ -266,8 +268,8 @@ class Connection:
                 break
             else:
                 self._take(kind, flags, stream, data[begin:at_next])
-                if self.status is not None:
-                    return messages
+            if self.status is not None:
+                return messages
             at = at_next
         self._rest = data[at:]
         return messages
@@ -278,6 +280,8 @@ class Connection:
         """Take a frame of data, or what has come of it."""
         if self.headers is None and not self._is_client:
             raise BadBytes("data before the request's headers")
+        if self.is_heard_out:
+            raise BadBytes("data after the end of the stream")
         size = end - begin
         self._taken += size
         if self._taken >= _WINDOW_AGAIN:

@@ -20,7 +20,7 @@
    tests/unit/test_extension.py checks both. */
 static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 
-enum { HEAD = 6, META = 64, SEALED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512 };
+enum { HEAD = 6, META = 64, SEALED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
 
 /* ---- MurmurHash3_x64_128 over bytes that come in pieces: its first 64 bits ---- */
@@ -122,7 +122,7 @@ static int read_lone(Bytes key, Bytes all, size_t most, Lone *lone) {
     memcpy(&length, data + at + 48, 4); memcpy(&extra, data + at + 54, 2);
     memcpy(&votes, data + end + 8, 2);
     size_t payload = end + VOTE_HEAD + (size_t)VOTE * votes;
-    if (data[at + 53] || all.size != payload + extra + length) return 0;
+    if (data[at + 53] || votes > VOTES || all.size != payload + extra + length) return 0;
     Bytes head[] = {key, {data, end}, {data + end + VOTE_HEAD, payload - end - VOTE_HEAD}};
     Bytes version[] = {key, {data + at, SEALED}, {data + payload, all.size - payload}};
     if (sum_of(SEED, head, 3) != word(data + end)) return 0;
@@ -146,8 +146,17 @@ static uint64_t latest(const Lone *lone, uint64_t life, size_t near) {
     return 0;
 }
 
+/* Whether a context lists each actor once, in ascending order, as nodes write it. */
+static int is_ordered(const Lone *lone) {
+    const uint8_t *pairs = lone->all.at + HEAD;
+    for (size_t each = 1; each < lone->entries; each++)
+        if (word(pairs + 16 * (each - 1)) >= word(pairs + 16 * each)) return 0;
+    return 1;
+}
+
 static int has_seen(const Lone *sent, const Lone *held) {
     const uint8_t *pairs = held->all.at + HEAD;
+    if (!sent->counter || !is_ordered(sent) || !is_ordered(held)) return 0;
     for (size_t each = 0; each < held->entries; each++) {
         uint64_t life = word(pairs + 16 * each), counter = word(pairs + 16 * each + 8);
         if (life == sent->actor && counter >= sent->counter) return 0;
@@ -177,11 +186,13 @@ static PyObject *taken(PyObject *module, PyObject *const *args, Py_ssize_t count
     }
     const uint8_t *votes = sent.all.at + sent.end + VOTE_HEAD;
     size_t place = 0;
-    for (uint32_t each; place < sent.votes; place++) {
-        memcpy(&each, votes + VOTE * place, 4);
-        if (each == owner) return none();
-        if (each > owner) break;
+    int is_insertable = sent.votes < VOTES;
+    for (uint32_t at = 0, each, last = 0; is_insertable && at < sent.votes; at++, last = each) {
+        memcpy(&each, votes + VOTE * at, 4);
+        is_insertable = each != owner && each >= last;
+        place += each < owner;
     }
+    if (!is_insertable) return none();
     PyObject *made = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(sent.all.size + VOTE));
     if (!made) return NULL;
     uint8_t *to = (uint8_t *)PyBytes_AsString(made), *cast = to + sent.end + VOTE_HEAD;
@@ -266,8 +277,7 @@ static PyObject *renewed(PyObject *module, PyObject *const *args, Py_ssize_t cou
         if ((extra = remembered(id.at, &held, memory)) < 0) return none();
         entries = held.entries;
         memcpy(vector, held.all.at + HEAD, 16 * entries);
-        for (size_t each = 1; each < entries; each++)
-            if (vector[each - 1].life >= vector[each].life) return none();
+        if (!is_ordered(&held)) return none();
         Bytes parts[] = {{held.all.at, held.end}, key};
         before = sum_of(TREE_SEED, parts, 2);
         lasts = lasts && is_lasting(&held);
@@ -275,7 +285,8 @@ static PyObject *renewed(PyObject *module, PyObject *const *args, Py_ssize_t cou
     PyObject *life, *latest_of;
     for (Py_ssize_t place = 0; PyDict_Next(args[2], &place, &life, &latest_of);) {
         if (entries == most) return none();
-        entries = covered(vector, entries, PyLong_AsUnsignedLongLong(life), PyLong_AsUnsignedLongLong(latest_of));
+        uint64_t seen = PyLong_AsUnsignedLongLong(latest_of);
+        if (seen) entries = covered(vector, entries, PyLong_AsUnsignedLongLong(life), seen);
     }
     entries = covered(vector, entries, actor, counter);
     if (PyErr_Occurred()) return NULL;

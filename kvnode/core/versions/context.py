@@ -72,14 +72,14 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
 def open_by_text(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     """Return what `open_context` does of bytes that are not empty, or raise it."""
     pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, _PAIR.size)
-    if pairs < 0 or rest or data[0] != FORMAT:
+    dots = int.from_bytes(data[1 : _HEAD.size], "little")
+    if pairs < dots or rest or data[0] != FORMAT:
         raise ForgedContext("context is not one that this cluster gave out")
     if pairs > CONTEXT_ENTRIES_MAX:
         raise ForgedContext(f"context must have at most {CONTEXT_ENTRIES_MAX} dots, got {pairs:,}")
     body = data[:-MAC_BYTES]
     if not compare_digest(_mac(cluster_key, key, body), data[-MAC_BYTES:]):
         raise ForgedContext("context was not given out by this cluster for this key")
-    dots = _HEAD.unpack_from(data)[1]
     return decode_pairs(data, _HEAD.size, pairs - dots, dots)
 
 

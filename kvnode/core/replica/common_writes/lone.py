@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import mmh3
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.leaves import SEED as TREE_SEED
@@ -124,6 +124,8 @@ def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) 
         before = _hash(held[: old.end] + key, TREE_SEED) & MASK
         is_lasting = is_lasting and old.is_lasting
     votes, core = _with_vote(sent[end + VOTE_HEAD.size : payload], owner), sent[:end]
+    if len(votes) > VOTES_MAX * VOTE.size:
+        return None
     tail = VOTE_HEAD.pack(_checksum(key + core + votes, SEED) & MASK, len(votes) // VOTE.size)
     record, after = core + tail + votes + sent[payload:], _hash(core + key, TREE_SEED) & MASK
     return _new(Kept, (record, dot, timestamp, before, after, is_lasting))
@@ -191,6 +193,7 @@ def read(key: StorageKey, data: bytes) -> Lone | None:
         or _checksum(key + data[at : at + SEALED.size] + data[payload:], SEED) & MASK != sealed
         or len(data) != payload + extra + length
         or entries > CONTEXT_ENTRIES_MAX
+        or votes > VOTES_MAX
     ):
         return None
     is_lasting = not (expires or flags & TOMBSTONE)
