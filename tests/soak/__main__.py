@@ -30,12 +30,14 @@ TIMEOUT_S = 3_600
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One run, of pytest or the simulator."""
+    """One run, of pytest, the simulator or the fuzzers."""
 
     name: str
     tests: tuple[str, ...] = ()
     hours: float = 0
     """Simulated ones, instead of tests."""
+    fuzz_s: float = 0
+    """CPU seconds for each target of tests/soak/fuzz, instead of tests."""
     runs: int = 1
     """How many times, each with a seed of its own."""
     settings: dict[str, str] = field(default_factory=dict)
@@ -97,6 +99,7 @@ JOBS = (
     Job("unit tests", ("tests/unit", "tests/contract"), runs=3, settings={VARIABLE: "0"}),
     Job("simulated clusters", ("tests/sim",), runs=5),
     Job("simulated hours", hours=50),
+    Job("fuzz", fuzz_s=120),
     Job("mutants", (f"{MUTANTS}::test_the_mutant_is_found",), settings={"KVNODE_MUTANTS": "all"}),
     Job("vote rules and restamping", (
         "tests/property/test_vote_rules.py", "tests/property/test_restamping.py",
@@ -150,6 +153,9 @@ def run(job: Job, seed: int) -> Result:
 
 
 def _command(job: Job, data: Path, seed: int) -> list[str]:
+    if job.fuzz_s:
+        seconds = job.fuzz_s * float(os.environ.get(SHARE, "1"))
+        return [sys.executable, "-m", "tests.soak.fuzz", f"--seconds={seconds}", f"--seed={seed}"]
     if job.hours:
         hours, jobs = job.hours * float(os.environ.get(SHARE, "1")), len(os.sched_getaffinity(0))
         words = ("--hours", hours, "--from", seed, "--jobs", jobs)

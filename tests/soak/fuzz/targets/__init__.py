@@ -1,0 +1,1 @@
+"""One fuzzing harness per module; see tests.soak.fuzz."""

@@ -1,0 +1,119 @@
+"""Stored and replicated records. Each function of _lone.c must agree with its Python version.
+
+Input: the storage key, the record that a replica holds, a record that it receives, and the fields
+of a client's put. Records are tried as they are, and again with their checksums corrected, because
+the checksums protect against damage and not against a peer that sends nonsense.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+from itertools import pairwise
+
+from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
+from kvnode.core.keys import encode_key, head_of, is_storage_key
+from kvnode.core.ranges.slices import sliced_by_text
+from kvnode.core.replica.common_writes import lone
+from kvnode.core.spans.messages import Span
+from kvnode.core.versions import record as records
+from kvnode.core.versions.duplicates import Named, remember
+from kvnode.core.versions.dvvset import Context, Dot
+from kvnode.core.versions.layout import META, SEALED, VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.record import DamagedRecord
+from tests.soak.fuzz.inputs import fields, joined
+from tests.unit.core.builders import KEY, put, record, stamp, tombstone, version, write_id
+
+_PUT = struct.Struct("<16sQQ?QQI")
+"""Write id, timestamp, expiry, whether it deletes, actor, counter and owner; then context pairs."""
+_PAIR = struct.Struct("<QQ")
+
+
+def seeds():
+    memory = remember(Named(write_id("a1"), False), [Named(write_id("other"), False)], [])
+    many_votes = tuple((owner, "a2") for owner in range(10, 10 + VOTES_MAX))
+    states = [
+        record(version("a1", extension=memory), votes=((1, "a1"),)),
+        record(version("a2", expires_ms=77), votes=((1, "a2"), (3, "a2"))),
+        record(tombstone("a3", 5), seen=Context({1: 3, 2: 1, 3: 9})),
+        record(version("a1"), version("b1"), votes=((2, "b1"),)),
+        record(version("a2"), votes=many_votes),
+    ]
+    encoded = [b"", *(records.encode(KEY, state) for state in states)]
+    request = _PUT.pack(write_id("new"), stamp(9), 0, False, 2, 20, 2) + _PAIR.pack(1, 1)
+    entry = joined(encode_key("default", b"\0k", b"entry"), encoded[3], encoded[2], request)
+    return [entry, *(joined(KEY, held, sent, request) for held, sent in pairwise(encoded))]
+
+
+def resealed(key, data):
+    """Return a record with correct checksums, as far as its lengths allow."""
+    fixed = bytearray(data)
+    with suppress(IndexError, struct.error):
+        end = core_end(data)
+        _, count = VOTE_HEAD.unpack_from(data, end)
+        payload = votes_end = end + VOTE_HEAD.size + VOTE.size * count
+        for at in range(end - META.size * data[1], end, META.size):
+            *_, length, _, _, extra = SEALED.unpack_from(data, at)
+            start, payload = payload, payload + extra + length
+            checksum = records._hash(key, data[at : at + SEALED.size], data[start:payload])
+            struct.pack_into("<Q", fixed, at + SEALED.size, checksum)
+        checksum = records._hash(key, fixed[:end], data[end + VOTE_HEAD.size : votes_end])
+        VOTE_HEAD.pack_into(fixed, end, checksum, count)
+    return bytes(fixed)
+
+
+def _decoded(decode, key, data, **options):
+    try:
+        return decode(key, data, **options)
+    except DamagedRecord:
+        return None
+
+
+def _decode_in_python(key, data):
+    try:
+        return records._decode(key, data, is_verified=False)
+    except (struct.error, IndexError):
+        return None
+
+
+def _check_reading(key, data):
+    assert _decoded(records.decode, key, data) == _decoded(_decode_in_python, key, data)
+    assert records.told(key, data) == records.told_by_text(key, data)
+    if (digest := records.sound_digest(key, data)) is not None:
+        assert digest == records.digest_of(data)
+    for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
+        found = records.compiled("sliced")([(key, data)], head, is_plain)
+        if found is not None and is_storage_key(key):
+            span = Span(b"", b"", head, is_plain)
+            assert found == sliced_by_text([(key, data)], span, is_alone=False)
+
+
+def _check_writing(key, held, sent, request):
+    id_, timestamp, expires, deletes, actor, counter, owner = _PUT.unpack_from(
+        request.ljust(_PUT.size, b"\0")
+    )
+    stored = lone.taken(key, held, sent, owner)
+    assert stored == lone.taken_by_text(key, held, sent, owner)
+    if stored is not None:
+        records._check_head(key, stored.record)
+    pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
+    seen = dict(_PAIR.iter_unpack(pairs[: len(pairs) - len(pairs) % _PAIR.size]))
+    old = held and lone.read(key, held)
+    known = [*seen.items(), *(zip(old.pairs[::2], old.pairs[1::2], strict=True) if old else ())]
+    if not counter or any(each == actor and latest >= counter for each, latest in known):
+        return  # a coordinator never uses a dot twice
+    write = put()._replace(
+        key=key, seen=Context(seen), write_id=id_, timestamp=timestamp, expires_ms=expires,
+        is_delete=deletes, value=sent[:40],
+    )  # fmt: skip
+    kept = lone.renewed(write, held, Dot(actor, counter), owner)
+    assert kept == lone.renewed_by_text(write, held, Dot(actor, counter), owner)
+    if kept is not None:
+        assert _decode_in_python(key, kept.record).versions[0].value == write.value
+
+
+def check(data):
+    key, held, sent, request = fields(data, 4)
+    for old, new in ((held, sent), (resealed(key, held), resealed(key, sent))):
+        _check_reading(key, new)
+        _check_writing(key, old or None, new, request)

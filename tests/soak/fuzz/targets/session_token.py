@@ -1,0 +1,42 @@
+"""Session tokens, which an application may receive from a browser.
+
+The input is tried as the token's text, and as its contents before compression and Base64.
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+
+from kvclient.errors import InvalidRequest
+from kvclient.names import Entry
+from kvclient.session import Session, pack_pairs
+from kvclient.session_tokens import Contents, Seen, encoded
+from kvnode.core.versions.context import seal_context
+from tests.unit.core.builders import CLUSTER_KEY, KEY, context
+
+_CONTEXT = seal_context(CLUSTER_KEY, KEY, context("a1", single=("b3",)))
+
+
+def seeds():
+    pairs = pack_pairs([(1, 5), (2, 7)])
+    tokens = [
+        encoded(Contents(b"c" * 16, 8, [Seen("default", key, _CONTEXT, pairs)], [(3, pairs)]))
+        for key in (b"k", Entry(b"cart", b"k"))
+    ]
+    contents = [zlib.decompress(base64.urlsafe_b64decode(token)) for token in tokens]
+    return [tokens[0].encode(), *contents]
+
+
+def check(data):
+    for token in (data.decode("latin-1"), base64.urlsafe_b64encode(zlib.compress(data)).decode()):
+        try:
+            session = Session(token)
+        except InvalidRequest:
+            continue
+        exported = session.export()
+        assert Session(exported).export() == exported
+        for (keyspace, key), entry in list(session._entries.items()):
+            assert session.recall(keyspace, key, entry.partition)[0] == entry.context
+            session._merged(entry, _CONTEXT)
+            session._evict()

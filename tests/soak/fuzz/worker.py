@@ -1,0 +1,44 @@
+"""The process in which one harness runs under atheris. tests.soak.fuzz.__main__ starts it.
+
+Arguments: the target, its CPU seconds, its seed directory, the instrumented C extension or an empty
+string, and then libFuzzer's own arguments.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+_EXTENSION = "kvnode.core.versions._lone"
+
+
+def main() -> None:
+    import atheris  # noqa: PLC0415 (not installed for the ordinary tests, which import all modules)
+
+    name, seconds, seed_folder, extension, *flags = sys.argv[1:]
+    if extension:
+        spec = importlib.util.spec_from_file_location(_EXTENSION, extension)
+        sys.modules[_EXTENSION] = importlib.util.module_from_spec(spec)
+    with atheris.instrument_imports(include=["kvnode", "kvclient", "kvproto", "h11"]):
+        target = importlib.import_module(f"tests.soak.fuzz.targets.{name}")
+    for number, seed in enumerate(target.seeds()):
+        (Path(seed_folder) / str(number)).write_bytes(seed)
+    end = time.process_time() + float(seconds)
+
+    def run(data: bytes) -> None:
+        target.check(data)
+        # libFuzzer's own limit is wall time, which says little on a busy machine.
+        if time.process_time() > end:
+            os.kill(os.getpid(), signal.SIGUSR1)  # libFuzzer prints its totals and exits with 0
+
+    atheris.Setup([sys.argv[0], *flags], run)
+    atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    main()

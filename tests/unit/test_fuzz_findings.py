@@ -1,0 +1,80 @@
+"""Faults that the harnesses in tests/soak/fuzz exposed, each reduced to its cause."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvnode.core.bounds import VOTES_MAX
+from kvnode.core.replica.common_writes import lone
+from kvnode.core.versions import context as contexts
+from kvnode.core.versions.dvvset import Context, Dot
+from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, core_end
+from kvnode.core.versions.record import DamagedRecord, encode, verify
+from kvproto.frames import END_STREAM, PREFACE, BadBytes, Kind, frame
+from kvproto.http2 import Connection
+from tests.soak.fuzz.targets.record import resealed
+from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
+
+MESSAGE = b"\0\0\0\0\x01x"
+
+
+def requesting_client():
+    client = Connection()
+    client.ask("/test.T/Call", "node:1")
+    return client
+
+
+@pytest.mark.parametrize("cut", [0, 12])
+def test_a_client_takes_no_message_after_the_end_of_the_stream(cut):
+    client = requesting_client()
+    data = frame(Kind.DATA, END_STREAM, 1, MESSAGE) + frame(Kind.DATA, 0, 1, MESSAGE)
+    assert client.receive(data[:cut]) + client.receive(data[cut:]) == [b"x"]
+
+
+def test_a_server_refuses_data_after_the_end_of_the_stream():
+    client, server = requesting_client(), Connection()
+    client.finish()
+    server.receive(b"".join(client.out).removeprefix(PREFACE))
+    with pytest.raises(BadBytes):
+        server.receive(frame(Kind.DATA, 0, 1, MESSAGE))
+
+
+def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
+    body = b"\x01\x03\x00" + bytes(32)
+    with pytest.raises(contexts.ForgedContext):
+        contexts.open_context(CLUSTER_KEY, KEY, body + contexts._mac(CLUSTER_KEY, KEY, body))
+
+
+def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
+    write = put(seen=Context({7: 0}))
+    assert lone.renewed(write, None, Dot(1, 1), 1) == lone.renewed_by_text(
+        write, None, Dot(1, 1), 1
+    )
+
+
+def with_votes(*owners):
+    data = encode(KEY, record(version("a1")))
+    end = core_end(data)
+    votes = VOTE_HEAD.pack(0, len(owners)) + b"".join(VOTE.pack(owner, 0) for owner in owners)
+    return resealed(KEY, data[:end] + votes + data[end + VOTE_HEAD.size :])
+
+
+def test_the_fast_path_neither_accepts_nor_creates_a_record_with_too_many_votes():
+    with pytest.raises(DamagedRecord):
+        verify(KEY, with_votes(*range(VOTES_MAX + 1)))
+    assert lone.taken(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
+    assert lone.taken(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
+
+
+@pytest.mark.parametrize("owner", [1, 2, 4])
+def test_c_and_python_agree_on_votes_that_are_out_of_order(owner):
+    sent = with_votes(3, 1)
+    assert lone.taken(KEY, None, sent, owner) == lone.taken_by_text(KEY, None, sent, owner)
+
+
+def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
+    held = encode(KEY, record(version("a5")))
+    sent = bytearray(encode(KEY, record(version("c1"), seen=Context({1: 5, 2: 1, 3: 1}))))
+    sent[HEAD.size + 16] = 1
+    sent = resealed(KEY, bytes(sent))
+    assert lone.taken(KEY, held, sent, 1) == lone.taken_by_text(KEY, held, sent, 1)
