@@ -10,10 +10,13 @@ from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, core_end
 from kvnode.core.versions.record import DamagedRecord, encode, verify
+from kvnode.runtime.clients.validation import decode_failure
+from kvproto import kv_pb2
 from kvproto.frames import END_STREAM, PREFACE, BadBytes, Kind, frame
 from kvproto.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
 from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
+from tests.unit.runtime.builders import validator
 
 MESSAGE = b"\0\0\0\0\x01x"
 
@@ -37,6 +40,11 @@ def test_a_server_refuses_data_after_the_end_of_the_stream():
     server.receive(b"".join(client.out).removeprefix(PREFACE))
     with pytest.raises(BadBytes):
         server.receive(frame(Kind.DATA, 0, 1, MESSAGE))
+
+
+def test_a_peer_may_report_a_delay_that_overflows_in_microseconds():
+    failure = kv_pb2.Failure(replies=[kv_pb2.Reply(node="n1", answer="absent", after_ms=1e308)])
+    assert decode_failure(failure, validator()).replies[0].after_us == 0
 
 
 def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():

@@ -351,8 +351,9 @@ def decode_failure(message: kv_pb2.Failure, validator: Validator) -> Failure:
     for reply in message.replies:
         member = validator.topology.member(reply.node)
         number = 0 if member is None else member.number
-        after_ms = reply.after_ms if math.isfinite(reply.after_ms) else 0.0
-        replies.append(ReplyReport(number, reply.answer, int(after_ms * 1_000)))
+        scaled = reply.after_ms * 1_000  # a finite number can overflow here
+        after_us = int(scaled) if math.isfinite(scaled) else 0
+        replies.append(ReplyReport(number, reply.answer, after_us))
     try:
         code, outcome = ErrorCode(message.code), Outcome(message.outcome)
     except ValueError:  # a newer peer's: nothing may be concluded from it

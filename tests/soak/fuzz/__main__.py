@@ -71,7 +71,8 @@ def _fuzz(name: str, options: argparse.Namespace) -> bool:
         )
     output = (folder / "log").read_text(errors="replace")
     if status:
-        print(output[-4_000:], f"{name}: FAILED; the input and the log are in {folder}", sep="\n")
+        print(output[-4_000:])
+        print(f"{name}: FAILED; the input and the log are in {folder}", flush=True)
         return False
     executions = int(re.findall(r"number_of_executed_units: +(\d+)", output)[-1])
     edges = re.findall(r" cov: (\d+)", output)
