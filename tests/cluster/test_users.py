@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 import subprocess
 import threading
 import urllib.error
@@ -169,10 +170,11 @@ def test_the_command_manages_users_and_what_it_did_is_written_down(secured):
         db.create_keyspace("mine")
     logs = [(secured.directory / name / "audit.log").read_text() for name in secured.ids]
     audit = "".join(logs)
-    assert "change by=admin from=127.0.0.1 outcome=made" in audit
-    assert 'create_user { name: "ann" password: "***"' in audit
+    entries = [json.loads(line) for line in audit.splitlines()]
+    outcomes = {(each["user"], each["address"], each["outcome"].split(",")[0]) for each in entries}
+    assert {("admin", "127.0.0.1", "made"), ("reader", "127.0.0.1", "denied")} <= outcomes
+    assert '"create_user": {"name": "ann", "password": "***"' in audit
     assert "pw" not in audit.replace("pwd", "")
-    assert "change by=reader from=127.0.0.1 outcome=denied" in audit
 
 
 def test_users_outlive_their_nodes(secured):

@@ -1,47 +1,100 @@
-"""What administrators did: a line for each change, in a log of its own beside the node's.
+"""The audit log: one JSON object per line for each administrative request.
 
-Laws: no password stands there, nor its hash; a change stands in the log of the node that was asked
-for it, whatever became of it. Tests: tests/unit/runtime/access/test_audit.py,
-tests/cluster/test_users.py.
+An entry is written by the node that received the request, whatever the outcome. It never contains a
+password or a password hash. Names and key prefixes appear as text, and no text that a caller
+chooses can end a line or forge another entry. docs/security.md describes the fields.
 """
 
 from __future__ import annotations
 
+import json
 import logging
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
 
-from google.protobuf import text_format
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from kvnode.runtime.access.visitors import HERE
 
-_HIDDEN = "password"
-_CHARS_MAX = 2_000
+_CHARS_MAX = 16_384
+"""The approximate limit for the request in one entry. Callers without rights are logged too."""
 
 log = logging.getLogger("kvnode.audit")
 
 
 def note(what: str, outcome: str, request: Message | None = None) -> None:
-    """Write down what the caller of this moment did, and what became of it."""
-    visitor = HERE.get()
-    text = "" if request is None else _told(request)[:_CHARS_MAX]
-    log.info(
-        "%s by=%s from=%s outcome=%s what=%s",
-        what, visitor.name or "unknown", visitor.address or "here", outcome, text,
-    )  # fmt: skip
+    """Log an action of the current caller, with its outcome and its request."""
+    visitor, converter = HERE.get(), _Converter()
+    entry: dict[str, object] = {
+        "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "action": what,
+        "user": visitor.name or None,
+        "address": visitor.address or None,
+        "outcome": outcome[:_CHARS_MAX],
+        "request": {} if request is None else converter.message(request),
+    }
+    if converter.is_truncated:
+        entry["truncated"] = True
+    line = "".join(map(_printable, json.dumps(entry, ensure_ascii=False)))
+    log.info("audit %s", line, extra={"json": line})
 
 
-def _told(request: Message) -> str:
-    """Return a message in one line, without what is secret."""
-    copy = type(request)()
-    copy.CopyFrom(request)
-    _hide(copy)
-    return text_format.MessageToString(copy, as_one_line=True)
+def _printable(character: str) -> str:
+    """Escape what JSON allows in a string but a reader takes for a line break or a control code."""
+    return character if character.isprintable() else json.dumps(character)[1:-1]
 
 
-def _hide(message: Message) -> None:
-    for field, value in message.ListFields():
-        if field.name == _HIDDEN:
-            setattr(message, field.name, "***")
-        elif field.message_type is not None:
-            for each in value if field.is_repeated else (value,):
-                _hide(each)
+class _Converter:
+    """Converts one request to JSON values of bounded size, without its secrets.
+
+    Protobuf's own JSON mapping is not used because it writes key prefixes in base64.
+    """
+
+    def __init__(self) -> None:
+        self._chars_left = _CHARS_MAX
+        self.is_truncated = False
+
+    def message(self, message: Message) -> dict[str, object]:
+        """Return the fields that are set."""
+        fields: dict[str, object] = {}
+        for field, value in message.ListFields():
+            self._chars_left -= len(field.name)
+            if field.name == "password":  # An empty one is no secret: it removes the password.
+                fields[field.name] = "***" if value else ""
+            elif field.is_repeated:
+                fields[field.name] = self._list(field, value)
+            else:
+                fields[field.name] = self._value(field, value)
+        return fields
+
+    def _list(self, field: Any, values: Any) -> list[object]:
+        items = []
+        for value in values:
+            if self._chars_left <= 0:
+                self.is_truncated = True
+                break
+            self._chars_left -= len("{}, ")
+            items.append(self._value(field, value))
+        return items
+
+    def _value(self, field: Any, value: Any) -> object:
+        if field.type == FieldDescriptor.TYPE_MESSAGE:
+            return self.message(value)
+        if field.type == FieldDescriptor.TYPE_ENUM:
+            known = field.enum_type.values_by_number.get(value)
+            return value if known is None else known.name
+        if isinstance(value, bytes):
+            if field.name in ("id", "cluster_id"):
+                return self._text(value.hex())
+            with suppress(UnicodeDecodeError):
+                return self._text(value.decode())
+            return {"hex": self._text(value.hex())}
+        return self._text(value) if isinstance(value, str) else value
+
+    def _text(self, text: str) -> str:
+        kept = text[: max(self._chars_left, 0)]
+        self._chars_left -= len(kept)
+        self.is_truncated |= len(kept) < len(text)
+        return kept

@@ -107,7 +107,8 @@ def begin_logging(folder: Path, *, bytes_max: int, level: int = logging.INFO) ->
     `bytes_max`, with five kept."""
     file = LogFile(folder / FILE, bytes_max=bytes_max)
     audit = LogFile(folder / AUDIT, bytes_max=bytes_max, is_late=True)
-    audit.setFormatter(TextLines())
+    audit.setFormatter(logging.Formatter("%(json)s"))  # See kvnode.runtime.access.audit.
+    logging.getLogger("kvnode.audit").setLevel(logging.INFO)  # Whatever the node's level is.
     logging.getLogger("kvnode.audit").handlers = [audit]
     root = logging.getLogger()
     root.handlers = [file, Output()]
