@@ -1,9 +1,8 @@
-"""What a client shows to nodes that speak TLS, from its caller's arguments or the environment.
+"""The credentials that a client presents, from its arguments or from the environment.
 
-Laws: what is named wins over the environment; files are read with the first connection; a password
-is never said in clear.
-Tests: tests/unit/client/test_credentials.py.
-Source: docs/security.md.
+Arguments take precedence over the environment. A password is only ever sent over TLS. The files are
+read when the client is created, because no retry or other node can make up for a missing file.
+See docs/security.md.
 """
 
 from __future__ import annotations
@@ -13,13 +12,28 @@ from pathlib import Path
 from typing import TypeAlias
 
 from kvclient.errors import InvalidRequest
-from kvproto.tls import TLS, usual
+from kvproto.tls import ADMIN, TLS, usual
 
 TLSOption: TypeAlias = TLS | str | Path | None
 
 
 def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | None:
-    """Return what a client shows; None: all is said in clear. Raises: InvalidRequest."""
+    """Return the credentials of a client, or None if it uses plaintext.
+
+    Raises:
+        InvalidRequest: The arguments contradict each other, or a file or the password is missing
+            or unusable.
+    """
+    chosen = _choose(tls, user, password)
+    if chosen is not None:
+        try:
+            chosen.context()
+        except (OSError, ValueError) as error:
+            raise InvalidRequest(str(error)) from error
+    return chosen
+
+
+def _choose(tls: TLSOption, user: str | None, password: str | None) -> TLS | None:
     if isinstance(tls, TLS):
         if user is not None or password is not None:
             raise InvalidRequest("tls= says already who is calling: leave user= and password= out")
@@ -29,4 +43,6 @@ def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | No
     folder = tls or os.environ.get("KVNODE_CERTS")
     if not folder:
         raise InvalidRequest("users are known by TLS: name the certificates (tls=), too")
+    if password == "":
+        raise InvalidRequest(f"the password of user {user or ADMIN} is empty")
     return TLS.of(folder, user, password)

@@ -73,6 +73,21 @@ groups:
           summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
           action: Run `kvnode certs` where the authority is, and copy the new files. No restart is needed.
 
+      - alert: KvnodeAuthorityEnds
+        expr: kvnode_authority_seconds_left < 30 * 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "The certificate authority of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: Rotate the authority, beginning with `kvnode certs --rotate start` (docs/certificates.md).
+
+      - alert: KvnodeCertificateReloadFailed
+        expr: kvnode_certificate_reload_failed > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its certificate files, and would not start with them"
+          action: The node still uses the previous files. `certificate_unusable` in its log names the cause.
+
       - alert: KvnodeBackgroundJobFailed
         expr: kvnode_background_job_failures > 0
         labels: {severity: ticket}

@@ -7,13 +7,17 @@ tests/unit/cli/test_arguments.py.
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
 from kvnode.cli.argument_types import Parser, peer, whole
-from kvproto.tls import PLAIN_USER
+from kvproto.tls import NODE_DOMAIN, PLAIN_USER
 
+_HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 _ROLES = {"read": "read", "write": "write", "admin": "change the cluster, and read and write"}
 
 
@@ -25,30 +29,51 @@ def user(text: str) -> str:
     return text
 
 
+def host(text: str) -> str:
+    """Read a host name, which may start with `*.`, or an IP address."""
+    with suppress(ValueError):
+        return str(ip_address(text.removeprefix("[").removesuffix("]")))
+    name = ""
+    with suppress(UnicodeError):
+        name = text.removesuffix(".").encode("idna").decode()
+    if not _HOST.fullmatch(name):
+        raise argparse.ArgumentTypeError(
+            f"expected a host name or an IP address, without a port, got {text!r}"
+        )
+    if name.lower().endswith(NODE_DOMAIN):  # With such a name, any node could pose as another.
+        raise argparse.ArgumentTypeError(f"names that end in {NODE_DOMAIN} are reserved")
+    return name
+
+
 def _certs(parser: Parser) -> None:
     parser.add_argument(
         "--data", type=Path, metavar="DIR",
-        help="the folder of cluster.toml (default: this one, else .kvnode)",
+        help="the directory of cluster.toml (default: the current one, else .kvnode)",
     )  # fmt: skip
     parser.add_argument(
         "--user", type=user, action="append", default=[], metavar="NAME",
-        help="one for this user, too; may be repeated",
+        help="also issue a certificate for this user; may be repeated",
     )  # fmt: skip
     parser.add_argument(
         "--node", type=peer, action="append", default=[], metavar="ID=HOST:PORT",
-        help="one for this node, which is to join; may be repeated",
+        help="also issue a certificate for this node, which will join; may be repeated",
     )  # fmt: skip
     parser.add_argument(
-        "--also", action="append", default=[], metavar="HOST",
-        help="another name or address by which clients reach the nodes; may be repeated",
+        "--also", type=host, action="append", default=[], metavar="HOST",
+        help="add a name or address at which clients reach the nodes; may be repeated",
     )  # fmt: skip
     parser.add_argument(
         "--days", type=whole("a whole number of days", 1, 3_650), default=365, metavar="N",
-        help="for which new ones are good (default: %(default)s)",
+        help="the lifetime of new and renewed certificates (default: %(default)s)",
     )  # fmt: skip
     parser.add_argument(
-        "--renew", action="store_true", help="make all anew, also those that are good for long"
-    )
+        "--renew", action="store_true",
+        help="renew every certificate, not only those that expire soon",
+    )  # fmt: skip
+    parser.add_argument(
+        "--rotate", choices=("start", "switch", "finish"), metavar="STEP",
+        help="replace the authority: start, switch, then finish; copy the files after each step",
+    )  # fmt: skip
 
 
 def _listing(parser: Parser) -> None:
@@ -84,7 +109,7 @@ def _alter(parser: Parser) -> None:
 
 
 COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
-    "certs": ("Make certificates, with which a cluster speaks TLS.", "access.certs:certs", _certs),
+    "certs": ("Issue, renew and verify TLS certificates.", "access.certs:certs", _certs),
     "user list": ("Show who may use the cluster, and what for.", "access.users:show", _listing),
     "user add": ("Let somebody use the cluster.", "access.users:add", _settings),
     "user alter": ("Change a user's rights or password.", "access.users:alter", _alter),

@@ -51,10 +51,16 @@ def ask_all(
 
     Returns: for each address the answer, or why there is none: SILENT, REFUSED or the error's text.
 
-    Raises: CommandError, if all that answer want to know who is asking.
+    Raises: CommandError, if all that answer want to know who is asking, or if a local
+    certificate file is unusable.
     """
     path, data = f"/kvnode.v1.Cluster/{method}", request.SerializeToString()
     shown, strangers = tls or usual(), list[str]()
+    if shown is not None:
+        try:
+            shown.context()
+        except (OSError, ValueError) as error:
+            raise CommandError(str(error)) from error
 
     async def said(address: str) -> _Answer | str:
         try:

@@ -2,6 +2,7 @@
 
     ca.crt                    the cluster's own authority, which both sides believe
     <name>.crt, <name>.key    who somebody is: a node, or a user
+    tls.crt, tls.key          the same in a Kubernetes TLS secret, which holds a single identity
 
 Laws: files are looked at for each new connection, and read again once they have changed; files that
 do not fit together, as while they are being copied, change nothing; nothing older than TLS 1.2 is
@@ -17,11 +18,12 @@ import hashlib
 import os
 import re
 import ssl
+import stat
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Generic, NoReturn, Self, TypeVar
 
 T = TypeVar("T")
 
@@ -32,7 +34,8 @@ NODE_URI, USER_URI = "kvnode://node/", "kvnode://user/"
 """Whose a certificate is."""
 PLAIN_USER: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """What a user may be called: it stands in a URI, in files' names and in `name:password`."""
-_NODE_DOMAIN = ".node.kvnode"
+NODE_DOMAIN: Final = ".node.kvnode"
+_SECRET_NAME = "tls"
 _LABEL = re.compile(r"(?!x-)[a-z0-9_-]{1,63}")
 
 
@@ -54,8 +57,8 @@ class Fresh(Generic[T]):
 
     def __call__(self) -> T:
         """Return the latest that could be made. Raises: OSError, ValueError, if none ever could."""
-        stamps = [_stamp(file) for file in self._files]
-        if self._made is not None and stamps == self._stamps:
+        current = stamps(self._files)
+        if self._made is not None and current == self._stamps:
             return self._made
         try:
             self._made = self._make()
@@ -63,8 +66,17 @@ class Fresh(Generic[T]):
             if self._made is None:
                 raise
             self._on_fault(error)
-        self._stamps = stamps
+        self._stamps = current
         return self._made
+
+    def invalidate(self) -> None:
+        """Make the next call read the files even if they have not changed."""
+        self._stamps = []
+
+
+def stamps(files: Sequence[Path]) -> list[object]:
+    """Return a value that changes when one of the files is written, replaced or made readable."""
+    return [_stamp(file) for file in files]
 
 
 def _stamp(file: Path) -> object:
@@ -72,7 +84,7 @@ def _stamp(file: Path) -> object:
         found = file.stat()
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ino, found.st_size
+    return found.st_mtime_ns, found.st_ctime_ns, found.st_ino, found.st_size
 
 
 class TLS:
@@ -106,18 +118,29 @@ class TLS:
         """As HTTP has it; empty: the certificate alone says who is calling."""
         self.host = ""
         """What the other side's certificate must name; empty: the host that is dialled."""
-        self.context = Fresh(self._made, self.files)
+        self.context: Callable[[], ssl.SSLContext] = Fresh(self._made, self.files)
         """Returns what the next connection begins with."""
+        self._missing = ""
+        """What it means if the certificate does not exist, where `of` has chosen the file."""
 
     @classmethod
     def of(cls, folder: str | Path, user: str | None = None, password: str | None = None) -> Self:
-        """Return what `kvnode certs` has put into a folder: of `user`, or of the administrator;
-        with a password the authority's certificate alone is needed."""
-        home = Path(folder)
+        """Return the credentials in a directory of certificates.
+
+        Args:
+            folder: The directory. With a password, only its ca.crt is read.
+            user: The user. The default is `admin`, or the owner of tls.crt in a directory that has
+                this file and no admin.crt.
+            password: The user's password. Without one, the user's certificate is presented.
+        """
+        home, name = Path(folder), user or ADMIN
         if password is not None:
-            return cls(home / AUTHORITY, user=user or ADMIN, password=password)
-        name = user or ADMIN
-        return cls(home / AUTHORITY, home / f"{name}.crt", home / f"{name}.key")
+            return cls(home / AUTHORITY, user=name, password=password)
+        found = cls(*_files(home, name if user else _name_or_secret(home, name)))
+        found._missing = (
+            f"user {name} has neither a certificate nor a password (password=, KVNODE_PASSWORD)"
+        )
+        return found
 
     def of_node(self, node: str) -> Self:
         """Return the same for a connection at whose other end this node must be."""
@@ -126,38 +149,86 @@ class TLS:
         return meant
 
     def _made(self) -> ssl.SSLContext:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        load(context, self.files)
-        context.set_alpn_protocols(["h2"])  # gRPC's servers ask for it
-        return context
+        if self._missing and self.files[0].exists() and not self.files[1].exists():
+            raise OSError(f"{self._missing}: {self.files[1]} does not exist")
+        return client_context(self.files)
+
+
+def node_files(folder: Path, node: str) -> list[Path]:
+    """Return the files of a node: the trusted authorities, its certificate and its key."""
+    return _files(folder, _name_or_secret(folder, node))
+
+
+def _files(folder: Path, name: str) -> list[Path]:
+    return [folder / AUTHORITY, folder / f"{name}.crt", folder / f"{name}.key"]
+
+
+def _name_or_secret(folder: Path, name: str) -> str:
+    own, secret = (os.path.exists(folder / f"{each}.crt") for each in (name, _SECRET_NAME))  # noqa: PTH110 (Path.exists raises in an unreadable directory)
+    return _SECRET_NAME if secret and not own else name
+
+
+def client_context(files: Sequence[Path]) -> ssl.SSLContext:
+    """Return a context for outgoing connections. The argument and errors are those of `load`."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    load(context, files)
+    context.set_alpn_protocols(["h2"])  # gRPC servers require it.
+    return context
 
 
 def load(context: ssl.SSLContext, files: Sequence[Path]) -> None:
-    """Have a context believe the first file, and show the others, if there are any.
+    """Load the trusted authorities and, if given, a certificate and its key into a context.
 
-    Raises: OSError, ValueError, with the file's name.
+    The key exchange groups stay at OpenSSL's defaults, which include X25519 and P-256. Python can
+    only narrow them to a single group, and nodes and clients of 0.2.0 offer P-256 alone.
+
+    Raises:
+        OSError: A file cannot be read. The message names it.
+        ValueError: A file has the wrong content. The message names it.
     """
     authority, *own = files
+    for file in files:  # OpenSSL does not report which file it could not open.
+        read_file(file)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # Everybody has this curve; what OpenSSL may take by itself makes meeting cost three times that.
-    context.set_ecdh_curve("prime256v1")
+    # An intermediate in ca.crt is trusted by itself, without the root and all else that it signs.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(authority)
     except ssl.SSLError as error:
-        raise ValueError(f"{authority} is no certificate: {error.reason}") from error
-    except OSError as error:
-        raise OSError(f"{authority} cannot be read: {error.strerror}") from error
-    if not own:
-        return
-    for file in own:  # which of them is missing the library does not say
-        try:
-            file.open("rb").close()
-        except OSError as error:
-            raise OSError(f"{file} cannot be read: {error.strerror}") from error
+        raise ValueError(f"{authority} is not a certificate in PEM format") from error
+    if own:
+        _load_own(context, *own)
+
+
+def _load_own(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    def refuse_pass_phrase() -> NoReturn:  # Without a callback, OpenSSL prompts on the terminal.
+        raise ValueError(
+            f"{key} is encrypted with a pass phrase, which kvnode cannot ask for (`openssl pkey` "
+            "writes a decrypted copy)"
+        )
+
     try:
-        context.load_cert_chain(*map(str, own))
+        context.load_cert_chain(certificate, key, password=refuse_pass_phrase)
     except ssl.SSLError as error:
-        raise ValueError(f"{own[0]} and its key do not fit together: {error.reason}") from error
+        if error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+            why = f"{key} is not the key of {certificate}"
+        elif b"-----END CERTIFICATE-----" not in read_file(certificate):
+            why = f"{certificate} is not a certificate in PEM format"
+        elif not re.search(rb"-----END [A-Z ]*PRIVATE KEY-----", read_file(key)):
+            why = f"{key} is not a private key in PEM format"
+        else:
+            why = f"{certificate} and {key} cannot be loaded: {error.reason or 'one is damaged'}"
+        raise ValueError(why) from error
+
+
+def read_file(file: Path) -> bytes:
+    """Return the content of a certificate or key file. Raises: OSError, which names the file."""
+    try:
+        if stat.S_ISREG(file.stat().st_mode):  # Opening a pipe would block.
+            return file.read_bytes()
+    except OSError as error:
+        raise OSError(f"{file} cannot be read: {error.strerror}") from error
+    raise OSError(f"{file} cannot be read: it is not a regular file")
 
 
 def basic(user: str, password: str) -> str:
@@ -171,7 +242,7 @@ def node_name(node: str) -> str:
     No host has such a name, and no two nodes share one.
     """
     plain = _LABEL.fullmatch(node)
-    return (node if plain else "x-" + hashlib.sha256(node.encode()).hexdigest()[:32]) + _NODE_DOMAIN
+    return (node if plain else "x-" + hashlib.sha256(node.encode()).hexdigest()[:32]) + NODE_DOMAIN
 
 
 def usual() -> TLS | None:

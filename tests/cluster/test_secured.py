@@ -9,7 +9,6 @@ import json
 import socket
 import ssl
 import subprocess
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -127,38 +126,6 @@ def test_a_user_is_no_node(secured):
     answers = methods_called(secured, shown)
     denied = {path for path, answer in answers.items() if answer == "PERMISSION_DENIED"}
     assert denied == {path for path, need in METHODS.items() if need is Need.NODE}
-
-
-@pytest.mark.slow
-def test_certificates_are_renewed_under_load_and_nobody_notices():
-    with Cluster(3, is_secured=True) as cluster, cluster.client() as db:
-        failed: list[BaseException] = []
-        done, over = [0], threading.Event()
-
-        def work() -> None:
-            while not over.is_set():
-                try:
-                    db.put(f"k{done[0] % 100}", b"v")
-                    done[0] += 1
-                except kvclient.KVError as error:
-                    failed.append(error)
-
-        workers = [threading.Thread(target=work) for _ in range(4)]
-        for worker in workers:
-            worker.start()
-        command = [*cluster._command, "certs", "--data", str(cluster.directory), "--renew"]
-        try:
-            for name in cluster.ids:
-                subprocess.run(command, check=True, capture_output=True, timeout=60)
-                cluster.restart(name)  # which all connect to anew, by the new ones
-                with cluster.client() as other:
-                    other.put("other", name.encode())
-            until(lambda: done[0] > 100, what="100 writes")
-        finally:
-            over.set()
-            for worker in workers:
-                worker.join()
-        assert failed == []
 
 
 def test_half_open_connections_hold_up_nobody(secured):

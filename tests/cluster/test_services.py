@@ -100,7 +100,11 @@ def test_alerts_and_the_board_ask_for_figures_that_there_are(trio: Nodes) -> Non
     asked = set(re.findall(r"\b(?:kvnode|process)_[a-z_]+\b(?=[{\[ )])", " ".join(texts)))
     told = set(re.findall(r"^(\w+)", trio.page("n1", "/metrics")[1], re.MULTILINE))
     assert len(asked) > 10
-    assert asked - told == {"kvnode_certificate_seconds_left"}, "only who speaks TLS has one"
+    assert asked - told == {
+        "kvnode_authority_seconds_left",
+        "kvnode_certificate_reload_failed",
+        "kvnode_certificate_seconds_left",
+    }, "only a node that uses TLS has these"
 
 
 def test_figures_count_what_a_node_does(trio: Nodes, channel: grpc.Channel) -> None:

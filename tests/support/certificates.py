@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cryptography.hazmat.primitives import serialization
+
 from kvnode.cli.access import authority
 
 
@@ -24,6 +26,14 @@ class Authority:
         """Return the same for a user."""
         return self._sign(authority.user(name), days)
 
-    def _sign(self, whose: authority.Whose, days: int) -> tuple[Path, Path]:
+    def _sign(self, whose: authority.Holder, days: int) -> tuple[Path, Path]:
         self._authority.sign(whose, days=days)
         return self.folder / f"{whose.name}.crt", self.folder / f"{whose.name}.key"
+
+
+def encrypt(key_file: Path) -> None:
+    """Protect a key with a pass phrase."""
+    key = serialization.load_pem_private_key(key_file.read_bytes(), None)
+    encryption = serialization.BestAvailableEncryption(b"pass phrase")
+    form = serialization.PrivateFormat.PKCS8
+    key_file.write_bytes(key.private_bytes(serialization.Encoding.PEM, form, encryption))

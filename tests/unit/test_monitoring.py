@@ -85,6 +85,14 @@ PLAYS = {
         [series("kvnode_certificate_seconds_left", "864000-60x60", instance="n1")],
         {"KvnodeCertificateEnds"},
     ),
+    "the authority ends in twenty days": (
+        [series("kvnode_authority_seconds_left", "1728000-60x60", instance="n1")],
+        {"KvnodeAuthorityEnds"},
+    ),
+    "new certificate files are unusable": (
+        [series("kvnode_certificate_reload_failed", "1+0x60", instance="n1")],
+        {"KvnodeCertificateReloadFailed"},
+    ),
     "a background job has failed": (
         [series("kvnode_background_job_failures", "2+0x60", instance="n1", task="reaping")],
         {"KvnodeBackgroundJobFailed"},

@@ -41,11 +41,11 @@ def test_what_is_missing_or_no_certificate_is_named(tmp_path: Path):
     with pytest.raises(OSError, match=r"none\.crt cannot be read"):
         TLS(tmp_path / "none.crt").context()
     (tmp_path / "text").write_text("text")
-    with pytest.raises(ValueError, match="is no certificate"):
+    with pytest.raises(ValueError, match="is not a certificate"):
         TLS(tmp_path / "text").context()
     authority = Authority(tmp_path)
     ada, bob = authority.user("ada"), authority.user("bob")
-    with pytest.raises(ValueError, match="do not fit together"):
+    with pytest.raises(ValueError, match=r"bob\.key is not the key of .*ada\.crt"):
         TLS(authority.ca, ada[0], bob[1]).context()
 
 

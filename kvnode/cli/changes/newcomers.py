@@ -69,7 +69,9 @@ class Newcomers:
         if cluster.certs is not None:
             from kvnode.cli.access.certs import issue  # noqa: PLC0415 (slow, and seldom needed)
 
-            issue(self._directory)
+            for each in issue(self._directory):
+                if each.problem and each.name in self._blocks:
+                    raise CommandError(each.problem)
         cluster.start(self._blocks)
         for name in self._blocks:
             _await(cluster.nodes[name])

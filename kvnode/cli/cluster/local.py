@@ -298,6 +298,11 @@ class LocalCluster:
         from kvnode.cli import ask  # noqa: PLC0415 (slow, and seldom needed)
 
         tls = None if self.certs is None else TLS.of(self.certs)
+        if tls is not None:
+            try:
+                tls.context()
+            except (OSError, ValueError):  # Starting nodes does not need the administrator's files.
+                return {}
         said = ask.statuses([node.address for node in nodes], tls=tls)
         statuses = {node.id: said[node.address] for node in nodes}
         return {

@@ -1,8 +1,9 @@
-"""A node's own certificate, and whose it believes: from files, read again when they change.
+"""The certificate that a running node uses, and the authorities that it trusts.
 
-Laws: a node begins only with a certificate of its own that is good; later ones take hold with the
-next connection, and what stands stays; what cannot be used is told once, and the earlier one stays
-in use. Tests: tests/unit/runtime/access/test_certificates.py. Source: docs/security.md.
+The files are read again when they change, so a renewal needs no restart. A node starts only with
+files that pass kvnode.runtime.access.certificate_checks. Later files that fail the checks raise an
+alarm, and the previous ones stay in use. The node's port, its HTTP port and its outgoing
+connections switch together, and open connections are not affected. See docs/certificates.md.
 """
 
 from __future__ import annotations
@@ -10,94 +11,192 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Mapping, Sequence
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from kvnode.runtime.settings.toml import ServeError
-from kvproto.tls import AUTHORITY, NODE_URI, TLS, USER_URI, Fresh, load
+from kvproto.tls import NODE_URI, TLS, USER_URI, Fresh, client_context, load, node_files, stamps
 
 log = logging.getLogger(__name__)
 
 SOON = timedelta(days=30)
-"""So long before it ends a certificate is told of every day."""
-_LOOK_S = 3_600.0
-_TELL_AGAIN_S = 86_400.0
-_RENEW = "`kvnode certs` where the authority is, then copy the file here: no restart is needed"
+"""From this long before a certificate or its authority expires, a daily alarm is logged."""
+_POLL_S = 5.0
+_REPEAT_ALARM_S = 86_400.0
+_RENEW = "run `kvnode certs` where ca.key is, or ask your own authority, and copy the files here"
+_ROTATE = "rotate the authority as docs/certificates.md describes"
+
+
+@dataclass(frozen=True, slots=True)
+class _Loaded:
+    """Everything that was built from one version of the files."""
+
+    streams: ssl.SSLContext
+    pages: ssl.SSLContext
+    client: ssl.SSLContext
+    expires: datetime
+    authority_expires: datetime
+    covers_host: bool
 
 
 class Certificates:
-    """What a node shows, and whom it believes.
+    """The TLS contexts of a node. Any thread may call the methods.
 
     Args:
-        folder: as `kvnode certs` makes it.
-        node: whose certificate is needed.
+        folder: The directory with ca.crt and the node's certificate and key.
+        node: The node's id.
+        host: The host of the node's address. A warning is logged if the certificate lacks it.
 
-    Raises: ServeError, if the node could prove itself to nobody.
+    Raises:
+        ServeError: Other nodes would not accept the certificate.
     """
 
-    def __init__(self, folder: Path, node: str) -> None:
-        self._file = folder / f"{node}.crt"
-        files = [folder / AUTHORITY, self._file, folder / f"{node}.key"]
-        self.as_client = TLS(*files)
-        """For connections that the node makes."""
-        self.for_streams = Fresh(partial(_served, files, "h2"), files, self._on_fault)
-        self.for_pages = Fresh(partial(_served, files, "http/1.1"), files)
-        """What each port begins a connection with."""
-        self._end = Fresh(partial(_end_of, self._file), [self._file])
-        self._told_at = -_TELL_AGAIN_S
+    def __init__(self, folder: Path, node: str, host: str | None = None) -> None:
+        self._node, self._host = node, host
+        self._files = node_files(folder, node)
+        self._lock = threading.Lock()
+        self._fresh = Fresh(self._load, self._files, self._on_fault)
+        self._fault = ""
+        """Why the files on disk are not in use; empty if they are."""
+        self._announced: _Loaded | None = None
+        self._alarmed_at: dict[str, float] = {}
+        self.alarms = 0
+        """The number of alarms logged."""
+        self.as_client = TLS(*self._files)
+        """The credentials for connections that the node opens."""
+        self.as_client.context = lambda: self._current().client
         try:
-            self.for_streams()
-            end = self._end()
+            self._current()
         except (OSError, ValueError) as error:
             raise ServeError(f"{error}: {_RENEW}") from error
-        if end < datetime.now(UTC):
-            raise ServeError(f"{self._file} has expired, on {end:%Y-%m-%d}: {_RENEW}")
+
+    def for_streams(self) -> ssl.SSLContext:
+        """Return the context for a new connection to the node's port."""
+        return self._current().streams
+
+    def for_pages(self) -> ssl.SSLContext:
+        """Return the context for a new connection to the HTTP port."""
+        return self._current().pages
 
     def seconds_left(self) -> float:
-        """Return how long the certificate in use is still good; below 0: it has expired."""
-        return (self._end() - datetime.now(UTC)).total_seconds()
+        """Return the time until the certificate in use expires; negative once it has."""
+        return _seconds_until(self._current().expires)
+
+    def figures(self) -> Iterator[tuple[str, str, str, float]]:
+        """Yield the type, name, help text and value of each metric."""
+        loaded = self._current()
+        for name, text, value in (
+            (
+                "certificate_seconds_left",
+                "Seconds until the certificate in use expires.",
+                _seconds_until(loaded.expires),
+            ),
+            (
+                "authority_seconds_left",
+                "Seconds until the first authority above the certificate in use expires.",
+                _seconds_until(loaded.authority_expires),
+            ),
+            (
+                "certificate_reload_failed",
+                "1 while the certificate files are unusable and the previous ones stay in use.",
+                float(bool(self._fault)),
+            ),
+        ):
+            yield "gauge", name, text, value
 
     async def watch(self) -> None:
-        """Tell of a certificate that is near its end, or past it."""
+        """Poll for as long as the node runs, so that an idle node also notices new files."""
         while True:
             self.look(asyncio.get_running_loop().time())
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     def look(self, now: float) -> None:
-        """Do so once, if there is anything new to tell."""
-        left_s = self.seconds_left()
-        if left_s > SOON.total_seconds() or now - self._told_at < _TELL_AGAIN_S:
-            return
-        self._told_at = now
-        what = "has_expired" if left_s < 0 else "ends_soon"
-        log.error(
-            "alarm certificate_%s file=%s ends=%s days=%.0f do=%s",
-            what, self._file, f"{self._end():%Y-%m-%d}", left_s / 86_400, _RENEW,
+        """Reload changed files, and log the expiry alarms that are due at monotonic time `now`."""
+        with self._lock:
+            if self._fault:  # A certificate that was not valid yet becomes valid without a change.
+                self._fresh.invalidate()
+            loaded = self._fresh()
+            if loaded is not self._announced:
+                self._announce(loaded)
+            for what, file, ends, advice in (
+                ("certificate", self._files[1], loaded.expires, _RENEW),
+                ("authority", self._files[0], loaded.authority_expires, _ROTATE),
+            ):
+                left_s = _seconds_until(ends)
+                event = f"{what}_{'has_expired' if left_s < 0 else 'ends_soon'}"
+                last = self._alarmed_at.get(event, -_REPEAT_ALARM_S)
+                if left_s <= SOON.total_seconds() and now - last >= _REPEAT_ALARM_S:
+                    self._alarmed_at[event] = now
+                    days = f"{left_s / 86_400:.0f}"
+                    self._alarm(f"{event} file={file} ends={ends:%Y-%m-%d} days={days} do={advice}")
+
+    def _current(self) -> _Loaded:
+        with self._lock:
+            return self._fresh()
+
+    def _load(self) -> _Loaded:
+        # The import is slow, and only a node that uses TLS needs it.
+        from kvnode.runtime.access import certificate_checks as checks  # noqa: PLC0415
+
+        files = self._files
+        before = stamps(files)
+        expiry = checks.check(files, NODE_URI + self._node)
+        loaded = _Loaded(
+            _server_context(files, "h2"),
+            _server_context(files, "http/1.1"),
+            client_context(files),
+            expiry.certificate,
+            expiry.authority,
+            covers_host=self._host is None or checks.covers(files, self._host),
+        )
+        if stamps(files) != before:  # The contexts may hold other files than those checked.
+            raise ValueError(f"the files in {files[1].parent} changed while they were read")
+        self._fault = ""
+        return loaded
+
+    def _announce(self, loaded: _Loaded) -> None:
+        """Log new files. `_load` cannot, because its first call precedes the node's log."""
+        self._announced = loaded
+        log.info(
+            "certificate_loaded file=%s ends=%s authority_ends=%s",
+            self._files[1], f"{loaded.expires:%Y-%m-%d}", f"{loaded.authority_expires:%Y-%m-%d}",
         )  # fmt: skip
+        if not loaded.covers_host:
+            log.warning(
+                "certificate_lacks_address file=%s host=%s: clients that dial it will refuse it",
+                self._files[1], self._host,
+            )  # fmt: skip
 
     def _on_fault(self, error: Exception) -> None:
-        log.warning("certificate_unusable why=%s: the earlier one stays in use", error)
+        if str(error) != self._fault:
+            self._fault = str(error)
+            self._alarm(
+                f"certificate_unusable why={error}: the previous files stay in use, but this node "
+                "could not start with the new ones"
+            )
+
+    def _alarm(self, text: str) -> None:
+        self.alarms += 1
+        log.error("alarm %s", text)
 
 
-def _served(files: Sequence[Path], speaks: str) -> ssl.SSLContext:
+def _server_context(files: Sequence[Path], protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load(context, files)
-    context.verify_mode = ssl.CERT_OPTIONAL  # who has none may have a password
-    context.set_alpn_protocols([speaks])
-    # A ticket would let somebody in again whose certificate has ended meanwhile.
+    context.verify_mode = ssl.CERT_OPTIONAL  # A client without a certificate may have a password.
+    context.set_alpn_protocols([protocol])
+    # A session ticket would let a client back in after its certificate has expired.
     context.num_tickets = 0
     context.options |= ssl.OP_NO_TICKET
     return context
 
 
-def _end_of(file: Path) -> datetime:
-    from cryptography import x509  # noqa: PLC0415 (slow, and only a node that speaks TLS has one)
-
-    ends: datetime = x509.load_pem_x509_certificate(file.read_bytes()).not_valid_after_utc
-    return ends
+def _seconds_until(moment: datetime) -> float:
+    return (moment - datetime.now(UTC)).total_seconds()
 
 
 def holder_of(certificate: Mapping[str, Any] | None) -> tuple[str, str]:

@@ -175,8 +175,7 @@ class Gate:
         """Yield its figures; called by another thread than the node's."""
         yield "counter", "connections_refused", "That did not meet by TLS.", float(self.refused)
         yield "counter", "calls_denied", "Of who is unknown, or may not.", float(self.denied)
-        left_s = self.certificates.seconds_left()
-        yield "gauge", "certificate_seconds_left", "Until this node's certificate ends.", left_s
+        yield from self.certificates.figures()
 
     def admit(self, visitor: Visitor, path: str) -> None:
         """See that somebody may call this. Raises: StreamEnded."""

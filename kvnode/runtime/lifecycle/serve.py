@@ -279,7 +279,9 @@ def _gate_of(options: ServeOptions, config: ClusterConfig) -> Gate | None:
     """Return who lets people in, in a cluster that speaks TLS. Raises: ServeError."""
     if config.certs is None:
         return None
-    return Gate(Certificates(options.config.parent / config.certs, options.node))
+    (address,) = [node.address for node in config.nodes if node.id == options.node]
+    host = address.rpartition(":")[0].strip("[]")
+    return Gate(Certificates(options.config.parent / config.certs, options.node, host))
 
 
 def _folder_of(options: ServeOptions, config: ClusterConfig) -> Path:

@@ -390,7 +390,8 @@ class Server:
     def _figures(self) -> Iterable[Figure]:
         yield from figures_of(self.node, self._pump, self._links, self._clients, self._engine)
         yield "counter", "leftovers_removed", "Parts of no value.", self._leftovers.removed
-        yield "counter", "alarms", "Lines of the log that someone should read.", self._alarms
+        alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
+        yield "counter", "alarms", "Lines of the log that someone should read.", alarms
         yield from self._cluster.figures()
         if self._gate is not None:
             yield from self._gate.figures()

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import socket
 from argparse import Namespace
 from pathlib import Path
 
 import pytest
 
 from kvnode.cli.access.credentials import shown
+from kvnode.cli.main import main
 from kvproto.tls import usual
+from tests.support.certificates import Authority
 
 PLAIN = '[[node]]\nid = "n1"\naddress = "127.0.0.1:7001"\n'
 
@@ -47,3 +50,14 @@ def test_a_user_is_named_or_the_administrator(monkeypatch):
     monkeypatch.setenv("KVNODE_PASSWORD", "secret")
     assert usual().authorization.startswith("Basic ")
     assert len(usual().files) == 1
+
+
+@pytest.mark.parametrize("command", ["get k", "status", "user list", "incr k", "hints"])
+def test_a_command_names_a_missing_certificate_or_password(command, tmp_path, capsys, monkeypatch):
+    monkeypatch.delenv("KVNODE_PASSWORD", raising=False)
+    Authority(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        seeds = f"127.0.0.1:{server.getsockname()[1]}"
+        status = main([*command.split(), "--seeds", seeds, "--certs", str(tmp_path), "--user", "x"])
+    assert status != 0
+    assert capsys.readouterr().err.startswith("kvnode: user x has neither a certificate nor a pass")

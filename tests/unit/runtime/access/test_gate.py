@@ -259,12 +259,13 @@ def test_new_certificates_count_for_new_connections_and_old_ones_stay(tmp_path: 
             old = await dial(
                 house.address, "/test.T/Talk", timeout_s=PATIENT_S, quiet_s=60.0, tls=tls
             )
-            authority.node("n1", "elsewhere.example.org", days=-1)
-            assert "has expired" in (await refused(house.ask("Who", tls)))[1]
+            authority.node("n1", "elsewhere.example.org")
+            tls.host = "elsewhere.example.org"
+            assert await house.ask("Who", tls) == "admin"
             await old.write(b"who?")
             assert await old.read() == b"admin"
             authority.node("n1", "127.0.0.1")
-            assert await house.ask("Who", tls) == "admin"
+            assert "not valid for" in (await refused(house.ask("Who", tls)))[1]
             old.cancel()
 
     run(scenario)
