@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from kvclient import request
 from kvclient.convergence import Convergence, HintLedger, ledger_of, outstanding
-from kvclient.errors import Reply, Timeout
+from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
 
 if TYPE_CHECKING:
@@ -48,10 +48,10 @@ class Upkeep:
         return port.thread.call(_hints(port.cluster, timeout_s))
 
     def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
-        """Return what keeps the cluster from rest right now, and have nodes hurry."""
+        """Return what keeps the cluster from rest right now. Administrators have nodes hurry."""
         port = self._port
         timeout_s = port.opened(request.timeout_seconds(timeout, ANSWER_S))
-        return port.thread.call(_convergence(port.cluster, timeout_s, is_urgent=True))
+        return port.thread.call(_report(port.cluster, timeout_s))
 
     def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
@@ -61,7 +61,7 @@ class Upkeep:
         While clients write, there may be no such moment. `watch` is told what is outstanding, time
         and again, by the client's own thread; it must not call the client.
 
-        Raises: Timeout, saying what was outstanding.
+        Raises: Timeout, saying what was outstanding; PermissionDenied, except for administrators.
         """
         port = self._port
         timeout_s = port.opened(request.timeout_seconds(timeout, CONVERGE_TIMEOUT_S))
@@ -79,10 +79,10 @@ class AsyncUpkeep:
         return await _hints(*await self._port.connected(timeout_s))
 
     async def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
-        """Return what keeps the cluster from rest right now, and have nodes hurry."""
+        """Return what keeps the cluster from rest right now. Administrators have nodes hurry."""
         timeout_s = request.timeout_seconds(timeout, ANSWER_S)
         cluster, left_s = await self._port.connected(timeout_s)
-        return await _convergence(cluster, left_s, is_urgent=True)
+        return await _report(cluster, left_s)
 
     async def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
@@ -92,7 +92,7 @@ class AsyncUpkeep:
         While clients write, there may be no such moment. `watch` is told what is outstanding, time
         and again.
 
-        Raises: Timeout, saying what was outstanding.
+        Raises: Timeout, saying what was outstanding; PermissionDenied, except for administrators.
         """
         timeout_s = request.timeout_seconds(timeout, CONVERGE_TIMEOUT_S)
         cluster, left_s = await self._port.connected(timeout_s)
@@ -105,6 +105,14 @@ async def _hints(cluster: Cluster, timeout_s: float) -> Ledgers:
         node: None if answer is None else tuple(map(ledger_of, answer.ledgers))
         for node, answer in answers.items()
     }
+
+
+async def _report(cluster: Cluster, timeout_s: float) -> Convergence:
+    """Return the state of convergence, which every user may see."""
+    try:
+        return await _convergence(cluster, timeout_s, is_urgent=True)
+    except PermissionDenied:
+        return await _convergence(cluster, timeout_s, is_urgent=False)
 
 
 async def _convergence(cluster: Cluster, timeout_s: float, *, is_urgent: bool) -> Convergence:

@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.status import Code, StreamEnded, is_denial
 from kvproto.stream import ask
 from kvproto.tls import TLS
 
@@ -58,7 +58,8 @@ async def first_answer(
             as long each time, up to the second; None: never.
 
     Raises: Unavailable, saying what was tried: when the time is over, or nobody is left to ask;
-    Unauthenticated, if any of them does not know who is asking.
+    Unauthenticated, if any of them does not know who is asking; PermissionDenied, if one denies the
+    request and none answers it.
     """
     race = _Race(addresses, question, timeout_s, stagger_s=stagger_s, pauses_s=pauses_s)
     try:
@@ -93,12 +94,15 @@ class _Race(Generic[T]):
         self._replies: dict[str, Reply] = {}
         self._is_unknown = False
         """Whether somebody does not know who is asking: nobody else will by waiting."""
+        self._denial = ""
+        """Why a node denied the request; empty if none did."""
 
     async def winner(self) -> T:
-        """Return the first answer. Raises: Unavailable, Unauthenticated."""
+        """Return the first answer. Raises: Unavailable, Unauthenticated, PermissionDenied."""
         while (now := self._loop.time()) < self._ends_at:
             self._ask_next(now)
-            if not self._asked and (self._is_unknown or not self._away) and not self._fresh:
+            is_final = self._is_unknown or self._denial
+            if not self._asked and (is_final or not self._away) and not self._fresh:
                 break
             if (winner := await self._first(self._next_at(now) - now)) is not None:
                 return winner.result()
@@ -145,6 +149,10 @@ class _Race(Generic[T]):
         self._replies[address] = Reply(address, f"unreached: {error}", after_ms)
         code = error.status.code if isinstance(error, StreamEnded) else Code.UNKNOWN
         self._is_unknown |= code is Code.UNAUTHENTICATED
+        if isinstance(error, StreamEnded) and is_denial(error.status) and not self._denial:
+            self._denial = error.status.details
+            # The others get one chance each: this node may not know a right that was just granted.
+            self._ends_at = min(self._ends_at, now + self._stagger_s * (len(self._fresh) + 1))
         is_passing = code in _PASSING
         if self._pauses_s is not None and is_passing:
             first_s, most_s = self._pauses_s
@@ -157,6 +165,8 @@ class _Race(Generic[T]):
         for address in (*self._asked.values(), *self._fresh):
             self._replies.setdefault(address, Reply(address, "pending", after_ms))
         every = tuple(self._replies.values())
+        if self._denial:
+            return PermissionDenied(self._denial, replies=every)
         tried = "; ".join(f"{reply.node}: {reply.answer}" for reply in every)
         kind = Unauthenticated if self._is_unknown else Unavailable
         return kind(f"no node of the cluster could be reached: {tried}", replies=every)
@@ -196,7 +206,7 @@ class Asker:
         try:
             return await self.ask(address, method, request, answer, timeout_s)
         except StreamEnded as ended:
-            if ended.status.code is Code.PERMISSION_DENIED and self.tls is not None:
+            if is_denial(ended.status):
                 raise PermissionDenied(ended.status.details) from ended
             return None
 

@@ -147,9 +147,19 @@ class Unauthenticated(KVError):
 
 
 class PermissionDenied(KVError):
-    """The caller is known and may not do this."""
+    """The caller is known and may not do this.
+
+    The outcome is `uncertain` if an earlier attempt is unresolved. That attempt can have taken
+    effect only if the caller's rights changed during the call.
+    """
 
     default_outcome = "not applied"
+
+
+def denied_in_doubt(message: str, replies: tuple[Reply, ...]) -> PermissionDenied:
+    """Return the denial of a write for which another attempt is unresolved."""
+    text = f"{message} (if this right was changed just now, another attempt may have taken effect)"
+    return PermissionDenied(text, outcome="uncertain", replies=replies)
 
 
 class PartialFailure(KVError):

@@ -30,6 +30,7 @@ from kvclient.errors import (
     Unavailable,
     Uncertain,
     UnknownKeyspace,
+    denied_in_doubt,
 )
 from kvclient.operation import LaneState
 from kvproto import kv_pb2 as pb
@@ -91,6 +92,10 @@ async def make(
         )
     except Unavailable as nobody:
         raise asked.failure(told(cluster, nobody.replies)) from None
+    except PermissionDenied as denial:
+        if asked.is_in_doubt:
+            raise denied_in_doubt(str(denial), denial.replies) from None
+        raise
     if isinstance(answer, KVError):
         raise answer
     cluster.on_topology(answer)
@@ -164,13 +169,15 @@ class _Asked:
             return UnknownKeyspace(details)
         return _FINAL[code](details)
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether a node may have made the change."""
+        return self._may_be_made or bool(self._under_way)
+
     def failure(self, replies: tuple[Reply, ...]) -> KVError:
         """Return the error of a change that nobody has confirmed."""
         tried = listed(replies)
-        codes = {status.code for status in self._refusals.values()}
-        if codes == {Code.PERMISSION_DENIED}:
-            return PermissionDenied(f"nothing was changed: {tried}", replies=replies)
-        if self._may_be_made or self._under_way:
+        if self.is_in_doubt:
             text = f"the cluster may or may not have been changed: {tried}"
             return Uncertain(text, replies=replies)
         return Unavailable(f"nothing was changed: {tried}", replies=replies)

@@ -92,7 +92,7 @@ def wanted_by(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
 
 
 async def ask(cluster: Cluster, wanted: list[pb.Change], timeout_s: float) -> Plan:
-    """Return what changes would move. Raises: InvalidRequest, Unavailable."""
+    """Return what changes would move. Raises: InvalidRequest, PermissionDenied, Unavailable."""
     request = pb.ChangeTopologyRequest(changes=wanted, cluster_id=cluster.cluster_id)
 
     async def question(address: str, left_s: float) -> pb.TopologyPlan | InvalidRequest:

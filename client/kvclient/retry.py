@@ -116,6 +116,8 @@ def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float)
     `nodes` is how many there are to be asked; who refused is noted already.
     """
     final = FINAL.get(refusal.code)
+    if final is errors.PermissionDenied and is_in_doubt(operation):
+        return errors.denied_in_doubt(refusal.message, operation.replies)
     if final is not None and is_in_doubt(operation):
         return _uncertain(operation, refusal.message)
     if final is not None:

@@ -8,7 +8,7 @@ Tests: tests/unit/client/test_strangers.py, tests/cluster/test_users.py. Source:
 from __future__ import annotations
 
 from kvclient.engine import Engine
-from kvclient.errors import Unauthenticated
+from kvclient.errors import KVError, Unauthenticated
 from kvclient.operation import LaneState
 from kvclient.retry import is_in_doubt
 
@@ -19,10 +19,11 @@ class Stranger:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._why = ""
+        self._kind: type[KVError] = Unauthenticated
 
-    def refused(self, why: str) -> None:
-        """A node does not know who is calling."""
-        self._why = why
+    def refused(self, why: str, kind: type[KVError] = Unauthenticated) -> None:
+        """A node does not know who is calling, or lets this caller open no stream."""
+        self._why, self._kind = why, kind
         self.look()
 
     def look(self) -> None:
@@ -34,5 +35,5 @@ class Stranger:
             return
         for operation in list(self._engine.pending.values()):
             if not is_in_doubt(operation):
-                error = Unauthenticated(self._why, replies=operation.replies)
+                error = self._kind(self._why, replies=operation.replies)
                 self._engine.finish(operation, error)

@@ -22,11 +22,12 @@ from kvclient.bounds import Bounds
 from kvclient.bulk import BulkStream
 from kvclient.clock import slept_s
 from kvclient.engine import Engine
+from kvclient.errors import PermissionDenied
 from kvclient.operation import Lane, LaneState
 from kvclient.signs import Signs
 from kvclient.strangers import Stranger
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded
+from kvproto.status import Code, StreamEnded, is_denial
 from kvproto.stream import Dialled, dial
 from kvproto.tls import TLS
 
@@ -168,7 +169,10 @@ class NodeStream:
                 # Once this lane is known to be down: what it owes is asked elsewhere first.
                 self._loop.call_soon(self._owner.stranger.refused, str(ended))
             is_refused = ended.status.code is Code.PERMISSION_DENIED
-            self.is_foreign |= is_refused
+            if is_denial(ended.status):
+                self._loop.call_soon(self._owner.stranger.refused, str(ended), PermissionDenied)
+            else:
+                self.is_foreign |= is_refused
             return f"{'refused' if is_refused else 'unreached'}: {ended}"
         except DecodeError:
             return "sent something that is no frame"

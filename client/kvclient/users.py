@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias, get_args
 
 from kvclient import request
 from kvclient.asking import first_answer
-from kvclient.errors import InvalidRequest, KVError, PermissionDenied
+from kvclient.errors import InvalidRequest, KVError
 from kvclient.making import PAUSES_S, SILENT_S, make, places
 from kvclient.request import Key
 from kvproto import kv_pb2 as pb
@@ -171,8 +171,6 @@ async def _users(cluster: Cluster, timeout_s: float) -> list[User]:
         try:
             return await cluster.asker.ask(address, "ListUsers", asked, pb.Users, left_s)
         except StreamEnded as ended:
-            if ended.status.code is Code.PERMISSION_DENIED:
-                return PermissionDenied(ended.status.details)
             if ended.status.code is Code.INVALID_ARGUMENT:
                 return InvalidRequest(ended.status.details)
             raise

@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 from kvnode.cli.errors import CommandError
 from kvnode.core.limits import Limits
 from kvproto import kv_pb2
-from kvproto.status import Code, Status, StreamEnded
+from kvproto.status import Code, Status, StreamEnded, is_denial
 from kvproto.stream import ask
 from kvproto.tls import TLS, usual
 
@@ -51,8 +51,8 @@ def ask_all(
 
     Returns: for each address the answer, or why there is none: SILENT, REFUSED or the error's text.
 
-    Raises: CommandError, if all that answer want to know who is asking, or if a local
-    certificate file is unusable.
+    Raises: CommandError, if all that answer want to know who is asking or deny the request, or if
+    a local certificate file is unusable.
     """
     path, data = f"/kvnode.v1.Cluster/{method}", request.SerializeToString()
     shown, strangers = tls or usual(), list[str]()
@@ -72,6 +72,8 @@ def ask_all(
         except StreamEnded as ended:
             if ended.status.code in _STRANGE:
                 strangers.append(f"{address}: {ended}")
+            elif is_denial(ended.status):
+                strangers.append(f"permission denied: {ended.status.details}")
             return _why(ended.status)
 
     async def all_said() -> dict[str, _Answer | str]:

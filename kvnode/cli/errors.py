@@ -46,6 +46,8 @@ def told(error: BaseException) -> tuple[str, int]:
         return str(error), error.status
     if isinstance(error, _named("kvclient.errors", "InvalidRequest")):
         return str(error), WRONG_USAGE
+    if isinstance(error, _named("kvclient.errors", "PermissionDenied")):
+        return f"permission denied: {error}", FAILED
     if isinstance(error, OSError) and error.filename is not None:
         return _os_error(error), FAILED
     if isinstance(error, _expected()):

@@ -38,6 +38,14 @@ class Status(NamedTuple):
     details: str
 
 
+def is_denial(status: Status) -> bool:
+    """Return whether a node refused a call because its caller lacks a right.
+
+    A node that belongs to another cluster answers some calls with the same code.
+    """
+    return status.code is Code.PERMISSION_DENIED and "another cluster" not in status.details
+
+
 class StreamEnded(Exception):
     """The stream has ended, and not because all was said."""
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import random
+import socket
 import subprocess
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import pytest
 
@@ -27,6 +29,7 @@ USERS = {
     "bob": [Right("read", "default", "bob:"), Right("write", "default", "bob:")],
     "writer": [Right("write", "default"), Right("read", "default", "writer:")],
     "auditor": [Right("read", "default")],
+    "keeper": [Right("admin", "vault")],
     "idle": [],
 }
 
@@ -206,3 +209,102 @@ def test_an_increment_needs_the_right_to_read(secured):
         own = writer.call(KV + "Increment", pb.IncrementRequest(key=b"writer:visits", by=2))
     assert other.code == DENIED
     assert own.parsed(pb.IncrementResponse).value == 2
+
+
+# ---- changes of the cluster ---------------------------------------------------------------------
+
+
+def change_request(*changes: pb.Change) -> pb.ChangeTopologyRequest:
+    return pb.ChangeTopologyRequest(id=os.urandom(16), changes=changes)
+
+
+@pytest.mark.parametrize("method", ["ChangeTopology", "PlanTopology"])
+@pytest.mark.parametrize("user", ["idle", "keeper"])
+def test_a_node_connects_to_no_address_for_a_user_without_the_right(secured, user, method):
+    with socket.create_server(("127.0.0.1", 0)) as listener, Caller(secured, user) as caller:
+        new = pb.Member(id="n9", address=f"127.0.0.1:{listener.getsockname()[1]}")
+        changes = (
+            pb.Change(add_node=new),
+            pb.Change(replace_node=pb.NodeReplaced(node="n2", by=new)),
+        )
+        codes = [caller.call(CLUSTER + method, change_request(each)).code for each in changes]
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()[0].close()
+    assert codes == [DENIED, DENIED]
+
+
+def test_the_right_is_checked_before_a_password_is_looked_at(secured):
+    """A node that had begun to hash these passwords would refuse them as too long."""
+    other = pb.Change(create_user=pb.UserSettings(name="eve", password="p" * 2_000))
+    own = pb.Change(alter_user=pb.UserSettings(name="idle", password="p" * 2_000))
+    with Caller(secured, "idle") as idle:
+        for changes in ([other], [own, own]):
+            assert idle.call(CLUSTER + "ChangeTopology", change_request(*changes)).code == DENIED
+        assert idle.call(CLUSTER + "PlanTopology", change_request(own)).code == DENIED
+        assert idle.call(CLUSTER + "ChangeTopology", change_request(own)).code == "INVALID_ARGUMENT"
+
+
+def test_plans_and_kicks_need_a_right(secured):
+    alter = pb.Change(alter_keyspace=pb.KeyspaceSettings(name="vault", w=3))
+    calls = [
+        (CLUSTER + "GetConvergence", pb.GetConvergenceRequest()),
+        (CLUSTER + "PlanTopology", change_request()),
+        (CLUSTER + "PlanTopology", change_request(alter)),
+        (CLUSTER + "GetConvergence", pb.GetConvergenceRequest(kick=True)),
+    ]
+    for user, allowed in {"idle": 1, "ann": 2, "keeper": 4}.items():
+        with Caller(secured, user) as caller:
+            codes = [caller.call(*call).code for call in calls]
+        assert codes == ["OK"] * allowed + [DENIED] * (len(calls) - allowed), user
+
+
+def test_a_retry_succeeds_after_its_change_has_removed_the_callers_right(secured):
+    with secured.client(timeout=30) as db:
+        db.create_user("leaver", password=PASSWORD, rights=["admin"])
+    request = change_request(pb.Change(alter_user=pb.UserSettings(name="leaver", judges=True)))
+    with Caller(secured, "leaver") as leaver:
+        first, retry = (leaver.call(CLUSTER + "ChangeTopology", request) for _ in range(2))
+    assert first.code == "OK"
+    assert retry == first
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("why-not-reaped", "k"),
+        ("conflicts",),
+        ("repair",),
+        ("wait-converged",),
+        ("remove", "n3", "--yes"),
+    ],
+    ids=" ".join,
+)
+def test_the_command_reports_a_denial_as_one(secured, words):
+    status, output = run_as(secured, "idle", TODAY.kvnode(*words))
+    assert status == 1
+    assert output.startswith("kvnode: permission denied: idle may not"), output
+
+
+def test_the_client_reports_a_denial_of_its_stream_as_one(secured):
+    certs = secured.directory / "certs"
+    as_node = kvclient.TLS(certs / "ca.crt", certs / "n1.crt", certs / "n1.key")
+    with kvclient.Client(secured.seeds, tls=as_node, timeout=20) as db:
+        for call in (lambda: db.get("k"), lambda: db.put("k", b"v"), lambda: list(db.keys())):
+            with pytest.raises(kvclient.PermissionDenied):
+                call()
+
+
+@pytest.mark.parametrize(("fault", "cure"), [("pause", "resume"), ("kill", "start")])
+def test_the_client_reports_a_denial_as_one_while_a_node_is_away(secured, fault, cure):
+    with client_of(secured, "idle") as db:
+        assert isinstance(db.convergence(), kvclient.Convergence)
+        getattr(secured, fault)("n1")
+        try:
+            puts = [partial(db.put, f"k{number}", b"v") for number in range(6)]
+            for call in (*puts, lambda: db.create_keyspace("mine"), lambda: db.plan("remove n3")):
+                with pytest.raises(kvclient.PermissionDenied):
+                    call()
+        finally:
+            getattr(secured, cure)("n1")
+            secured.wait_linked()

@@ -92,6 +92,7 @@ JOBS = (
     )),
     Job("hint kills", (f"{HINTS}::test_a_hint_that_counted_survives_a_kill_within_any_sync",)),
     Job("users", ("tests/cluster/test_users.py",)),
+    Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
     Job("absence", (f"{RETURNING}::test_after_an_absence_all_owners_are_equal_again",)),
     # The short forms, as in CI: what takes long there has a job of its own.

@@ -38,9 +38,9 @@ METHODS: Final[dict[str, Need]] = {
     _CLUSTER + "GetTopology": Need.KNOWN,
     _CLUSTER + "GetStatus": Need.KNOWN,
     _CLUSTER + "GetHints": Need.KNOWN,
-    _CLUSTER + "GetConvergence": Need.KNOWN,
+    _CLUSTER + "GetConvergence": Need.KNOWN,  # Its handler checks the right to `kick`.
     _CLUSTER + "GetRepair": Need.KNOWN,
-    _CLUSTER + "PlanTopology": Need.KNOWN,
+    _CLUSTER + "PlanTopology": Need.JUDGED,
     _CLUSTER + "ListConflicts": Need.JUDGED,
     _CLUSTER + "RestoreConflicts": Need.JUDGED,
     _CLUSTER + "WhyNotReaped": Need.JUDGED,

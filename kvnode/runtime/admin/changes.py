@@ -16,7 +16,7 @@ import grpc
 
 from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.antientropy.copies import RECORD_S
-from kvnode.core.messages import ErrorCode, Instant
+from kvnode.core.messages import Instant
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.impossible import Impossible
@@ -27,7 +27,8 @@ from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.change_codec import decode_changes, newcomers_of
 from kvnode.runtime.admin.newcomers import meet
-from kvnode.runtime.admin.users import UserCalls, require_right
+from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
+from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.validation import Refused
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
@@ -77,13 +78,17 @@ class ChangeCalls:
 
     async def _change(self, data: bytes, context: Context) -> bytes:
         request = await self._asked(data, context)
+        for made in self._node.topology.made:
+            if made.id == request.id:  # A retry. The change may have removed its caller's right.
+                return kv_pb2.ChangeTopologyResponse(epoch=made.epoch).SerializeToString()
+        if not is_own_password(request.changes):
+            await self._require_right("change", request, context)
         if why := self._why_apart():
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         if len(request.id) != _ID_BYTES:
             text = f"a change needs an id of {_ID_BYTES} bytes"
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, text)
         changes = await self._read(request, context)
-        await self._require_right(request, changes, context)
         outcome = await self._carry_out(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
         if outcome.fate is not Fate.MADE:
@@ -107,23 +112,24 @@ class ChangeCalls:
         return await told
 
     async def _require_right(
-        self, request: kv_pb2.ChangeTopologyRequest, changes: Sequence[Change], context: Context
+        self, action: str, request: kv_pb2.ChangeTopologyRequest, context: Context
     ) -> None:
-        """End the call of who may not change this."""
+        """End the call unless its caller may make the changes.
+
+        This must precede `_read`, which hashes passwords and connects to new nodes.
+        """
         try:
-            require_right(changes)
+            require_right(request.changes)
         except Refused as refused:
-            note("change", "denied", request)
-            is_denied = refused.code is ErrorCode.PERMISSION_DENIED
-            codes = grpc.StatusCode
-            code = codes.PERMISSION_DENIED if is_denied else codes.UNAUTHENTICATED
-            await context.abort(code, str(refused))
+            note(action, "denied", request)
+            await context.abort(STATUSES[refused.code], str(refused))
 
     # ---- plans ---------------------------------------------------------------------------
 
     async def _plan(self, data: bytes, context: Context) -> bytes:
         """Say what changes would move; without any, what is left to move, and what it waits for."""
         request = await self._asked(data, context)
+        await self._require_right("plan", request, context)
         changes = await self._read(request, context) if request.changes else ()
         topology, view = self._node.topology, self._view(changes)
         try:

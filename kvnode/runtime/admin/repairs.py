@@ -24,7 +24,7 @@ from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Figure
 from kvnode.runtime.clients.codec import STATUSES
-from kvnode.runtime.clients.rights.permits import require
+from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.clients.validation import Refused, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
@@ -91,6 +91,10 @@ class RepairCalls:
     async def _get_convergence(self, data: bytes, context: Context) -> bytes:
         request = await parsed(kv_pb2.GetConvergenceRequest, data, context)
         if request.kick:
+            try:
+                require_somewhere((Role.ADMIN,), "start hint delivery and anti-entropy")
+            except Refused as refused:
+                await context.abort(STATUSES[refused.code], str(refused))
             self._node.handoff.hurry()
             self._node.background.schedule.kick(now_us())
             self._wake()

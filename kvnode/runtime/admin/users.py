@@ -6,17 +6,16 @@ without that. Tests: tests/cluster/test_users.py.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any
 
 import grpc
 
 from kvnode.core.node import Node
-from kvnode.core.ring.changes import AlterKeyspace, AlterUser, Change, DropKeyspace
 from kvnode.core.ring.users.rights import Role, everybody
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
 from kvnode.runtime.access.visitors import HERE
-from kvnode.runtime.clients.rights.permits import require
+from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.topology_codec import encode_user
 from kvproto import kv_pb2
@@ -64,14 +63,32 @@ class UserCalls:
             its.password = await self._gate.passwords.hash(its.password)
 
 
-def require_right(changes: Iterable[Change]) -> None:
-    """See that whoever calls may change this: all, a keyspace of theirs, or their own password.
-    Raises: Refused."""
+def require_right(changes: Sequence[kv_pb2.Change]) -> None:
+    """Check that the caller may make or plan changes, before anything else is done with them.
+
+    A keyspace's administrator may alter or drop it. Everything else, including changes that this
+    version does not know, needs an administrator of the cluster.
+
+    Raises:
+        Refused: The caller lacks a right.
+    """
+    if not changes:
+        require_somewhere((Role.READ, Role.WRITE), "see the state of transfers")
     for change in changes:
-        match change:
-            case AlterKeyspace(name, _) | DropKeyspace(name):
-                require(Role.ADMIN, name)
-            case AlterUser(name, _, None) if name == HERE.get().name:
-                continue
+        match change.WhichOneof("what"):
+            case "alter_keyspace":
+                require(Role.ADMIN, change.alter_keyspace.name)
+            case "drop_keyspace":
+                require(Role.ADMIN, change.drop_keyspace)
             case _:
                 require(Role.ADMIN)
+
+
+def is_own_password(changes: Sequence[kv_pb2.Change]) -> bool:
+    """Return whether the only change is to the caller's own password, which needs no right.
+
+    It must be the only one, because every password in a request costs a slow hash.
+    """
+    if len(changes) != 1 or changes[0].WhichOneof("what") != "alter_user":
+        return False
+    return changes[0].alter_user.name == HERE.get().name and not changes[0].alter_user.judges

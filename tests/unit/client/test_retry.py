@@ -84,8 +84,10 @@ def test_what_one_node_cannot_do_fails_once_every_node_has_refused_it(
 def test_after_an_uncertain_attempt_no_refusal_is_not_applied() -> None:
     operation = put()
     operation.may_have_applied = True
-    found = verdict(operation, Code.PERMISSION_DENIED)
-    assert isinstance(found, errors.Uncertain)
+    assert isinstance(verdict(operation, Code.INVALID_REQUEST), errors.Uncertain)
+    denial = verdict(operation, Code.PERMISSION_DENIED)
+    assert isinstance(denial, errors.PermissionDenied)
+    assert denial.outcome == "uncertain"
     assert verdict(operation, Code.OVERLOADED) is None
 
 

@@ -191,18 +191,45 @@ def list_for_caller(
 
 
 def denied(user: User, role: Role, keyspace: str) -> Refused:
-    """Return the refusal of what a user may not do."""
-    text = f"{user.name} may not {role.value} this in keyspace {keyspace}"
-    return Refused(text, ErrorCode.PERMISSION_DENIED)
+    """Return the refusal of what a user may not do in a keyspace, or without one in all."""
+    if role is Role.ADMIN:
+        action = f"administer keyspace {keyspace}" if keyspace else "administer the cluster"
+    else:
+        action = (
+            f"{role.value} this in keyspace {keyspace}" if keyspace else f"{role} all keyspaces"
+        )
+    return Refused(f"{user.name} may not {action}", ErrorCode.PERMISSION_DENIED)
 
 
 def require(role: Role, keyspace: str = "", prefix: bytes = b"") -> None:
     """See that whoever calls may do this with all keys that begin so; without a keyspace, in all.
     Raises: Refused."""
+    if not (user := _caller()).may(role, keyspace, prefix):
+        raise denied(user, role, keyspace)
+
+
+def require_somewhere(roles: Sequence[Role], action: str) -> None:
+    """Check that the caller has one of the roles in any keyspace.
+
+    Args:
+        roles: Each of these is enough.
+        action: What the caller wants to do, for the error message.
+
+    Raises:
+        Refused: The caller has none of the roles.
+    """
+    user = _caller()
+    if not any(map(user.may_somewhere, roles)):
+        text = f"{user.name} may not {action}: that needs the right to {' or '.join(roles)}"
+        raise Refused(text, ErrorCode.PERMISSION_DENIED)
+
+
+def _caller() -> User:
+    """Return the calling user. Raises: Refused."""
     visitor = HERE.get()
-    if visitor.is_free or visitor.may(role, keyspace, prefix):
-        return
-    user = visitor.find()
-    if user is None:
-        raise Refused(GONE, ErrorCode.UNAUTHENTICATED)
-    raise denied(user, role, keyspace or "all keyspaces")
+    if (user := visitor.find()) is not None:
+        return user
+    if visitor.node:
+        text = f"node {visitor.node} may not do this: it needs a user's certificate or password"
+        raise Refused(text, ErrorCode.PERMISSION_DENIED)
+    raise Refused(GONE, ErrorCode.UNAUTHENTICATED)

@@ -1,0 +1,490 @@
+"""Users with random rights call every route, and neither see nor change anything beyond them.
+
+Every key, collection, value and part contains a unique marker. After each call the test looks for
+the markers that the user may not read in everything the node returned, and compares the status with
+its own model of the rights. After each user it compares the stored records, users and keyspaces.
+
+The routes come from the service descriptors and from the table of HTTP routes. A method for which
+`Requests` makes no request fails the test.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import pytest
+from google.protobuf import empty_pb2
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from kvclient import Right
+from kvclient.testing import Cluster
+from kvnode.core.versions.saved import SavedVersion, packed
+from kvnode.runtime.access.needs import HTTP_ROUTES, METHODS
+from kvproto import kv_pb2 as pb
+from kvproto import page_pb2, peer_pb2
+from kvproto.parts import Card, is_card_key, is_part_key
+from tests.support import seeds
+from tests.support.callers import CLUSTER, KV, PASSWORD, Caller, Reply, large_value
+from tests.support.nodes import until
+from tests.support.scale import scaled
+
+pytestmark = pytest.mark.slow
+
+KEYSPACES = ("default", "other")
+PREFIXES = (b"a:", b"a:b:", b"c:", b"\0")
+"""Keys begin with these. The last one is also how the keys of parts begin."""
+RIGHT_PREFIXES = (b"", b"", *PREFIXES, b"\0kvnode.part\0")
+DENIED = "PERMISSION_DENIED"
+MARKER = re.compile(rb"<<\d{5}>>")
+SERVED = (pb, page_pb2, peer_pb2, health_pb2, reflection_pb2)
+
+
+class Item(NamedTuple):
+    """One stored record."""
+
+    keyspace: str
+    collection: bytes
+    key: bytes
+    value: bytes
+    owner: bytes
+    """The key that decides about rights: its own, its collection's or its large value's."""
+
+    @property
+    def is_part(self) -> bool:
+        return not self.collection and is_part_key(self.key)
+
+    @property
+    def name(self) -> dict[str, Any]:
+        """The fields that name it in a unary request."""
+        if not self.collection:
+            return {"keyspace": self.keyspace, "key": self.key}
+        entry = pb.Entry(collection=self.collection, key=self.key)
+        return {"keyspace": self.keyspace, "entry": entry}
+
+
+class Call(NamedTuple):
+    request: Any
+    is_allowed: bool | None
+    """None if the call may go either way."""
+
+
+class Model:
+    """The rights of one user, as docs/security.md describes them."""
+
+    def __init__(self, rights: list[tuple[str, str, bytes]]) -> None:
+        self.rights = rights
+
+    def may(self, role: str, keyspace: str = "", key: bytes = b"") -> bool:
+        return any(
+            its_role in (role, "admin")
+            and its_keyspace in ("", keyspace)
+            and key.startswith(prefix)
+            for its_role, its_keyspace, prefix in self.rights
+        )
+
+    def reads(self, item: Item) -> bool:
+        return self.may("read", item.keyspace, item.owner)
+
+    def writes(self, item: Item) -> bool:
+        return self.may("write", item.keyspace, item.owner)
+
+    def has_all_of(self, keyspace: str) -> bool:
+        return self.may("read", keyspace) and self.may("write", keyspace)
+
+
+def random_rights(rng: random.Random) -> list[tuple[str, str, bytes]]:
+    """Return rights that fall short of administering the cluster."""
+    rights = {
+        (rng.choice(("read", "write")), rng.choice(KEYSPACES), rng.choice(RIGHT_PREFIXES))
+        for _ in range(rng.choice((0, 1, 2, 3, 4, 5)))
+    }
+    rare = [("admin", rng.choice(KEYSPACES), b""), ("read", "", b""), ("write", "", b"")]
+    return sorted(rights | {right for right in rare if rng.random() < 0.12})
+
+
+class World:
+    """The cluster's data, and which key each marker belongs to."""
+
+    def __init__(self, root: Caller) -> None:
+        self.root = root
+        self.owners: dict[bytes, tuple[str, bytes]] = {}
+        self.items: list[Item] = []
+        self.returned: set[bytes] = set()
+        """The markers that any user received."""
+        for keyspace in KEYSPACES:
+            for prefix in PREFIXES:
+                self._add_items(keyspace, prefix)
+        self.store(self.items)
+        conflicts = [self.conflict(item) for item in self.items if not item.is_part]
+        self.call(CLUSTER + "RestoreConflicts", pb.RestoreConflictsRequest(conflicts=conflicts))
+
+    def _add_items(self, keyspace: str, prefix: bytes) -> None:
+        def marker() -> bytes:
+            made = b"<<%05d>>" % len(self.owners)
+            self.owners[made] = keyspace, prefix
+            return made
+
+        plain, counter, room, large = (prefix + marker() for _ in range(4))
+        _, records = large_value(large, [marker(), marker()])
+        self.items += [
+            Item(keyspace, b"", plain, marker(), plain),
+            Item(keyspace, b"", counter, b"7", counter),
+            Item(keyspace, room, marker(), marker(), room),
+            *(Item(keyspace, b"", key, value, large) for key, value in records.items()),
+        ]
+
+    def conflict(self, item: Item) -> pb.Conflict:
+        return pb.Conflict(
+            keyspace=item.keyspace,
+            collection=item.collection,
+            key=item.key,
+            siblings=[pb.Sibling(actor=1, counter=1, timestamp=1, value=item.value)],
+            winner=pb.Sibling(actor=2, counter=1, timestamp=2),
+            settled_ms=int(time.time() * 1_000),
+        )
+
+    def call(self, path: str, request: Any) -> Reply:
+        reply = self.root.call(path, request)
+        assert reply.code == "OK", reply
+        return reply
+
+    def store(self, items: list[Item]) -> None:
+        for item in items:
+            self.call(KV + "Put", pb.PutRequest(**item.name, value=item.value, w=3))
+
+    def records(self) -> dict[tuple[str, bytes, bytes], bytes]:
+        """Return all stored versions, with their timestamps and expiries."""
+        found = {}
+        for keyspace in KEYSPACES:
+            request = pb.ListRequest(keyspace=keyspace, what=pb.LIST_RECORDS, r=3)
+            while True:
+                page = self.call(KV + "List", request).parsed(pb.ListResponse)
+                found |= {
+                    (keyspace, each.collection, each.key): each.value for each in page.entries
+                }
+                if not page.next:
+                    break
+                request.cursor = page.next
+        return found
+
+    def settings(self, model: Model) -> list[Any]:
+        """Return the state of the cluster that this user may not change, apart from records."""
+        empty = empty_pb2.Empty()
+        topology = self.call(CLUSTER + "GetTopology", empty).parsed(pb.Topology)
+        found = [
+            list(topology.members),
+            topology.paused,
+            [each for each in topology.keyspaces if not model.may("admin", each.name)],
+            self.call(CLUSTER + "ListUsers", empty).parsed(pb.Users),
+            self.call(CLUSTER + "GetRepair", empty).parsed(pb.Repair),
+        ]
+        for keyspace in KEYSPACES:
+            if not model.may("write", keyspace):
+                request = pb.ListConflictsRequest(keyspace=keyspace, state="settled")
+                page = self.call(CLUSTER + "ListConflicts", request).parsed(
+                    pb.ListConflictsResponse
+                )
+                found.append([(each.key, each.settled_ms) for each in page.conflicts])
+        return found
+
+    def leaks(self, model: Model, data: bytes) -> list[bytes]:
+        """Return the markers and the keys of parts in `data` that the user may not read."""
+        self.returned.update(MARKER.findall(data))
+        found = [each for each in MARKER.findall(data) if not model.may("read", *self.owners[each])]
+        hidden = (item.key[-36:-4] for item in self.items if item.is_part and not model.reads(item))
+        return found + [part_id for part_id in hidden if part_id in data]
+
+
+class Requests:
+    """Makes a random request for each method, and says whether the user may send it."""
+
+    def __init__(self, world: World, model: Model, rng: random.Random, user: str) -> None:
+        self._world, self._model, self._rng, self._user = world, model, rng, user
+        self.expected: dict[int, bool | None] = {}
+        """Whether each operation of the latest pipeline frame is allowed, by id."""
+
+    def by_method(self) -> dict[str, Callable[[], Call]]:
+        def empty(is_allowed: bool | None) -> Callable[[], Call]:
+            return lambda: Call(empty_pb2.Empty(), is_allowed)
+
+        return {
+            "Get": self._get,
+            "Put": self._put,
+            "Delete": self._delete,
+            "Increment": self._increment,
+            "Touch": self._touch,
+            "List": self._list,
+            "Lists": self._list,
+            "Restore": self._restore,
+            "Pipeline": self._pipeline,
+            "ListConflicts": self._list_conflicts,
+            "RestoreConflicts": self._restore_conflicts,
+            "GetConvergence": self._convergence,
+            "WhyNotReaped": self._why_not_reaped,
+            "ChangeTopology": self._change,
+            "PlanTopology": self._change,
+            **dict.fromkeys(("GetTopology", "GetStatus", "GetHints", "GetRepair"), empty(True)),
+            **dict.fromkeys(("ListUsers", "StartRepair", "CancelRepair"), empty(False)),
+            **dict.fromkeys(("GetWork", "Link", "Bulk"), empty(False)),
+            **dict.fromkeys(("Health/Check", "Health/List", "Health/Watch"), empty(None)),
+            "ServerReflection/ServerReflectionInfo": lambda: Call(
+                reflection_pb2.ServerReflectionRequest(list_services="*"), True
+            ),
+        }
+
+    def _item(self) -> Item:
+        return self._rng.choice(self._world.items)
+
+    def _may_write(self, item: Item) -> bool | None:
+        # The rules for writing a card have their own tests.
+        if self._model.writes(item) and item.is_part and not self._model.has_all_of(item.keyspace):
+            return None if is_card_key(item.key) else True
+        return self._model.writes(item)
+
+    def _may_increment(self, item: Item) -> bool:
+        if item.is_part:
+            return self._model.has_all_of(item.keyspace)
+        return self._model.reads(item) and self._model.writes(item)
+
+    def _value(self, item: Item) -> bytes:
+        """Return a value to write. For a card it is an attempt to claim the parts."""
+        if item.is_part and is_card_key(item.key):
+            return Card(count=2, key=self._rng.choice(PREFIXES) + b"claimed").encoded()
+        return b"written"
+
+    def _get(self) -> Call:
+        item = self._item()
+        request = pb.GetRequest(**item.name, explain=self._rng.random() < 0.5)
+        return Call(request, self._model.reads(item))
+
+    def _put(self) -> Call:
+        item = self._item()
+        return Call(pb.PutRequest(**item.name, value=self._value(item)), self._may_write(item))
+
+    def _delete(self) -> Call:
+        item = self._item()
+        return Call(pb.DeleteRequest(**item.name), self._may_write(item))
+
+    def _increment(self) -> Call:
+        item = self._item()
+        request = pb.IncrementRequest(**item.name, by=self._rng.choice((0, 1)))
+        return Call(request, self._may_increment(item))
+
+    def _touch(self) -> Call:
+        item = self._item()
+        return Call(pb.TouchRequest(**item.name, ttl_ms=3_600_000), self._may_write(item))
+
+    def _why_not_reaped(self) -> Call:
+        item = self._item()
+        key = item.collection or item.key
+        is_allowed = self._model.may("read", item.keyspace, b"" if item.is_part else key)
+        return Call(pb.WhyNotReapedRequest(keyspace=item.keyspace, key=key), is_allowed)
+
+    def _list(self) -> Call:
+        rng, item = self._rng, self._item()
+        request = pb.ListRequest(
+            keyspace=item.keyspace,
+            what=rng.choice(pb.ListWhat.values()),
+            limit=rng.choice((0, 1, 3)),
+            timeout_ms=rng.choice((0, 5)),
+        )
+        if item.collection and request.what != pb.LIST_COLLECTIONS:
+            request.collection, request.reverse = item.collection, rng.random() < 0.5
+            return Call(request, self._model.reads(item))
+        own = [prefix for _, _, prefix in self._model.rights]
+        request.prefix = rng.choice((*RIGHT_PREFIXES, *own, *own))
+        if request.what == pb.LIST_COLLECTIONS:
+            request.with_entries = rng.random() < 0.5
+        if item.keyspace == "default" and rng.random() < 0.3:
+            request.cursor = b"\x01" + bytes(8) + rng.randbytes(8) + b"other\0\1"  # forged
+        needed = b"" if request.what == pb.LIST_RECORDS else request.prefix
+        return Call(request, self._model.may("read", item.keyspace, needed))
+
+    def _stamp(self) -> int:
+        return int(time.time() * 1_000) << 16
+
+    def _restore(self) -> Call:
+        item = self._item()
+        saved = SavedVersion(self._stamp(), self._rng.randbytes(16), 0, False, self._value(item))
+        entry = pb.ListEntry(collection=item.collection, key=item.key, value=packed([saved]))
+        request = pb.RestoreRequest(keyspace=item.keyspace, entries=[entry])
+        return Call(request, self._may_write(item))
+
+    def _pipeline(self) -> Call:
+        """Return a frame of gets, digests and writes."""
+        rng, request = self._rng, pb.PipelineRequest(format=1, keyspaces=KEYSPACES)
+        topology = self._world.call(CLUSTER + "GetTopology", empty_pb2.Empty()).parsed(pb.Topology)
+        request.epoch = topology.epoch
+        self.expected = {}
+        for number, item in enumerate(rng.sample(self._world.items, 18), 1):
+            columns = (request.gets, request.puts, request.digests)[number % 3]
+            columns.id.append(number)
+            columns.key.append(item.key)
+            columns.collection.append(item.collection)
+            columns.keyspace.append(KEYSPACES.index(item.keyspace))
+            self.expected[number] = self._model.reads(item)
+            flags = pb.IN_COLLECTION if item.collection else 0
+            if columns is request.gets:
+                columns.flags.append(flags | rng.choice((0, pb.GET_EXPLAIN, pb.GET_DIRECT)))
+            elif columns is request.puts:
+                kind = rng.choice((0, pb.PUT_DELETE, pb.PUT_TOUCH, pb.PUT_INCREMENT))
+                columns.flags.append(flags | kind)
+                columns.value.append({0: self._value(item), pb.PUT_INCREMENT: b"0"}.get(kind, b""))
+                writer = (int(time.time() // 60) << 37 | rng.getrandbits(37)).to_bytes(8)
+                columns.write_id.append(writer + (1).to_bytes(8))
+                columns.timestamp.append(self._stamp())
+                may = self._may_increment if kind == pb.PUT_INCREMENT else self._may_write
+                self.expected[number] = may(item)
+        return Call(request, True)
+
+    def _list_conflicts(self) -> Call:
+        rng = self._rng
+        request = pb.ListConflictsRequest(
+            keyspace=rng.choice(("", *KEYSPACES, *KEYSPACES)),
+            limit=rng.choice((0, 5)),
+            after=rng.choice((b"", b"s" + bytes(8))),
+        )
+        return Call(request, self._model.may("read", request.keyspace))
+
+    def _restore_conflicts(self) -> Call:
+        item = self._rng.choice([each for each in self._world.items if not each.is_part])
+        request = pb.RestoreConflictsRequest(conflicts=[self._world.conflict(item)])
+        return Call(request, self._model.may("write", item.keyspace) and self._model.reads(item))
+
+    def _convergence(self) -> Call:
+        kick = self._rng.random() < 0.5
+        is_admin = any(role == "admin" for role, _, _ in self._model.rights)
+        return Call(pb.GetConvergenceRequest(kick=kick), is_admin or not kick)
+
+    def _change(self) -> Call:
+        rng, keyspace = self._rng, self._rng.choice(KEYSPACES)
+        promoted = pb.UserSettings(name=self._user, rights=[pb.Right(role="admin")], judges=True)
+        alter = pb.Change(alter_keyspace=pb.KeyspaceSettings(name=keyspace, sloppy=True))
+        forbidden = [
+            pb.Change(create_keyspace=pb.KeyspaceSettings(name="mine")),
+            pb.Change(create_user=pb.UserSettings(name="eve", password="p")),
+            pb.Change(alter_user=promoted),
+            pb.Change(alter_user=pb.UserSettings(name="root", password="p")),
+            pb.Change(remove_user="root"),
+            pb.Change(remove_node=pb.NodeLeaves(node="n3")),
+            pb.Change(set_node=pb.Member(id="n3", rack="mine")),
+            pb.Change(transfers=pb.TRANSFERS_PAUSE),
+            pb.Change(recover=pb.NodesLost(node=["n2", "n3"])),
+        ]
+        if not self._model.may("admin", keyspace):
+            forbidden.append(pb.Change(drop_keyspace=keyspace))
+        changes = rng.choice(([alter], [rng.choice(forbidden)], [alter, rng.choice(forbidden)]))
+        request = pb.ChangeTopologyRequest(id=rng.randbytes(16), changes=changes)
+        return Call(request, changes == [alter] and self._model.may("admin", keyspace))
+
+
+def method_paths() -> list[str]:
+    """Return the path of every method of every service that a node serves."""
+    paths = {
+        f"/{service.full_name}/{method.name}"
+        for module in SERVED
+        for service in module.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+    }
+    return sorted(paths | METHODS.keys())
+
+
+def short_name(path: str) -> str:
+    """Return the name of a method in `Requests.by_method`."""
+    return path.rpartition("/" if path.startswith("/kvnode.") else ".")[2]
+
+
+def check_frames(reply: Reply, expected: dict[int, bool | None]) -> None:
+    """Check that a pipeline denied exactly the operations that the model forbids."""
+    denied = {}
+    for frame in map(pb.PipelineResponse.FromString, reply.messages):
+        assert not frame.topology.users
+        denied |= dict.fromkeys([*frame.gets.id, *frame.puts.id], False)
+        denied |= {each.id: each.code == pb.PERMISSION_DENIED for each in frame.failures}
+        for number, digest in zip(frame.digests.id, frame.digests.digest, strict=True):
+            assert expected[number] or not digest
+            denied[number] = not expected[number]
+    assert denied.keys() == expected.keys()
+    assert [number for number in expected if denied[number] is expected[number]] == []
+
+
+def check_call(world: World, model: Model, caller: Caller, path: str, call: Call) -> Reply:
+    """Make a call and follow a few of its cursors. Return the first reply."""
+    replies: list[Reply] = []
+    while len(replies) < 4:
+        reply = caller.call(path, call.request, most=1 if "Watch" in path else None)
+        replies.append(reply)
+        story = path, call.request, model.rights, reply
+        assert not world.leaks(model, b" ".join([*reply.messages, reply.error])), story
+        is_denied, cursor = reply.code == DENIED, b""
+        if reply.code == "OK" and isinstance(call.request, pb.ListRequest):
+            page = reply.parsed(pb.ListResponse)
+            is_denied = page.failure.code == pb.PERMISSION_DENIED
+            cursor = call.request.cursor = page.next
+        elif reply.code == "OK" and isinstance(call.request, pb.ListConflictsRequest):
+            cursor = call.request.after = reply.parsed(pb.ListConflictsResponse).next
+        assert is_denied is not call.is_allowed, story
+        if not cursor:
+            break
+    return replies[0]
+
+
+def try_everything(world: World, model: Model, caller: Caller, requests: Requests) -> None:
+    makers = requests.by_method()
+    for path in method_paths():
+        is_about_keys = path.startswith(KV) or "Conflicts" in path
+        for _ in range(4 if is_about_keys else 1):
+            reply = check_call(world, model, caller, path, makers[short_name(path)]())
+            if path == KV + "Pipeline":
+                check_frames(reply, requests.expected)
+    for path in HTTP_ROUTES:
+        status, body = caller.page(path)
+        assert not world.leaks(model, body), (path, model.rights)
+        assert (status == 403) is (path == "/cluster.json" and not model.may("read")), path
+
+
+@pytest.fixture
+def secured() -> Iterator[Cluster]:
+    with Cluster(3, links=False, is_secured=True) as cluster:
+        yield cluster
+
+
+def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
+    rng = random.Random(seeds.derive(seeds.run_seed(), "rights"))
+    with secured.client(timeout=30) as db:
+        db.create_keyspace("other")
+        db.create_user("root", password=PASSWORD, rights=["admin"])
+        db.create_user("user", password=PASSWORD)
+
+        def wait_for_all_nodes() -> None:
+            epoch = db.topology.epoch
+            until(lambda: all(each and each.epoch >= epoch for each in db.status().values()))
+
+        wait_for_all_nodes()
+        with Caller(secured, "root") as root:
+            world, changes = World(root), 0
+            for _ in range(scaled(8, soak=100)):
+                model = Model(random_rights(rng))
+                rights = [
+                    Right(role, space or None, prefix) for role, space, prefix in model.rights
+                ]
+                db.alter_user("user", rights=rights)
+                wait_for_all_nodes()
+                records, settings = world.records(), world.settings(model)
+
+                with Caller(secured, "user", rng.choice(secured.ids)) as caller:
+                    try_everything(world, model, caller, Requests(world, model, rng, "user"))
+
+                after = world.records()
+                assert after.keys() == records.keys()
+                changed = [item for item in world.items if after[item[:3]] != records[item[:3]]]
+                assert [item for item in changed if not model.writes(item)] == [], model.rights
+                assert world.settings(model) == settings, model.rights
+                world.store(changed)
+                changes += len(changed)
+    assert world.returned and changes, "no user read or wrote anything, so nothing was tested"
