@@ -17,7 +17,7 @@ from tests.support.scale import is_soak, lasting
 # The harness has its own time limits, which name what hangs. Shrinking a failure takes time too.
 pytestmark = pytest.mark.timeout(3_600)
 
-QUICK_SEED = 9
+QUICK_SEED = 867
 QUICK_COLLECTION = 3_000
 SLOW_SEEDS = (15, 48)
 
@@ -33,7 +33,7 @@ def needs_anti_entropy(steps):
 
     That is so if every member is a replica: the killed node misses writes, and no hints are kept.
     """
-    layout = Layout(Runner().avoided)
+    layout = Layout()
     for step in steps:
         if isinstance(step, PutMany) and step.count == QUICK_COLLECTION:
             return layout.keyspaces[step.keyspace].n == len(layout.members)

@@ -14,7 +14,6 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.model.known_faults import KNOWN_FAULTS
 from tests.model.replay import format_step, format_steps, parse_steps
 from tests.model.runner import Runner
 from tests.model.steps.base import Step
@@ -33,8 +32,6 @@ def _parser() -> argparse.ArgumentParser:
     length.add_argument("--replay", type=Path, metavar="FILE", help="run the steps in this file")
     add("--rounds", type=int, default=2, help="rounds of about 300 steps per seed (default: 2)")
     add("--collection-max", type=int, default=30_000, metavar="N", help="largest collection")
-    add("--include", action="append", default=[], choices=KNOWN_FAULTS, metavar="FAULT",
-        help=f"do not avoid this known fault: {', '.join(KNOWN_FAULTS)}")  # fmt: skip
     add("--kvnode", metavar="PATH", help="run nodes and commands with this `kvnode` command")
     add("--shrink-seconds", type=float, default=180.0, metavar="S", help="default: 180")
     add("--print", action="store_true", help="print the steps instead of running them")
@@ -63,7 +60,7 @@ def main(words: Sequence[str] | None = None) -> int:
     """Run sequences until one fails; return the exit status."""
     options = _parser().parse_args(words)
     on_step = _print_step if options.verbose else None
-    runner = Runner(frozenset(options.include), options.kvnode, options.shrink_seconds, on_step)
+    runner = Runner(options.kvnode, options.shrink_seconds, on_step)
     runs = total = 0
     for name, steps in _sequences(options, runner):
         if options.print:

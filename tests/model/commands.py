@@ -40,6 +40,10 @@ class CommandProcess:
             start_new_session=True,
         )
 
+    @property
+    def is_running(self) -> bool:
+        return self._process.poll() is None
+
     def interrupt(self, signal: int, after_s: float) -> None:
         """Send a signal after a delay, unless the command has ended by then."""
         with suppress(subprocess.TimeoutExpired):
@@ -70,7 +74,7 @@ class CommandProcess:
                 with suppress(subprocess.TimeoutExpired):
                     self._process.wait(0.5)
             self._output.seek(0)
-            return Exit(self._process.returncode, self._output.read().decode(errors="replace"))
+            return Exit(self._process.returncode, os.fsdecode(self._output.read()))
         finally:
             self.close()
 

@@ -35,7 +35,6 @@ class Result:
 def execute(
     steps: Sequence[Step],
     folder: Path,
-    avoided: frozenset[str],
     kvnode: str | None = None,
     on_step: Callable[[Step, float], None] | None = None,
 ) -> Result:
@@ -44,14 +43,13 @@ def execute(
     Args:
         steps: any sequence. Impossible steps are skipped.
         folder: a new folder for all files of the run.
-        avoided: the known faults to avoid.
         kvnode: another version's `kvnode` command.
         on_step: called after each step with the seconds that it took.
     """
     if not steps or not isinstance(steps[-1], Converge):
         steps = [*steps, Converge()]
     with ExitStack() as stack:
-        world = World(stack, folder, Layout(avoided), kvnode)
+        world = World(stack, folder, Layout(), kvnode)
         result = Result(notes=world.notes)
         for step in steps:
             if not step.is_possible(world.layout):

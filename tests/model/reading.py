@@ -21,9 +21,12 @@ def observe(read: Callable[[], bytes | None]) -> Observation:
         return of_siblings(error)
 
 
-def rows_of(listing: Iterator[Any], most: int | None = None) -> list[tuple[bytes, Observation]]:
-    """Return the rows of a listing of keys, items or rows; no more than `most`, if that is set."""
-    rows: list[tuple[bytes, Observation]] = []
+def rows_of(listing: Iterator[Any], most: int | None = None) -> list[tuple[Any, Observation]]:
+    """Return the rows of a listing of keys, items or rows; no more than `most`, if that is set.
+
+    The key of a row from `collection_rows` is the pair of its collection and its key.
+    """
+    rows: list[tuple[Any, Observation]] = []
     while len(rows) != most:
         try:
             row = next(listing)
@@ -36,6 +39,9 @@ def rows_of(listing: Iterator[Any], most: int | None = None) -> list[tuple[bytes
             rows.append((row, PRESENT))
         elif isinstance(row, kvclient.Row):
             rows.append((row.key, Observation.of(row.value, expiry_at(row.expires_ms))))
+        elif isinstance(row[1], kvclient.Row):
+            collection, (key, value, expires_ms) = row
+            rows.append(((collection, key), Observation.of(value, expiry_at(expires_ms))))
         else:
             rows.append((row[0], Observation.of(row[1])))
     return rows

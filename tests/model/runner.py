@@ -11,7 +11,6 @@ from pathlib import Path
 
 from tests.model.executor import Result, execute
 from tests.model.generator import generate
-from tests.model.known_faults import KNOWN_FAULTS
 from tests.model.reference.layout import Layout
 from tests.model.replay import format_steps
 from tests.model.shrinking import shrink
@@ -23,27 +22,21 @@ class Runner:
     """The options of a run.
 
     Attributes:
-        included: known faults that are not avoided.
         kvnode: another version's `kvnode` command.
         shrink_s: no further attempt to shrink a failure starts after this time.
         on_step: called after each step of the first run with the seconds that it took.
     """
 
-    included: frozenset[str] = frozenset()
     kvnode: str | None = None
     shrink_s: float = 120.0
     on_step: Callable[[Step, float], None] | None = None
 
-    @property
-    def avoided(self) -> frozenset[str]:
-        return frozenset(KNOWN_FAULTS) - self.included
-
     def steps_of(self, seed: int, rounds: int = 1, collection_max: int = 30_000) -> list[Step]:
-        return generate(seed, Layout(self.avoided, collection_max), rounds)
+        return generate(seed, Layout(collection_max), rounds)
 
     def run(self, steps: Sequence[Step], folder: Path) -> Result:
         """Run steps in a folder. The nodes' data and logs are kept only after a failure."""
-        result = execute(steps, folder / "run", self.avoided, self.kvnode, self.on_step)
+        result = execute(steps, folder / "run", self.kvnode, self.on_step)
         if result.failure is None:
             shutil.rmtree(folder / "run")
         return result
@@ -56,7 +49,7 @@ class Runner:
         def reproduce(steps: list[Step]) -> list[Step] | None:
             nonlocal repeats
             scratch = folder / f"shrink{next(numbers)}"
-            again = execute(steps, scratch, self.avoided, self.kvnode)
+            again = execute(steps, scratch, self.kvnode)
             shutil.rmtree(scratch)
             if again.failure is None or again.failure.kind != result.failure.kind:
                 return None
@@ -66,7 +59,6 @@ class Runner:
         short = shrink(result.steps, reproduce, lambda: time.monotonic() < deadline)
         (folder / "short.steps").write_text(format_steps(short))
         options = [f"--replay {folder / 'short.steps'}"]
-        options += [f"--include {name}" for name in sorted(self.included)]
         options += [f"--kvnode {self.kvnode}"] if self.kvnode else []
         found = "repeat it" if repeats else "led to it; no shorter sequence was found"
         return (

@@ -23,11 +23,17 @@ def check_contents(
     model: Model, keyspace: str, prefix: bytes, contents: Contents, attempt: Attempt
 ) -> None:
     """Check a copy of the keys and collections of a keyspace whose names have a prefix."""
-    names = {place.collection for place in model.places_of(keyspace)} | {b"", *contents}
-    for name in sorted(names):
-        selection = Selection(prefix)
-        if name:
-            selection = Selection() if name.startswith(prefix) else Selection(end=b"")
+    check_rows(model, Place(keyspace), Selection(prefix), contents.get(b"", ()), attempt)
+    check_collection_contents(model, keyspace, prefix, contents, attempt)
+
+
+def check_collection_contents(
+    model: Model, keyspace: str, prefix: bytes, contents: Contents, attempt: Attempt
+) -> None:
+    """Check a copy of the collections of a keyspace whose names have a prefix."""
+    names = {place.collection for place in model.places_of(keyspace)} | {*contents}
+    for name in sorted(names - {b""}):
+        selection = Selection() if name.startswith(prefix) else Selection(end=b"")
         check_rows(model, Place(keyspace, name), selection, contents.get(name, ()), attempt)
 
 

@@ -52,7 +52,6 @@ class Layout:
     """The structure of the cluster after some steps.
 
     Attributes:
-        avoided: the names of the known faults that the steps must avoid.
         collection_max: the largest number of entries that one step puts into a collection.
         earlier: the settings that each keyspace had since the cluster last converged.
         away: the members that are "killed" or "paused".
@@ -61,11 +60,9 @@ class Layout:
         leaving: the member that is being removed.
         exports: the names of the export files.
         backup: the keyspaces in the latest backup.
-        has_mass_deletes: thousands of entries of a collection may be deleted or expired.
         recent_keys: the keys that the generator has chosen, so that later steps can reuse them.
     """
 
-    avoided: frozenset[str] = frozenset()
     collection_max: int = 30_000
     keyspaces: dict[str, Settings] = field(default_factory=lambda: {"default": Settings()})
     earlier: dict[str, list[Settings]] = field(default_factory=dict)
@@ -77,12 +74,7 @@ class Layout:
     claim: Claim | None = None
     exports: list[str] = field(default_factory=list)
     backup: dict[str, Settings] = field(default_factory=dict)
-    has_mass_deletes: bool = False
     recent_keys: list[dict[str, str]] = field(default_factory=list)
-
-    def avoids(self, fault: str) -> bool:
-        """Return whether a fault of tests/model/known_faults.py must be avoided."""
-        return fault in self.avoided
 
     def recent_settings(self, keyspace: str) -> list[Settings]:
         """Return all settings that some node may still apply to a keyspace."""

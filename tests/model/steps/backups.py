@@ -14,8 +14,9 @@ from tests.model.reference import copies
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Claim
 from tests.model.steps.base import draw_keyspace, scenario, step
+from tests.model.steps.counters import Increment
 from tests.model.steps.jobs import CommandStep, FinishCommand, draw_ending
-from tests.model.steps.keys import Put
+from tests.model.steps.keys import Put, PutMany
 from tests.model.steps.keyspaces import (
     NAMES,
     AlterKeyspace,
@@ -43,13 +44,25 @@ def _add_foreign_backup(world):
         folder.save(Snapshot(name=_FOREIGN, cluster="", cluster_id="", ended="", keyspaces=spaces))
 
 
+def _remove_earlier_backups(world):
+    folder = BackupFolder(world.files / _FOLDER)
+    *earlier, _ = sorted(set(folder.names()) - {_FOREIGN})
+    for name in earlier:
+        (folder.path / "snapshots" / f"{name}.json").unlink()
+
+
 @step()
 class Backup(CommandStep):
-    """Backs up one keyspace, or all. Every backup goes into the same folder."""
+    """Backs up one keyspace, or all. Every backup goes into the same folder.
+
+    With `over_damage`, all data files of the earlier backups are emptied first. The new backup must
+    not rely on them.
+    """
 
     must_complete = True
     keyspace: str | None = None
     keep: int | None = None
+    over_damage: bool = False
 
     def claim(self, layout):
         if self.keyspace:
@@ -61,7 +74,12 @@ class Backup(CommandStep):
         return super().is_possible(layout) and not layout.is_changing_quorums
 
     def prepare(self, world):
+        (world.files / _FOLDER / "lost+found").mkdir(parents=True, exist_ok=True)
         _add_foreign_backup(world)
+        if self.over_damage:
+            world.backup = {}
+            for segment in (world.files / _FOLDER / "data").glob("*/*"):
+                segment.write_bytes(b"")
         only = ["--keyspace", self.keyspace] if self.keyspace else []
         return ["backup", _FOLDER, *only, *(["--keep", self.keep] if self.keep else [])]
 
@@ -69,6 +87,8 @@ class Backup(CommandStep):
         if attempt.is_acknowledged:
             saved = world.layout.backup
             world.backup = {name: copies.snapshot(world.model, name, attempt) for name in saved}
+            if self.over_damage:
+                _remove_earlier_backups(world)
         if world.backup:
             ended = world.start_command(["backup", _FOLDER, "--verify"]).wait(world.health.check)
             if ended.status:
@@ -181,17 +201,28 @@ def restore(rng, layout):
 
 
 @scenario()
-def restore_after_a_ttl_was_set(rng, layout):
-    """A value that is older than its keyspace's TTL has no expiry, also after a restore."""
+def restore_of_a_dropped_keyspace(rng, layout):
+    """A keyspace comes back unchanged, despite damaged earlier backups and an interrupt.
+
+    Values that are older than the keyspace's TTL keep no expiry, and a client that stays connected
+    does not add its earlier total to a counter again.
+    """
     if layout.claim or not layout.can_agree:
         return None
     keyspace = rng.choice(NAMES)
+    counter = {"client": rng.choice(clients.NAMES[:-1]), "keyspace": keyspace, "key": "count:1"}
     return [
         CreateKeyspace(keyspace=keyspace),
         Put(keyspace=keyspace, key="k0", tag=values.draw_tag(rng)),
+        PutMany(keyspace=keyspace, count=1_000, tag=values.draw_tag(rng)),
+        Increment(**counter, by=50),
         AlterKeyspace(keyspace=keyspace, settings={"ttl": 3_600}),
         Backup(keyspace=keyspace),
         FinishCommand(),
-        DropKeyspace(keyspace=keyspace),
+        Backup(keyspace=keyspace, over_damage=True),
+        FinishCommand(),
+        DropKeyspace(client=clients.NEW, keyspace=keyspace),
         Restore(keyspace=keyspace, into=keyspace),
+        FinishCommand(interrupt="SIGINT", once_written=True),
+        Increment(**counter),
     ]

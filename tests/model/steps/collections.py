@@ -64,9 +64,6 @@ class Range(RangeStep):
     def draw(cls, rng, layout):
         fields = draw_range(rng, layout)
         limit = rng.choice((None, None, 1, 5, 129, 2_500))
-        is_slow = layout.has_mass_deletes and fields["collection"] == values.LARGE_COLLECTION
-        if is_slow and layout.avoids("limit-is-slow-behind-deletes"):
-            limit = None
         return cls(
             **fields,
             method=rng.choice(("range", "keys")),
@@ -120,6 +117,3 @@ class DeleteRange(RangeStep):
             delete_range(world.model, self.place, self.selection, count, attempt)
 
         world.caller.write(self.client, self.place, call, rule)
-
-    def update_layout(self, layout):
-        layout.has_mass_deletes |= self.collection == values.LARGE_COLLECTION

@@ -7,10 +7,13 @@ because a busy machine can make it time out, it gets a few attempts.
 
 from __future__ import annotations
 
+import re
 import signal
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 
+import kvclient
 from tests.model.commands import CommandProcess, Exit
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Claim, Layout
@@ -20,7 +23,9 @@ from tests.model.steps.base import Step, step
 from tests.model.world import World
 
 _ATTEMPTS = 3
-_INTERRUPTED = (130, -signal.SIGINT, -signal.SIGKILL)
+_REPORTED_INTERRUPT = 130
+_INTERRUPTED = (_REPORTED_INTERRUPT, -signal.SIGINT, -signal.SIGKILL)
+_SUCCESS = re.compile(r"^(restored|saved|imported|exported) [\d,]+ ", re.MULTILINE)
 
 
 class CommandStep(Step):
@@ -40,6 +45,9 @@ class CommandStep(Step):
     def check(self, world: World, attempt: Attempt) -> None:
         """Check the result. The attempt is acknowledged if the command reported success."""
         raise NotImplementedError
+
+    def check_output(self, world: World, output: str, attempt: Attempt) -> None:
+        """Check what a successful command has printed."""
 
     def expects(self, world: World, ended: Exit) -> bool:
         """Return whether a failure of the command is correct."""
@@ -70,9 +78,13 @@ class Job:
 
 @step(per_round=4)
 class FinishCommand(Step):
-    """Waits for the running command, after sending it the signal `interrupt` if that is set."""
+    """Waits for the running command, after sending it the signal `interrupt` if that is set.
+
+    With `once_written`, the delay of the signal begins when the command has stored its first key.
+    """
 
     interrupt: str | None = None
+    once_written: bool = False
     after_s: float = 0.0
     runs_again: bool = True
 
@@ -86,6 +98,8 @@ class FinishCommand(Step):
     def run(self, world):
         command = world.job.step
         if self.interrupt:
+            if self.once_written and world.layout.claim.written:
+                _wait_for_a_key(world, world.layout.claim.written)
             world.job.process.interrupt(signal.Signals[self.interrupt], self.after_s)
             ended = _finish(world, was_interrupted=True)
             if ended.status == 0 or not (self.runs_again or command.must_complete):
@@ -105,6 +119,16 @@ class FinishCommand(Step):
         layout.finish_command()
 
 
+def _wait_for_a_key(world: World, keyspace: str) -> None:
+    def is_empty():
+        with suppress(kvclient.UnknownKeyspace, kvclient.MultipleValues):
+            if next(iter(world.admin.keyspace(keyspace).keys()), None) is not None:
+                return False
+        return world.job.process.is_running
+
+    world.wait_until("the command has stored a key", is_empty)
+
+
 def _finish(world: World, *, was_interrupted: bool) -> Exit:
     job, world.job = world.job, None
     ended = job.process.wait(world.health.check)
@@ -114,11 +138,24 @@ def _finish(world: World, *, was_interrupted: bool) -> Exit:
         raise Failure("command traceback", f"{' '.join(job.process.words)}:\n{ended.output}")
     if was_interrupted and ended.status in _INTERRUPTED:
         world.notes["commands interrupted"] += 1
+    if ended.status == _REPORTED_INTERRUPT:
+        _check_interrupt_report(ended.output)
     world.look_for_hints()
     # The command's client may have sent any write twice; its metrics are not visible here.
     during = Interval(job.began, time.time())
-    job.step.check(world, Attempt(during, is_acknowledged=ended.status == 0, was_retried=True))
+    attempt = Attempt(during, is_acknowledged=ended.status == 0, was_retried=True)
+    job.step.check(world, attempt)
+    if attempt.is_acknowledged:
+        job.step.check_output(world, ended.output, attempt)
     return ended
+
+
+def _check_interrupt_report(output: str) -> None:
+    """Check that a command reports the interrupt, and claims success only if it had finished."""
+    if "kvnode: interrupted" not in output:
+        raise Failure("wrong report", f"the command does not report the interrupt:\n{output}")
+    if _SUCCESS.search(output) and not re.search("had finished|was saved;", output):
+        raise Failure("wrong report", f"an unfinished command reports success:\n{output}")
 
 
 def draw_ending(rng, *, may_continue=True):

@@ -310,10 +310,6 @@ class PutMany(DataStep):
             rule,
         )
 
-    def update_layout(self, layout):
-        if self.count > 1_000 and (self.ttl or layout.keyspaces[self.keyspace].ttl):
-            layout.has_mass_deletes = True
-
 
 @step(per_round=3)
 class DeleteMany(DataStep):

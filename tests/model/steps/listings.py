@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
+import os
+
 from tests.model import clients, values
 from tests.model.reading import rows_of
+from tests.model.reference.copies import check_collection_contents
+from tests.model.reference.failure import Failure
+from tests.model.reference.layout import Claim
 from tests.model.reference.listings import Selection, check_collections, check_count, check_rows
-from tests.model.steps.base import DataStep, draw_place, step
+from tests.model.steps.base import DataStep, draw_keyspace, draw_place, scenario, step
+from tests.model.steps.jobs import CommandStep, FinishCommand
 
 _PREFIXES = ("", "", "", "k", "k1", "e000", "file/", "\xff", "none")
+_COLLECTION_PREFIXES = ("", "", "", "", "r", "\xff")
 
 
 def read_in_two_parts(world, reader, open_listing, break_after):
@@ -94,3 +102,64 @@ class ListCollections(DataStep):
 
         rows, attempt = read_in_two_parts(world, self, open_listing, self.break_after)
         check_collections(world.model, self.keyspace, prefix, [name for name, _ in rows], attempt)
+
+
+@step(per_round=3)
+class ListCollectionRows(DataStep):
+    """Lists the entries of all collections with `collection_rows`."""
+
+    is_read = True
+    prefix: str = ""
+    break_after: int | None = None
+
+    @classmethod
+    def draw(cls, rng, layout):
+        fields = {**_draw_fields(rng, layout), "prefix": rng.choice(_COLLECTION_PREFIXES)}
+        return cls(**fields, break_after=rng.choice((None, 1, 70)))
+
+    def is_possible(self, layout):
+        # The error for an entry with siblings does not name its collection.
+        return super().is_possible(layout) and not layout.may_keep_siblings(self.keyspace)
+
+    def run(self, world):
+        prefix = values.key_bytes(self.prefix)
+
+        def open_listing(db, _, **options):
+            return db.collection_rows(prefix, **options)
+
+        rows, attempt = read_in_two_parts(world, self, open_listing, self.break_after)
+        contents = {}
+        for name, entries in itertools.groupby(rows, lambda row: row[0][0]):
+            if name in contents:
+                raise Failure("wrong listing", f"the entries of {name!r} are not adjacent")
+            contents[name] = [(key, seen) for (_, key), seen in entries]
+        check_collection_contents(world.model, self.keyspace, prefix, contents, attempt)
+
+
+@step()
+class PrintCollections(CommandStep):
+    """Runs `kvnode collections`."""
+
+    keyspace: str = "default"
+    prefix: str = ""
+
+    def claim(self, layout):
+        return Claim((self.keyspace,))
+
+    def prepare(self, world):
+        prefix = os.fsdecode(values.key_bytes(self.prefix))
+        return ["collections", prefix, "--keyspace", self.keyspace, "--null"]
+
+    def check(self, world, attempt):
+        """The command changes nothing."""
+
+    def check_output(self, world, output, attempt):
+        *names, _ = os.fsencode(output).split(b"\0")
+        check_collections(world.model, self.keyspace, values.key_bytes(self.prefix), names, attempt)
+
+
+@scenario(per_round=2)
+def print_collections(rng, layout):
+    prefix = rng.choice(_COLLECTION_PREFIXES)
+    command = PrintCollections(keyspace=draw_keyspace(rng, layout), prefix=prefix)
+    return [command, FinishCommand()] if command.is_possible(layout) else None

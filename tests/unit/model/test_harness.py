@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import itertools
-import re
 from collections import Counter
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 import kvclient
-from tests import model
 from tests.model.calls import Caller, NoQuorum
 from tests.model.health import LogTail, first_alarm
-from tests.model.known_faults import KNOWN_FAULTS
 from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Layout
 from tests.model.reference.model import Model, Place
@@ -44,9 +40,8 @@ def test_in_every_round_a_node_misses_writes_to_a_large_collection(seed):
     assert any(getattr(put, "count", 0) >= 5_000 and isinstance(kill, Kill) for put, kill in pairs)
 
 
-@pytest.mark.parametrize("included", [frozenset(), frozenset(KNOWN_FAULTS)], ids=["none", "all"])
-def test_generated_steps_survive_the_replay_format(included):
-    steps = Runner(included).steps_of(3, rounds=3)
+def test_generated_steps_survive_the_replay_format():
+    steps = Runner().steps_of(3, rounds=3)
     assert parse_steps(f"# a comment\n\n{format_steps(steps)}") == steps
 
 
@@ -54,11 +49,6 @@ def test_generated_steps_survive_the_replay_format(included):
 def test_a_line_that_is_not_a_step_is_refused_with_its_number(line):
     with pytest.raises(ValueError, match="line 2"):
         parse_steps(f"Converge()\n{line}")
-
-
-def test_every_known_fault_is_avoided_somewhere():
-    source = "".join(path.read_text() for path in Path(model.__file__).parent.rglob("*.py"))
-    assert set(KNOWN_FAULTS) <= set(re.findall(r'avoids\("([^"]+)"\)', source))
 
 
 # ---- the shrinker --------------------------------------------------------------------------------

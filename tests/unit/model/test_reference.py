@@ -24,10 +24,10 @@ def at(start, end=None, **options):
     return Attempt(Interval(start, start if end is None else end), **options)
 
 
-def model_of(nodes=3, avoided=(), **settings):
+def model_of(nodes=3, **settings):
     members = [f"n{number}" for number in range(1, nodes + 1)]
     keyspaces = {"default": Settings(**settings)}
-    return Model(Layout(frozenset(avoided), keyspaces=keyspaces, members=members))
+    return Model(Layout(keyspaces=keyspaces, members=members))
 
 
 def accepts(check, *args):
