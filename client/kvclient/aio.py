@@ -369,7 +369,8 @@ class AsyncClient(AsyncSessionClient, AsyncUpkeep, AsyncChanges, AsyncUsers):
         timeout: float | None = None,
     ) -> list[Conflict]:
         """Return the keys with concurrent versions, of one keyspace or of all: those that are open,
-        then those that were settled in the last days, unless one state is asked for."""
+        then those that were settled in the last days, unless one state is asked for.
+        `timeout` applies to each page of a node's list."""
         timeout_s = request.timeout_seconds(timeout, self._port.timeout_s)
         cluster, left_s = await self._port.connected(timeout_s)
         return await cluster.conflicts(keyspace or "", state or "", left_s)

@@ -361,7 +361,8 @@ class Client(SessionClient, Upkeep, Changes, Users):
         timeout: float | None = None,
     ) -> list[Conflict]:
         """Return the keys with concurrent versions, of one keyspace or of all: those that are open,
-        then those that were settled in the last days, unless one state is asked for."""
+        then those that were settled in the last days, unless one state is asked for.
+        `timeout` applies to each page of a node's list."""
         timeout_s = self._port.opened(request.timeout_seconds(timeout, self._port.timeout_s))
         return self._port.thread.call(
             self._port.cluster.conflicts(keyspace or "", state or "", timeout_s)

@@ -230,18 +230,15 @@ class Asker:
     async def conflicts_at(
         self, address: str, timeout_s: float, *, keyspace: str, state: str, most: int
     ) -> list[pb.Conflict] | None:
-        """Return what a node lists of conflicts, page by page; None if it does not answer."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
+        """Return the conflicts that a node lists; None unless it answers each page in time."""
         found: list[pb.Conflict] = []
         asked = pb.ListConflictsRequest(keyspace=keyspace, state=state, limit=CONFLICTS_A_PAGE)
         while len(found) < most:
-            left_s = max(0.001, deadline - loop.time())
             page = await self.said_by(
-                address, "ListConflicts", asked, pb.ListConflictsResponse, left_s
+                address, "ListConflicts", asked, pb.ListConflictsResponse, timeout_s
             )
             if page is None:
-                return found or None
+                return None
             found += page.conflicts
             if not page.next:
                 break

@@ -120,8 +120,9 @@ class Bounds:
     hedge_rest_ms: float = 1_000.0
     """Nor for so long after a node was overloaded."""
     skew_ms: float = 60_000.0
-    """What nodes allow a stamp to be ahead of their clocks (their `max_skew_ms`, as it usually is):
-    none is given by what is further ahead."""
+    """How far a stamp may be ahead of the nodes' clocks; a time that is further ahead is ignored.
+    If the cluster sets `max_skew_ms`, the client learns that when it connects and uses it instead.
+    """
     time_ms: float = 10_000.0
     """What a node tells of its physical time counts for so long, and then for as long again. Lower:
     clocks that were set back are followed sooner; higher: a late answer matters less."""

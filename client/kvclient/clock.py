@@ -89,6 +89,10 @@ class HybridClock:
         """Whether the cluster has told the time at least once."""
         return bool(self._told)
 
+    def set_max_skew(self, skew_ms: float) -> None:
+        """Adopt the cluster's limit on how far a stamp may be ahead of the physical time."""
+        self._far = hlc_of_ms(int(skew_ms))
+
     def hear(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
         """A node told its time.
 

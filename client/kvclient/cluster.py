@@ -123,6 +123,7 @@ class Cluster:
             left_s = deadline - self._loop.time()
             status = await self._first(others, self._ask_time, left_s, is_patient=True)
         number = {each.id: each.number for each in topology.members}.get(status.node, 0)
+        self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
         self.engine.clock.hear(status.hlc, status.wall_ms, self._loop.time(), number)
         self._install(topology_of(topology))
         for stream in self._streams.values():

@@ -142,6 +142,7 @@ class FakeNode(grpc.GenericRpcHandler):
         self.script: Script = lambda row: None
         self.is_draining = False
         self.is_clock_off = False
+        self.loses_conflict_pages = False
         self.waiting = 0
         self.is_behind = False
         """Whether it has yet to hear of the latest topology."""
@@ -263,6 +264,7 @@ class FakeNode(grpc.GenericRpcHandler):
             epoch=self.cluster.epoch,
             hlc=hlc,
             wall_ms=EPOCH_HLC >> 16,
+            limits=self.cluster.limits,
         )
         return status.SerializeToString()
 
@@ -278,6 +280,8 @@ class FakeNode(grpc.GenericRpcHandler):
     async def _conflicts(self, request: bytes, context: Any) -> bytes:
         asked = pb.ListConflictsRequest.FromString(request)
         number = int(asked.after or b"0")
+        if number and self.loses_conflict_pages:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "broken by the script")
         page = pb.ListConflictsResponse(next=b"" if number else b"1")
         page.conflicts.add(
             keyspace="default",
@@ -292,7 +296,7 @@ class FakeNode(grpc.GenericRpcHandler):
             format=1,
             epoch=self.cluster.epoch - self.is_behind,
             hlc=hlc,
-            wall_ms=self.cluster.hlc >> 16,
+            wall_ms=(self.cluster.hlc >> 16) - self.cluster.hlc_ahead_ms,
             draining=self.is_draining,
             waiting=self.waiting,
         )
@@ -390,6 +394,8 @@ class FakeCluster:
         self.cluster_id = b"c" * 16
         self.epoch = 1
         self.hlc = EPOCH_HLC
+        self.hlc_ahead_ms = 0
+        self.limits: dict[str, float] = {}
         self.received: list[Row] = []
         self.changed = threading.Condition()
         self.table: dict[tuple[str, bytes], tuple[bytes | None, bytes, int]] = {}

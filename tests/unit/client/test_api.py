@@ -447,6 +447,33 @@ def test_status_says_none_for_a_dead_node(db: kvclient.Client, cluster: FakeClus
     assert status["n1"].state == "up"
 
 
+@pytest.mark.parametrize(
+    ("limits", "ahead_ms", "is_followed"),
+    [
+        ({}, 30_000, True),
+        ({"max_skew_ms": 1_000}, 30_000, False),
+        ({}, 600_000, False),
+        ({"max_skew_ms": 3_600_000}, 600_000, True),
+    ],
+)
+def test_stamps_follow_a_time_that_is_ahead_only_within_the_max_skew_of_the_cluster(
+    cluster, limits, ahead_ms, is_followed
+):
+    cluster.limits, cluster.hlc_ahead_ms = limits, ahead_ms
+    cluster.hlc += ahead_ms << 16
+    with kvclient.Client(cluster.seeds) as db:
+        db.get("k")
+        db.put("k", b"v")
+    assert (cluster.received[-1].timestamp > cluster.hlc) == is_followed
+
+
+def test_a_list_of_conflicts_that_every_node_cuts_short_is_an_error(db, cluster):
+    for node in cluster.nodes:
+        node.loses_conflict_pages = True
+    with pytest.raises(kvclient.Unavailable):
+        db.conflicts(timeout=0.3)
+
+
 def test_conflicts_of_all_nodes_are_merged_by_key(db: kvclient.Client) -> None:
     conflicts = db.conflicts()
     assert [conflict.key for conflict in conflicts] == [b"k0", b"k1"]
