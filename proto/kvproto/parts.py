@@ -82,8 +82,14 @@ class Manifest:
 
     @property
     def is_standard(self) -> bool:
-        """Whether it has the shape of the manifests that kvnode itself writes."""
-        return self.part_bytes == PART_BYTES and self.size > PART_BYTES
+        """Whether kvnode itself may have written it, under any `value_bytes` limit.
+
+        The limit leaves room for the manifest, and the value did not fit into one record.
+        """
+        return (
+            MANIFEST_BYTES <= self.part_bytes <= PART_BYTES
+            and self.size + len(_PLAIN) > self.part_bytes
+        )
 
     def keys(self, key: bytes) -> Iterator[bytes]:
         """Yield the keys of the parts in order; `key` is the value's."""

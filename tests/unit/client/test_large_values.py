@@ -201,9 +201,13 @@ class _Topology:
         self.keyspaces = {"default": self._Default}
 
 
-def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(db, cluster) -> None:
-    manifest = parts.manifest_of(700_000, parts.digest(b"gone"))
-    cluster.table["default", b"big"] = (manifest.encoded(), b"c", 2)
+@pytest.mark.parametrize(
+    ("size", "part_bytes"), [(700_000, parts.PART_BYTES), (50_000, 20_000), (19_990, 20_000)]
+)
+def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(
+    db, cluster, size, part_bytes
+) -> None:
+    db.put("big", parts.manifest_of(size, parts.digest(b"gone"), part_bytes).encoded())
     for read in (db.get, db.get_record, lambda key: list(db.get_pieces(key))):
         with pytest.raises(kvclient.CorruptData, match="from byte 0 on"):
             read("big")
