@@ -29,12 +29,12 @@ _SET_OWN_OUTCOME = (
 _OUTCOMES = {
     **dict.fromkeys(_READ_ONLY, "the output is incomplete; nothing was changed"),
     **dict.fromkeys(_SET_OWN_OUTCOME, interrupts.NOTHING_CHANGED),
-    "backup": "the new backup may not have been saved; run the same command again",
+    "backup": "no backup was saved, and earlier backups are unchanged",
     "chaos": "the run is incomplete and has no verdict",
-    "export": "the export did not finish; nothing was changed in the cluster",
-    "import": "some rows may have been stored; import the whole input again to store all of them",
-    "restore": "the restore may be incomplete",
-    "save": "some files may not have been written; run the same command again",
+    "export": "nothing was exported",
+    "import": "nothing was imported",
+    "restore": "nothing was restored",
+    "save": "no file was written",
     "wait-converged": "the cluster may not have converged yet; the nodes continue to repair it",
 }
 """What an interrupt leaves behind at the start of a command, until the command sets another

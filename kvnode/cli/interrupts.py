@@ -2,8 +2,8 @@
 
 All three signals become a KeyboardInterrupt. SIGINT keeps Python's default handler, because only
 then does `asyncio.run` cancel its task in order; the other two call whichever handler SIGINT has at
-that moment. A command calls `set_outcome` whenever the effect of an interrupt changes, and `main`
-prints the latest outcome. Signals that were ignored at the start (nohup) stay ignored.
+that moment. A command calls `set_outcome` whenever the effect of an interrupt changes, and
+`running` prints the latest outcome. Signals that were ignored at the start (nohup) stay ignored.
 
 This module is imported before any handler is installed, so it imports very little.
 """
@@ -85,24 +85,28 @@ def deferred() -> Iterator[None]:
 
 
 @contextmanager
-def handled(*, owns_process: bool) -> Iterator[None]:
-    """Handle the signals while a command runs.
+def handled(mask: set[int], *, owns_process: bool) -> Iterator[Callable[[], object]]:
+    """Handle the signals while a command runs. The caller has blocked them.
 
     Args:
+        mask: The signal mask from before the caller blocked them. It is restored at the end.
         owns_process: The process exits after this block. A signal then ends it directly, because
             Python would print a traceback for a KeyboardInterrupt during its shutdown. Otherwise
             the caller's handlers are restored.
+
+    Yields:
+        A function that unblocks the signals. It raises KeyboardInterrupt if one is pending.
     """
     global _state  # noqa: PLW0603 (signal handlers belong to the whole process)
     _state = _State()
     if not _is_main_thread():
-        yield
+        yield lambda: signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         return
     before = {number: signal.getsignal(number) for number in _SIGNALS}
-    mask, hook = signal.pthread_sigmask(signal.SIG_BLOCK, []), sys.unraisablehook
+    blocked, hook = set(mask), sys.unraisablehook
     if before[signal.SIGINT] is signal.SIG_IGN:
         # Blocked instead of ignored, so that there is a handler for the other signals to call.
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        blocked.add(signal.SIGINT)
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for number in _FORWARDED:
         if before[number] is not signal.SIG_IGN:
@@ -117,7 +121,7 @@ def handled(*, owns_process: bool) -> Iterator[None]:
 
     sys.unraisablehook = on_unraisable
     try:
-        yield
+        yield lambda: signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
     finally:
         for number, handler in before.items():
             is_default = owns_process and handler is not signal.SIG_IGN

@@ -1,4 +1,4 @@
-"""The entry point of `kvnode`: runs one command and turns the way it ended into an exit status.
+"""Runs one command and turns the way it ended into an exit status.
 
 The status is 0 for done, 1 for failed or absent, 2 for wrong usage, and 128 plus the signal's
 number for interrupted. No traceback reaches the terminal unless KVNODE_DEBUG=1 asks for it, a
@@ -9,32 +9,28 @@ Tests: tests/unit/cli/test_main.py, tests/unit/cli/test_interrupts.py.
 
 from __future__ import annotations
 
-import sys
-
-if sys.argv[1:2] == ["serve"]:
-    from kvnode.runtime.lifecycle.signals import SIGNALS
-
-    SIGNALS.heed()  # before all else: what comes earlier is lost to a container's first process
-
 import io
 import os
-from collections.abc import Sequence
+import sys
 
 from kvnode.cli import interrupts
 
 _STDOUT, _STDERR = 1, 2
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    """Run one command; return its exit status."""
-    owns_process = words is None
-    words = sys.argv[1:] if words is None else list(words)
-    if words[:1] == ["serve"]:  # A node has its own signal handlers.
-        return _run(words)
-    with interrupts.handled(owns_process=owns_process):
+def run_interruptibly(words: list[str], mask: set[int], *, owns_process: bool) -> int:
+    """Run a command so that a signal ends it with a report; return its exit status.
+
+    Args:
+        words: The command line, without the program's name.
+        mask: The signals that were blocked before the caller blocked the interrupts.
+        owns_process: The process exits after the command.
+    """
+    with interrupts.handled(mask, owns_process=owns_process) as unblock:
         try:
             try:
-                status = _run(words)
+                unblock()
+                status = run(words)
             finally:
                 interrupts.ignore_further()
         except (KeyboardInterrupt, Exception, BaseExceptionGroup) as error:
@@ -54,7 +50,7 @@ def main(words: Sequence[str] | None = None) -> int:
     return interrupts.exit_status()
 
 
-def _run(words: list[str]) -> int:
+def run(words: list[str]) -> int:
     """Run a command, and report any failure other than an interrupt."""
     with interrupts.deferred():
         if not os.environ.get("KVNODE_DEBUG"):
@@ -101,7 +97,3 @@ def _abandon_stdout() -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, sys.stdout.fileno())
     os.close(nowhere)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -71,8 +71,8 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
     if not exclusive:
         with suppress(FileNotFoundError):
             existing = named.stat()
-    if existing is not None and (stream := _open_stream(named, existing)) is not None:
-        with stream:
+    if existing is not None and is_stream(named):
+        with _open_stream(named) as stream:
             yield stream
         return
     target = Path(os.path.realpath(named))
@@ -118,15 +118,26 @@ def make_folder(path: AnyPath, *, mode: int = 0o777) -> None:
         sync_folder(folder.parent)
 
 
-def _open_stream(path: Path, status: os.stat_result) -> BinaryIO | None:
-    """Open an existing target that must be written in place; return None for a regular file."""
-    link = path
-    while link.parent.resolve() != Path("/dev/fd").resolve():
-        if not link.is_symlink():
-            return None if stat.S_ISREG(status.st_mode) else path.open("wb")
-        link = link.parent / link.readlink()
+def is_stream(path: AnyPath) -> bool:
+    """Return whether `writing` writes into this target directly, instead of replacing it."""
+    named = Path(os.fsdecode(path))
+    return named.exists() and (not named.is_file() or _descriptor_of(named) is not None)
+
+
+def _open_stream(path: Path) -> BinaryIO:
+    if (descriptor := _descriptor_of(path)) is None:
+        return path.open("wb")
     # The shell may have opened this descriptor on a regular file, for instance to append to it.
-    return os.fdopen(os.dup(int(link.name)), "wb")
+    return os.fdopen(os.dup(descriptor), "wb")
+
+
+def _descriptor_of(path: Path) -> int | None:
+    """Return the open descriptor that an existing path such as /dev/stdout stands for, if any."""
+    while path.parent.resolve() != Path("/dev/fd").resolve():
+        if not path.is_symlink():
+            return None
+        path = path.parent / path.readlink()
+    return int(path.name)
 
 
 def _copy_permissions(status: os.stat_result, descriptor: int) -> None:

@@ -21,7 +21,7 @@ from typing import Protocol
 
 import kvclient
 from kvclient.stored import Saved
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
@@ -29,7 +29,7 @@ from kvnode.cli.backup.lost import conflict_of
 from kvnode.cli.backup.resuming import ForeignData, restored_segments, rounds_of
 from kvnode.cli.backup.segments import keys_of
 from kvnode.cli.cluster import description, target
-from kvnode.cli.errors import INTERRUPTED, CommandError, told
+from kvnode.cli.errors import CommandError, told
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
 from kvproto.expiry import requested_expiry
@@ -62,10 +62,12 @@ def restore(arguments: Arguments) -> int:
         )
         spaces = wanted(snapshot, arguments.keyspace, arguments.into)
         total = sum(space.keys for space, _ in spaces)
+        interrupts.set_outcome(lambda: restoring.describe_progress(snapshot, total))
         try:
             with progress("restored", files=total, noun="keys") as shown:
                 asyncio.run(_through(arguments, snapshot, spaces, restoring, shown))
-        except (KeyboardInterrupt, CommandError, kvclient.KVError, OSError) as error:
+            interrupts.set_outcome("the restore had finished")
+        except (CommandError, kvclient.KVError, OSError) as error:
             raise restoring.failure(error, snapshot, total) from error
         finally:
             if restoring.has_changed_keyspaces:
@@ -150,19 +152,21 @@ class Restoring:
         """Whether the cluster may have been changed."""
         self.has_changed_keyspaces = False
 
-    def failure(self, error: BaseException, snapshot: Snapshot, total: int) -> CommandError:
-        """Return the error that says why the restore stopped, how far it got, and how to go on."""
-        is_interrupt = isinstance(error, KeyboardInterrupt)
-        cause, status = ("interrupted", INTERRUPTED) if is_interrupt else told(error)
+    def describe_progress(self, snapshot: Snapshot, total: int) -> str:
+        """Describe how far an unfinished restore of `total` keys got, and how to resume it."""
         if not self.has_begun:
-            text = f"{cause}: nothing was restored" if is_interrupt else cause
-            return CommandError(text, status=status)
-        return CommandError(
-            f"{cause}: the restore of {snapshot.name} is incomplete, with "
+            return "nothing was restored"
+        return (
+            f"the restore of {snapshot.name} is incomplete, with "
             f"{self.keys + self.expired + self.skipped:,} of {total:,} keys done. "
-            "Run the same command again to resume",
-            status=status,
+            "Run the same command again to resume"
         )
+
+    def failure(self, error: Exception, snapshot: Snapshot, total: int) -> CommandError:
+        """Return the error that says why the restore stopped and how far it got."""
+        cause, status = told(error)
+        text = f"{cause}: {self.describe_progress(snapshot, total)}" if self.has_begun else cause
+        return CommandError(text, status=status)
 
     async def keyspace(
         self,

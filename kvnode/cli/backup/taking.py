@@ -20,7 +20,7 @@ from datetime import UTC, datetime
 import kvclient
 from kvclient.bounds import Bounds
 from kvclient.stored import Saved, Stored
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
@@ -28,7 +28,7 @@ from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.lost import line_of
 from kvnode.cli.backup.segments import SEGMENT_LEAST, Cutter, Segment
 from kvnode.cli.cluster import target
-from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError
+from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
 
 _ATTEMPTS = 3
@@ -48,6 +48,8 @@ def backup(arguments: Arguments) -> int:
     """Take a backup, or look at those that there are."""
     folder = BackupFolder(arguments.folder)
     _check_usage(arguments)
+    if arguments.list or arguments.verify:
+        interrupts.set_outcome("not all backups were read; nothing was changed")
     if arguments.list:
         return catalog.show(folder, arguments.keyspace, as_json=arguments.json)
     if arguments.verify:
@@ -55,14 +57,14 @@ def backup(arguments: Arguments) -> int:
             return verify(folder)
     began, written = time.monotonic(), Written()
     with folder.written():
-        try:
-            with progress("saved", noun="keys") as shown:
-                taking = Taking(folder, written, shown)
-                snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, taking))
-        except KeyboardInterrupt:
-            text = "interrupted: no backup was saved, and earlier backups are unchanged"
-            raise CommandError(text, status=INTERRUPTED) from None
-        folder.save(snapshot, saved_users)
+        with progress("saved", noun="keys") as shown:
+            taking = Taking(folder, written, shown)
+            snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, taking))
+        with interrupts.deferred():
+            folder.save(snapshot, saved_users)
+            pruning = "--keep may not have removed all older backups"
+            rest = pruning if arguments.keep else "earlier backups are unchanged"
+            interrupts.set_outcome(f"backup {snapshot.name} was saved; {rest}")
         took, keys = (
             terminal.seconds(time.monotonic() - began),
             terminal.count(snapshot.keys, "key"),

@@ -12,12 +12,12 @@ import math
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import repeat
 from typing import BinaryIO, NamedTuple
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import SHOWN_MAX
@@ -26,10 +26,12 @@ from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.rows import Row
 from kvnode.cli.exports.source import VALUE_MAX
 from kvnode.cli.progress import Progress, progress
-from kvnode.storage.durable import writing
+from kvnode.storage.durable import is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The table formats, each named as the ending of its files."""
+_INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
+_FINISHED = "the export had finished"
 
 
 class Missing(NamedTuple):
@@ -49,7 +51,8 @@ def export(arguments: Arguments) -> int:
         # A row without an expiry would get the default TTL when it is imported here again.
         says_never = settings is not None and settings.ttl_ms > 0
         sheet = Sheet(file, _SEPARATORS.get(kind))
-        with progress("exported", noun="keys") as shown:
+        with progress("exported", noun="keys") as shown, ExitStack() as stack:
+            stack.callback(sheet.end)
             for row in rows_of(keyspace, arguments.prefix, arguments.timeout):
                 if isinstance(row, Row):
                     sheet.write(row._replace(ttl_s=math.inf) if says_never else row)
@@ -58,7 +61,6 @@ def export(arguments: Arguments) -> int:
                     missing += 1
                     _complain(row, missing)
                 _show(row, shown)
-        sheet.end()
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(told, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
@@ -108,10 +110,22 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
     """Give a file to write to, which takes its name once it is whole; without one the output."""
     if name is None or name == "-":
         sys.stdout.flush()
+        interrupts.set_outcome(_INCOMPLETE)
         yield sys.stdout.buffer
-        return
-    with writing(name) as file:
-        yield file
+        sys.stdout.flush()
+        interrupts.set_outcome(_FINISHED)
+    elif is_stream(name):
+        with writing(name) as file:
+            interrupts.set_outcome(_INCOMPLETE)
+            yield file
+        interrupts.set_outcome(_FINISHED)
+    else:
+        interrupts.set_outcome(f"nothing was exported, and {name} was not created or changed")
+        with ExitStack() as stack:
+            yield stack.enter_context(writing(name))
+            with interrupts.deferred():
+                stack.close()
+                interrupts.set_outcome(_FINISHED)
 
 
 class Sheet:

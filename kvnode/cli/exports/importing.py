@@ -17,12 +17,13 @@ from typing import BinaryIO, Protocol
 
 import kvclient
 from kvclient.lifetime import TTL
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loading, Store, Tally, report, value_limit
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.exports import csv_table, json_lines
+from kvnode.cli.exports.background_reading import abandonable, read_in_background
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.exports.seen_keys import SeenKeys
@@ -69,7 +70,7 @@ def rows_of(file: BinaryIO, options: Options, notes: Notes) -> Iterator[Row]:
 
 def _rows(file: BinaryIO, arguments: Arguments, notes: Notes) -> Iterator[Row]:
     flags = {flag.name: getattr(arguments, flag.name) for flag in fields(Options)}
-    return rows_of(file, Options(**flags), notes)
+    yield from rows_of(file, Options(**flags), notes)
 
 
 def _import(file: BinaryIO, arguments: Arguments) -> int:
@@ -84,16 +85,30 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
     try:
         with progress("imported", files=count, noun="rows") as shown:
             asyncio.run(_through(arguments, addresses, file, tally, shown))
-    except BaseException:
-        _tell(tally, began)
+    except BaseException as error:
+        _print_problems(tally)
+        if not interrupts.is_cause_of(error):  # An interrupt has its own last line.
+            _print_summary(tally, began)
         raise
-    return _tell(tally, began)
+    interrupts.set_outcome("the import had finished")
+    _print_problems(tally)
+    return _print_summary(tally, began)
 
 
-def _tell(tally: Imported, began: float) -> int:
+def _describe_progress(tally: Imported) -> str:
+    return (
+        f"the import is incomplete: at least {terminal.count(tally.files, 'key')} stored, "
+        f"{tally.count(_FAILED):,} failed; import the whole input again to store all rows"
+    )
+
+
+def _print_problems(tally: Imported) -> None:
     for note in tally.notes.texts:
         print(f"note: {note}", file=sys.stderr)
     report(tally, (_FAILED,))
+
+
+def _print_summary(tally: Imported, began: float) -> int:
     done = terminal.count(tally.files, "key")
     late = f", {tally.expired:,} had expired" if tally.expired else ""
     if tally.repeated:
@@ -116,10 +131,12 @@ async def _through(
         value_bytes = await value_limit(addresses)
         loading = Loading(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
         settings = client.topology.keyspaces.get(arguments.keyspace)
-        rows = _rows(file, arguments, tally.notes)
         default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
-        rows = with_ttl(rows, arguments.ttl, default_ms, tally.notes)
-        await Importing(keyspace, loading, tally, shown, timeout_s=arguments.timeout).run(rows)
+        importing = Importing(keyspace, loading, tally, shown, timeout_s=arguments.timeout)
+        interrupts.set_outcome(lambda: _describe_progress(tally))
+        with abandonable(file) as source:
+            rows = _rows(source, arguments, tally.notes)
+            await importing.run(with_ttl(rows, arguments.ttl, default_ms, tally.notes))
 
 
 def with_ttl(
@@ -178,7 +195,7 @@ class Importing:
         try:
             async with asyncio.TaskGroup() as group:
                 try:
-                    for row in rows:
+                    async for row in read_in_background(rows):
                         await self._admit(row, group)
                 except BadLine as error:
                     bad = error

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from typing import Protocol
 
 import kvclient
-from kvnode.cli import terminal
+from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Tally, report
@@ -44,15 +44,30 @@ def save(arguments: Arguments) -> int:
     """Write a file for each key with a prefix."""
     addresses = target.reachable(arguments)
     began, tally = time.monotonic(), Tally()
+    interrupts.set_outcome(
+        lambda: (
+            f"not all files were saved: at least {terminal.count(tally.files, 'file')} written, "
+            "none of them in part; run the same command again to save all of them"
+        )
+    )
     try:
         with progress("saved", noun="files") as shown:
             asyncio.run(_through(arguments, addresses, tally, shown))
-    finally:
+    except BaseException as error:
         report(tally, (_FAILED,))
-        done = f"{terminal.count(tally.files, 'file')}, {terminal.size(tally.size)}"
-        took = terminal.seconds(time.monotonic() - began)
-        print(f"saved {done} in {took}: {tally.count(_FAILED):,} failed")
+        if not interrupts.is_cause_of(error):  # An interrupt has its own last line.
+            _print_summary(tally, began)
+        raise
+    interrupts.set_outcome("the command had finished")
+    report(tally, (_FAILED,))
+    _print_summary(tally, began)
     return FAILED if tally.count(_FAILED) else 0
+
+
+def _print_summary(tally: Tally, began: float) -> None:
+    done = f"{terminal.count(tally.files, 'file')}, {terminal.size(tally.size)}"
+    took = terminal.seconds(time.monotonic() - began)
+    print(f"saved {done} in {took}: {tally.count(_FAILED):,} failed")
 
 
 async def _through(

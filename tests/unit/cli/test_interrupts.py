@@ -40,15 +40,23 @@ def ended(code: str) -> tuple[int, str]:
     return done.returncode, done.stderr
 
 
-def test_an_interrupt_during_the_imports_reports_that_nothing_was_changed():
-    assert ended("""
+@pytest.mark.parametrize("module", ["kvnode.cli.interrupts", "argparse"])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupt_during_the_imports_reports_that_nothing_was_changed(module, number):
+    assert ended(f"""
         class Finder:
             def find_spec(self, name, *_):
-                if name == "argparse":
-                    send()
+                if name == {module!r}:
+                    send({int(number)})
         sys.meta_path.insert(0, Finder())
         command = None
-    """) == (130, "kvnode: interrupted: nothing was changed\n")
+    """) == (128 + number, "kvnode: interrupted: nothing was changed\n")
+
+
+def test_the_entry_point_imports_nothing_before_it_can_block_signals():
+    code = "import sys; old = {*sys.modules}; import kvnode.cli.main; print(*{*sys.modules} - old)"
+    imported = subprocess.check_output([sys.executable, "-c", code], text=True, env=environment())
+    assert sorted(imported.split()) == ["kvnode", "kvnode.cli", "kvnode.cli.main"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
