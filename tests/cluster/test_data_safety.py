@@ -1,0 +1,292 @@
+"""Backups, imports and everyday commands keep their promises, on real nodes.
+
+These tests import nothing that 0.2.0 lacks, so they can run against that release and show which
+promises it breaks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import re
+import signal
+import time
+
+import pytest
+
+import kvclient
+from kvnode.cli.backup.folder import BackupFolder
+from kvproto import parts
+from tests.support.nodes import finished, until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def db(trio):
+    with trio.client(timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def name(db):
+    """The name of a new keyspace."""
+    name = f"k{len(db.topology.keyspaces)}-{db.topology.epoch}"
+    db.create_keyspace(name)
+    return name
+
+
+@pytest.fixture
+def run(trio, db):
+    """Run a command once all nodes have the latest topology; return its output."""
+
+    def call(*words, status=0):
+        wait_for_epoch(trio, db)
+        ended, output = trio.run(*map(str, words))
+        assert ended == status, output
+        return output
+
+    return call
+
+
+def wait_for_epoch(nodes, db):
+    until(lambda: all(nodes.status(node).epoch >= db.topology.epoch for node in nodes.ids))
+
+
+def start(nodes, *words):
+    return finished(nodes.command(*map(str, words), "--data", str(nodes.local.directory)))
+
+
+def interrupted(process):
+    """Send SIGINT to a running command; return its output."""
+    process.send_signal(signal.SIGINT)
+    output, _ = process.communicate(timeout=60)
+    assert process.returncode == 130, output
+    return output
+
+
+def segments(folder):
+    return sorted((folder / "data").glob("*/*"))
+
+
+def turns(nodes):
+    """Return how many turns all nodes have taken. Each round trip takes at least two."""
+    return sum(nodes.metric(node, "turns") for node in nodes.ids)
+
+
+# ---- backups -------------------------------------------------------------------------------------
+
+
+def test_a_value_without_expiry_is_restored_without_one(db, name, run, tmp_path):
+    db.keyspace(name).put("k", b"v")
+    db.alter_keyspace(name, ttl=600)
+    run("backup", tmp_path, "--keyspace", name)
+    db.drop_keyspace(name)
+    run("restore", tmp_path)
+    assert run("ttl", "k", "--keyspace", name) == "never\n"
+
+
+def test_keep_leaves_the_backups_of_another_cluster(db, name, run, tmp_path):
+    db.keyspace(name).put("k", b"v")
+    run("backup", tmp_path, "--keyspace", name)
+    (own,) = (tmp_path / "snapshots").glob("*.json")
+    other = own.with_name("2001-01-01T00-00-00Z.json")
+    text = own.read_text().replace(db.topology.cluster_id.hex(), "ab" * 16)
+    other.write_text(text.replace(own.stem, other.stem))
+    run("backup", tmp_path, "--keyspace", name, "--keep", 1)
+    assert (own.exists(), other.exists()) == (False, True)
+
+
+def test_a_backup_does_not_reuse_an_emptied_file(db, name, run, tmp_path):
+    db.keyspace(name).put("k", b"v")
+    run("backup", tmp_path, "--keyspace", name)
+    segments(tmp_path)[0].write_bytes(b"")
+    run("backup", tmp_path, "--keyspace", name)
+    assert "0 damaged" in run("backup", tmp_path, "--verify")
+
+
+def test_a_restore_that_failed_halfway_can_be_run_again(db, name, run, tmp_path):
+    db.keyspace(name).put("first", b"1")
+    run("backup", tmp_path / "alone", "--keyspace", name)
+    db.create_keyspace(f"{name}-2")
+    db.keyspace(f"{name}-2").put("second", b"2")
+    folder = tmp_path / "both"
+    run("backup", folder, "--keyspace", name, "--keyspace", f"{name}-2")
+    (second,) = (
+        one for one in segments(folder) if one.name != segments(tmp_path / "alone")[0].name
+    )
+    db.drop_keyspace(name)
+    db.drop_keyspace(f"{name}-2")
+
+    second.rename(tmp_path / "away")
+    failure = run("restore", folder, status=1)
+    (tmp_path / "away").rename(second)
+    assert "restored 2 keys" in run("restore", folder)
+
+    assert "1 of 2 keys done" in failure
+    assert not re.search("^restored", failure, re.MULTILINE)
+    assert run("get", "second", "--keyspace", f"{name}-2").strip() == "2"
+
+
+def test_a_restore_applies_the_settings_to_an_existing_keyspace(trio, db, name, run, tmp_path):
+    db.alter_keyspace(name, resolve="siblings", ttl=600)
+    run("backup", tmp_path, "--keyspace", name)
+    db.alter_keyspace(name, resolve="newest", ttl=0)
+    assert "resolve = siblings (was newest)" in run("restore", tmp_path)
+
+
+def test_a_freshly_formatted_disk_takes_a_backup_that_is_listed(name, run, tmp_path):
+    (tmp_path / "lost+found").mkdir()
+    run("backup", tmp_path, "--keyspace", name)
+    assert name in run("backup", tmp_path, "--list")
+
+
+def test_a_backup_holds_a_conflict_log_of_more_than_10000_entries(trio, db, run, tmp_path):
+    name, now_ms, count = "log", int(time.time() * 1_000), 10_100
+    db.create_keyspace(name, n=1, r=1, w=1)
+
+    def settled(number):
+        lost = kvclient.Sibling(f"ab:{number + 1}", b"lost", now_ms << 16, False, 0, False)
+        won = kvclient.Sibling(f"cd:{number + 1}", b"", now_ms + 1 << 16, False, 0, True)
+        return kvclient.Conflict(name, b"%d" % number, (lost,), {}, now_ms, "newest", won)
+
+    async def fill():
+        async with kvclient.AsyncClient(trio.seeds, timeout=60) as client:
+            for first in range(0, count, 1_010):
+                batch = map(settled, range(first, first + 1_010))
+                await client.keyspace(name).stored().restore_conflicts(batch)
+
+    wait_for_epoch(trio, db)
+    asyncio.run(fill())
+    run("backup", tmp_path, "--keyspace", name)
+    folder = BackupFolder(tmp_path)
+    log = b"".join(map(folder.read, folder.load(folder.names()[0]).conflicts))
+    assert len(set(log.splitlines())) == count
+
+
+# ---- reads ---------------------------------------------------------------------------------------
+
+
+def test_the_parts_of_a_large_value_do_not_expire_before_it(db, name, run, tmp_path):
+    value = os.urandom(700_000)
+    (tmp_path / "file").write_bytes(value)
+    db.alter_keyspace(name, ttl=600)
+    run("load", tmp_path, "--keyspace", name)
+    db.keyspace(name).touch("file", ttl=9_000)
+    manifest = asyncio.run(stored(db, name, b"file"))
+    assert all(db.keyspace(name).ttl(part) > 8_000 for part in parts.split(manifest).keys(b"file"))
+
+
+async def stored(db, name, key):
+    async with kvclient.AsyncClient([each.address for each in db.topology.members]) as client:
+        return await client.keyspace(name).stored().get(key)
+
+
+def test_a_client_does_not_carry_its_total_into_a_recreated_keyspace(trio, db, name):
+    db.keyspace(name).incr("a", 50)
+    db.drop_keyspace(name)
+    db.create_keyspace(name)
+    wait_for_epoch(trio, db)
+    assert db.keyspace(name).incr("a") == 1
+
+
+def test_an_increment_gives_its_ttl_to_a_counter_that_has_none(db):
+    db.decr("window")
+    assert db.ttl("window") == math.inf
+    db.incr("window", ttl=600)
+    assert db.ttl("window") <= 600
+
+
+# ---- files ---------------------------------------------------------------------------------------
+
+
+def test_an_import_reads_unix_seconds_and_keeps_line_ends_in_cells(db, name, run, tmp_path):
+    (file := tmp_path / "rows.csv").write_bytes(b'key,value,expires\r\nk,"a\r\nb",4102444800\r\n')
+    run("import", file, "--keyspace", name)
+    assert list(db.keyspace(name).rows()) == [(b"k", b"a\r\nb", 4_102_444_800_000)]
+
+
+def test_an_exported_table_has_no_formula_under_any_separator(db, name, run):
+    db.keyspace(name).put("k", b"x;=1+1;\t=2+2")
+    table = run("export", "--keyspace", name, "--format", "csv")
+    assert "exported 1 key" in table
+    assert not re.search('[;,\t]"?=[12]', table)
+
+
+# ---- cost ----------------------------------------------------------------------------------------
+
+
+def test_a_small_limit_takes_no_round_trip_per_deleted_entry(trio, db, name):
+    queue = db.keyspace(name).collection("queue")
+    queue.put_many({f"{number:04}": b"job" for number in range(2_001)})
+    queue.delete_range(end="2000")
+    before = turns(trio)
+    assert list(queue.range(limit=1)) == [(b"2000", b"job")]
+    assert turns(trio) - before < 2_000
+
+
+def test_an_export_takes_no_listing_per_collection(trio, db, name, run):
+    def listings():
+        pages = (trio.page(node, "/metrics")[1] for node in trio.ids)
+        pattern = r'duration_seconds_count{operation="list",outcome="ok"} (\S+)'
+        return sum(float(re.search(pattern, page)[1]) for page in pages)
+
+    for number in range(100):
+        db.keyspace(name).collection(f"c{number}").put("k", b"v")
+    before = listings()
+    assert "exported 100 keys" in run("export", "--keyspace", name)
+    assert listings() - before < 50
+
+
+# ---- what commands report ------------------------------------------------------------------------
+
+
+def test_the_collections_of_a_keyspace_can_be_listed(db, name, run):
+    db.keyspace(name).collection("room:7").put("k", b"v")
+    assert run("collections", "--keyspace", name) == "room:7\n"
+
+
+def test_an_import_from_a_stalled_pipe_stores_its_rows_and_obeys_ctrl_c(trio, db, name, tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    wait_for_epoch(trio, db)
+    with start(trio, "import", pipe, "--keyspace", name) as process, pipe.open("wb") as rows:
+        rows.writelines(b'{"key": "%d", "value": "%s"}\n' % (n, b"v" * 400) for n in range(600))
+        rows.flush()
+        until(lambda: db.keyspace(name).get("0"))
+        output = interrupted(process)
+    assert re.fullmatch(r"kvnode: interrupted: the import is incomplete: at least .*\n", output)
+
+
+@pytest.mark.parametrize("target", ["-", "pipe"])
+def test_an_interrupted_export_reports_that_its_output_is_incomplete(
+    trio, db, name, tmp_path, target
+):
+    db.keyspace(name).put_many({f"{number}": b"v" * 10_000 for number in range(100)})
+    os.mkfifo(pipe := tmp_path / "pipe")
+    out = target if target == "-" else pipe
+    with start(trio, "export", "--keyspace", name, "--out", out) as process:
+        with (
+            os.fdopen(os.dup(process.stdout.fileno()), "rb")
+            if out == "-"
+            else pipe.open("rb") as rows
+        ):
+            rows.read(1)  # The export now waits for its reader.
+            process.send_signal(signal.SIGINT)
+            output = rows.read().decode()
+        output += process.communicate(timeout=60)[0]
+    assert process.returncode == 130
+    assert output.endswith("the output is incomplete; nothing was changed in the cluster\n")
+
+
+def test_an_interrupted_save_reports_how_many_files_it_has_written(trio, db, name, tmp_path):
+    db.keyspace(name).put("pipe", b"v" * 500_000)
+    os.mkfifo(tmp_path / "pipe")
+    with start(trio, "save", "", tmp_path, "--keyspace", name) as process:
+        with (tmp_path / "pipe").open("rb") as file:
+            file.read(1)  # The command now waits for its reader.
+            process.send_signal(signal.SIGINT)
+            file.read()
+        output, _ = process.communicate(timeout=60)
+    assert process.returncode == 130
+    assert output.startswith("kvnode: interrupted: not all files were saved: at least 0 files")
