@@ -138,11 +138,16 @@ def ignore_further() -> None:
 
 def is_cause_of(error: BaseException | None) -> bool:
     """Return whether `error` is an interrupt, or was raised while one was being handled."""
-    if isinstance(error, BaseExceptionGroup) and any(map(is_cause_of, error.exceptions)):
-        return True
-    if error is None or isinstance(error, KeyboardInterrupt):
-        return error is not None
-    return is_cause_of(error.__context__)
+    # A member that is raised again out of its group has that group as its context: a cycle.
+    pending, seen = [error], set[int]()
+    while pending:
+        if isinstance(each := pending.pop(), KeyboardInterrupt):
+            return True
+        if each is not None and id(each) not in seen:
+            seen.add(id(each))
+            pending.append(each.__context__)
+            pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+    return False
 
 
 def report() -> None:

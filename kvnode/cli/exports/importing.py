@@ -87,7 +87,8 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
             asyncio.run(_through(arguments, addresses, file, tally, shown))
     except BaseException as error:
         _print_problems(tally)
-        if not interrupts.is_cause_of(error):  # An interrupt has its own last line.
+        # An interrupt has its own last line, and a summary of nothing would read like a success.
+        if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
     interrupts.set_outcome("the import had finished")

@@ -55,7 +55,8 @@ def save(arguments: Arguments) -> int:
             asyncio.run(_through(arguments, addresses, tally, shown))
     except BaseException as error:
         report(tally, (_FAILED,))
-        if not interrupts.is_cause_of(error):  # An interrupt has its own last line.
+        # An interrupt has its own last line, and a summary of nothing would read like a success.
+        if (tally.files or tally.problems) and not interrupts.is_cause_of(error):
             _print_summary(tally, began)
         raise
     interrupts.set_outcome("the command had finished")

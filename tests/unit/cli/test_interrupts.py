@@ -102,6 +102,21 @@ def test_a_second_interrupt_during_the_cleanup_prints_no_traceback():
     """) == (130, "kvnode: interrupted: `kvnode config` may or may not have taken effect\n")
 
 
+def test_an_error_that_is_raised_again_out_of_its_group_is_reported_in_one_line():
+    assert ended("""
+        async def child():
+            raise OSError("refused")
+        async def work():
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(child())
+            except ExceptionGroup as several:
+                raise several.exceptions[0] from None
+        def command(_):
+            asyncio.run(work())
+    """) == (1, "kvnode: refused\n")
+
+
 def test_an_interrupt_in_a_finalizer_is_not_lost():
     assert ended("""
         class Garbage:
