@@ -162,5 +162,13 @@ _ENCODER = json.JSONEncoder(
     ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
 )
 
+
+def _dump_json(value: Any) -> bytes:
+    try:
+        return _ENCODER.encode(value).encode()
+    except TypeError:  # Keys of different types can be sorted only once they are strings.
+        return _ENCODER.encode(json.loads(json.dumps(value))).encode()
+
+
 TEXT: Format[str] = Format("UTF-8 text", _dump_text, bytes.decode)
-JSON: Format[Any] = Format("JSON", lambda value: _ENCODER.encode(value).encode(), json.loads)
+JSON: Format[Any] = Format("JSON", _dump_json, json.loads)

@@ -72,7 +72,7 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
         with suppress(FileNotFoundError):
             existing = named.stat()
     if existing is not None and is_stream(named):
-        with _open_stream(named) as stream:
+        with _naming(named), _open_stream(named) as stream:
             yield stream
         return
     target = Path(os.path.realpath(named))
@@ -83,7 +83,7 @@ def writing(path: AnyPath, *, mode: int = 0o666, exclusive: bool = False) -> Ite
     except OSError as error:  # The name of the temporary file would mean nothing to the user.
         raise OSError(error.errno, error.strerror, str(target.parent)) from None
     try:
-        with os.fdopen(descriptor, "wb") as file:
+        with _naming(named), os.fdopen(descriptor, "wb") as file:
             if existing is not None:
                 _copy_permissions(existing, descriptor)
             yield file
@@ -122,6 +122,17 @@ def is_stream(path: AnyPath) -> bool:
     """Return whether `writing` writes into this target directly, instead of replacing it."""
     named = Path(os.fsdecode(path))
     return named.exists() and (not named.is_file() or _descriptor_of(named) is not None)
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Add the file's name to an error about its size, which a write reports without one."""
+    try:
+        yield
+    except OSError as error:
+        if error.filename is None and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            error.filename = str(path)
+        raise
 
 
 def _open_stream(path: Path) -> BinaryIO:

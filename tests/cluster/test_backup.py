@@ -45,7 +45,7 @@ def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
         before = held(db)
     nodes.local.signal("n4", 9)
 
-    assert "saved 505 keys" in told(nodes, "backup", folder)
+    assert "saved 504 keys" in told(nodes, "backup", folder)
     assert " 0 B new" in told(nodes, "backup", folder)
     assert "verified 2 backups" in told(nodes, "backup", folder, "--verify")
 

@@ -124,7 +124,7 @@ def test_a_restore_that_failed_halfway_can_be_run_again(db, name, run, tmp_path)
     (tmp_path / "away").rename(second)
     assert "restored 2 keys" in run("restore", folder)
 
-    assert "1 of 2 keys done" in failure
+    assert "1 of 2 keys done. Correct the cause" in failure
     assert not re.search("^restored", failure, re.MULTILINE)
     assert run("get", "second", "--keyspace", f"{name}-2").strip() == "2"
 
@@ -136,10 +136,32 @@ def test_a_restore_applies_the_settings_to_an_existing_keyspace(trio, db, name, 
     assert "resolve = siblings (was newest)" in run("restore", tmp_path)
 
 
+def test_a_restore_explains_that_tombstones_are_in_its_way(db, name, run, tmp_path):
+    db.keyspace(name).put("k", b"v")
+    run("backup", tmp_path, "--keyspace", name)
+    db.keyspace(name).delete("k")
+    assert "tombstone of a deleted key (k)" in run("restore", tmp_path, status=1)
+
+
+def test_backups_count_neither_parts_nor_tombstones_as_keys(db, name, run, tmp_path):
+    (tmp_path / "file").write_bytes(bytes(700_000))
+    run("load", tmp_path, "--keyspace", name)
+    db.keyspace(name).delete("gone")
+    assert "saved 1 key " in run("backup", tmp_path / "backups", "--keyspace", name)
+    assert "restored 1 key " in run("restore", tmp_path / "backups", "--into", f"{name}-2")
+
+
+def test_an_export_points_out_a_pattern_and_a_misleading_ending(name, run, tmp_path):
+    output = run("export", "c:*", "--keyspace", name, "--out", tmp_path / "x.csv.gz")
+    assert "not a pattern" in output
+    assert "is not compressed" in output
+
+
 def test_a_freshly_formatted_disk_takes_a_backup_that_is_listed(name, run, tmp_path):
     (tmp_path / "lost+found").mkdir()
     run("backup", tmp_path, "--keyspace", name)
     assert name in run("backup", tmp_path, "--list")
+    run("backup", tmp_path, "--verify", "--keep", 1, status=2)
 
 
 def test_a_backup_holds_a_conflict_log_of_more_than_10000_entries(trio, db, run, tmp_path):

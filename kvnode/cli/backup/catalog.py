@@ -102,6 +102,8 @@ def choose(
 def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: bool) -> None:
     """Keep the latest snapshots of each keyspace, remove the others, and report the result.
 
+    Empty snapshots never displace this cluster's last one in which a keyspace has keys.
+
     Args:
         folder: The backups, open for writing.
         taken: The snapshot that was just taken. It stays even if the clock was set back.
@@ -112,9 +114,16 @@ def prune(folder: BackupFolder, taken: Snapshot, keep: int, *, all_clusters: boo
     snapshots.sort(key=lambda each: (each.name == taken.name, each.name), reverse=True)
     counted = [each for each in snapshots if all_clusters or each.cluster_id == taken.cluster_id]
     kept, obsolete = Counter[str](), set[str]()
+    with_keys = set[str]()
     for snapshot in counted:
+        last_of = {space.name for space in snapshot.keyspaces if space.keys} - with_keys
         if all(kept[name] >= keep for name in _names(snapshot)):
-            obsolete.add(snapshot.name)
+            if last_of and snapshot.cluster_id == taken.cluster_id:
+                why = f"later backups have no keys of {', '.join(sorted(last_of))}"
+                print(f"kept {snapshot.name}, because {why}", file=sys.stderr)
+            else:
+                obsolete.add(snapshot.name)
+        with_keys |= last_of
         kept.update(_names(snapshot))
     needed = {name for each in snapshots if each.name not in obsolete for name in segments_of(each)}
     if not folder.remove(obsolete, None if unreadable else needed):

@@ -27,7 +27,7 @@ from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.lost import conflict_of
 from kvnode.cli.backup.resuming import ForeignData, restored_segments, rounds_of
-from kvnode.cli.backup.segments import keys_of
+from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.cluster import description, target
 from kvnode.cli.errors import CommandError, told
 from kvnode.cli.progress import Progress, progress
@@ -133,9 +133,16 @@ async def _restored_segments(
     try:
         return await restored_segments(folder, space, client.keyspace(name).stored().saved())
     except ForeignData as found:
+        key = terminal.brief(found.key)
+        why = f"is not empty, and holds data that the backup does not (key {key}). Restore"
+        if found.is_tombstone:
+            why = (
+                f"still holds the tombstone of a deleted key ({key}), and tombstones would hide "
+                "restored values. Nodes remove them a minute or two after the delete if all "
+                "replicas are up (see `kvnode why-not-reaped`). Try again then, or restore"
+            )
         raise CommandError(
-            f"nothing was restored: keyspace {name!r} is not empty, and holds data that the backup "
-            f"does not (key {terminal.brief(found.key)}). Restore under another name with "
+            f"nothing was restored: keyspace {name!r} {why} under another name with "
             f"--keyspace {shlex.quote(space.name)} --into NAME"
         ) from None
 
@@ -152,21 +159,22 @@ class Restoring:
         """Whether the cluster may have been changed."""
         self.has_changed_keyspaces = False
 
-    def describe_progress(self, snapshot: Snapshot, total: int) -> str:
+    def describe_progress(self, snapshot: Snapshot, total: int, advice: str = "Run") -> str:
         """Describe how far an unfinished restore of `total` keys got, and how to resume it."""
         if not self.has_begun:
             return "nothing was restored"
         return (
             f"the restore of {snapshot.name} is incomplete, with "
             f"{self.keys + self.expired + self.skipped:,} of {total:,} keys done. "
-            "Run the same command again to resume"
+            f"{advice} the same command again to resume"
         )
 
     def failure(self, error: Exception, snapshot: Snapshot, total: int) -> CommandError:
         """Return the error that says why the restore stopped and how far it got."""
         cause, status = told(error)
-        text = f"{cause}: {self.describe_progress(snapshot, total)}" if self.has_begun else cause
-        return CommandError(text, status=status)
+        if self.has_begun:
+            cause += f": {self.describe_progress(snapshot, total, 'Correct the cause, then run')}"
+        return CommandError(cause, status=status)
 
     async def keyspace(
         self,
@@ -208,9 +216,11 @@ class Restoring:
         for several in waiting:
             # A key that takes several requests has expired only if each of them says so.
             expired = min([await store.restore(request) for request in within_limit(several)])
+            keys = count_keys(several)
+            expired = min(expired, keys)  # Nodes also count the expired parts of older backups.
             self.expired += expired
-            self.keys += len(several) - expired
-            shown.file_done(len(several))
+            self.keys += keys - expired
+            shown.file_done(keys)
 
     def conflicts(
         self, snapshot: Snapshot, names: dict[str, str]

@@ -21,7 +21,7 @@ from contextlib import aclosing, closing
 
 from kvclient.stored import Saved
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
-from kvnode.cli.backup.segments import keys_of, packed
+from kvnode.cli.backup.segments import count_keys, keys_of, packed
 from kvnode.cli.errors import CommandError
 from kvnode.core.versions.saved import SavedVersion, saved_versions
 from kvproto.expiry import stored_expiry
@@ -41,11 +41,12 @@ def rounds_of(segments: int) -> list[range]:
 
 
 class ForeignData(Exception):
-    """The keyspace holds a version that the snapshot does not."""
+    """The keyspace holds a version that the snapshot does not. It may be a tombstone."""
 
-    def __init__(self, key: bytes) -> None:
+    def __init__(self, key: bytes, *, is_tombstone: bool) -> None:
         super().__init__(key)
         self.key = key
+        self.is_tombstone = is_tombstone
 
 
 async def restored_segments(
@@ -99,7 +100,7 @@ class _VersionIndex:
             for identity, one in _versions(key)
         )
         self._database.executemany("INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, 0)", rows)
-        self._keys.append(len(keys))
+        self._keys.append(count_keys(keys))
 
     def mark_present(self, key: Saved) -> None:
         """Record a key of the cluster. Raises: ForeignData."""
@@ -111,7 +112,7 @@ class _VersionIndex:
             ).rowcount
             # Nodes themselves write the cards of large values, and remove the expiry of parts.
             if not marked and (one.is_deleted or not is_part_key(key.key)):
-                raise ForeignData(key.key)
+                raise ForeignData(key.key, is_tombstone=one.is_deleted)
 
     def complete_segments(self) -> dict[int, int]:
         begun = self._segments_with("is_present")

@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvclient.stored import Saved
+from kvnode.core.versions.saved import saved_versions
+from kvproto.parts import is_part_key
 
 SEGMENT_LEAST = 1 << 20
 SEGMENT_MOST = 16 << 20
@@ -86,3 +88,12 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
     if max(start, end) > len(data):
         raise DamagedSegment("it is cut short")
     return data[start:end], end
+
+
+def count_keys(records: Iterable[Saved]) -> int:
+    """Count the records that users know as keys: not tombstones, nor the parts of large values."""
+    return sum(
+        (bool(record.collection) or not is_part_key(record.key))
+        and not all(one.is_deleted for one in saved_versions(record.versions))
+        for record in records
+    )

@@ -26,7 +26,7 @@ from kvnode.cli.backup import catalog, users
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
 from kvnode.cli.backup.large_values import with_all_parts
 from kvnode.cli.backup.lost import line_of
-from kvnode.cli.backup.segments import SEGMENT_LEAST, Cutter, Segment
+from kvnode.cli.backup.segments import SEGMENT_LEAST, Cutter, Segment, count_keys
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
@@ -79,6 +79,8 @@ def backup(arguments: Arguments) -> int:
 def _check_usage(arguments: Arguments) -> None:
     if arguments.list and (arguments.verify or arguments.keep):
         raise UsageError("--list cannot be combined with --verify or --keep")
+    if arguments.verify and arguments.keep:
+        raise UsageError("--verify takes no backup, so it cannot be combined with --keep")
     if arguments.json and not arguments.list:
         raise UsageError("--json needs --list")
     if arguments.all_clusters and not arguments.keep:
@@ -142,7 +144,7 @@ async def save_keyspace(
             was_replaced = isinstance(error, kvclient.UnknownKeyspace | kvclient.InvalidRequest)
             if not was_replaced or attempts == _ATTEMPTS:
                 text = f"no backup was saved: reading keyspace {settings.name!r} failed: {error}"
-                raise CommandError(text) from error
+                raise CommandError(f"{text}; --keyspace NAME saves the others") from error
             settings = current
         else:
             # Nodes erase a dropped keyspace, so its last page may have been incomplete.
@@ -172,7 +174,7 @@ class Taking:
         """Save all keys of a keyspace."""
         cutter, segments, keys = Cutter(), [], 0
         async for key in every:
-            keys += 1
+            keys += count_keys([key])
             segment = cutter.add(key)
             self._shown.file_done()
             if segment is not None:

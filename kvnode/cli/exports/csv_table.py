@@ -114,6 +114,8 @@ class _Table:
         try:
             for cells in table:
                 if self._is_data(cells, count):
+                    if header.last_line + table.line_num > line:
+                        self._note_swallowed_rows(cells)
                     yield self._columns.row(self._record(cells))
                     count += 1
                 line = header.last_line + table.line_num + 1
@@ -122,6 +124,17 @@ class _Table:
         except csv.Error as error:
             advice = "if quotes are ordinary characters in this file, pass --no-quotes"
             raise BadLine(line, f"a quoted cell is malformed ({error}); {advice}") from None
+
+    def _note_swallowed_rows(self, cells: list[str]) -> None:
+        """Note a quoted cell with lines that look like rows, which a stray quote can cause."""
+        separators = len(self._names) - 1
+        inner = (line for cell in cells for line in cell.splitlines()[1:])
+        looks_like_row = any(line.count(self._header.separator) == separators for line in inner)
+        if separators and looks_like_row and not self._has_export_header:
+            self._notes.add(
+                "a quoted cell has lines that look like rows;"
+                " if quotes are ordinary characters in this file, pass --no-quotes"
+            )
 
     def _is_data(self, cells: list[str], rows_above: int) -> bool:
         """Return False for a blank row, psql's footer and the header of a concatenated file."""

@@ -81,6 +81,8 @@ def _unix_time(number: Decimal, notes: Notes) -> int:
     if int(number) in _UNIX_SECONDS:
         notes.add("expiry times with 10 or 11 digits were read as Unix seconds")
         return int(number * 1000)
+    if number == 0:
+        notes.add(f"an expiry time of 0 was read as an empty cell; '{NEVER}' means no expiry")
     if 0 < number < _UNIX_SECONDS.start:
         raise ValueError("is too small for a Unix time: for a duration, name the column ttl")
     if number > EXPIRES_MS_MAX:

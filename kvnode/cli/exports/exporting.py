@@ -20,6 +20,7 @@ import kvclient
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
+from kvnode.cli.data import notes
 from kvnode.cli.data.files import SHOWN_MAX
 from kvnode.cli.errors import FAILED
 from kvnode.cli.exports import csv_table, json_lines
@@ -30,6 +31,7 @@ from kvnode.storage.durable import is_stream, writing
 
 _SEPARATORS = {"csv": ",", "tsv": "\t"}
 """The table formats, each named as the ending of its files."""
+_COMPRESSED = (".gz", ".bz2", ".xz", ".zst", ".zip")
 _INCOMPLETE = "the output is incomplete; nothing was changed in the cluster"
 _FINISHED = "the export had finished"
 
@@ -64,6 +66,11 @@ def export(arguments: Arguments) -> int:
     took = terminal.seconds(time.monotonic() - began)
     done = f"exported {terminal.count(told, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
+    if not told and not missing:
+        notes.explain_wildcard(arguments.prefix)
+    if (arguments.out or "").casefold().endswith(_COMPRESSED):
+        advice = "to compress an export, pipe it into gzip or a similar program"
+        print(f"kvnode: {arguments.out} is not compressed; {advice}", file=sys.stderr)
     return FAILED if missing else 0
 
 

@@ -109,3 +109,8 @@ def test_a_timedelta_is_checked_like_its_number_of_seconds():
     for wrong in (timedelta(0), timedelta(seconds=-1), timedelta.max):
         with pytest.raises(kvclient.InvalidRequest, match="above 0"):
             request.ttl_milliseconds(wrong)
+
+
+def test_a_json_view_accepts_keys_of_different_types(db):
+    db.as_json().put("j", {"a": 3, 1: 2})
+    assert db.get("j") == b'{"1":2,"a":3}'

@@ -160,3 +160,13 @@ def test_each_new_directory_is_synced_in_its_parent(tmp_path, synced):
         durable.make_folder(tmp_path / "a" / "b", mode=0o700)
     assert synced == [str(tmp_path / "a"), str(tmp_path)]
     assert stat.S_IMODE((tmp_path / "a" / "b").stat().st_mode) == 0o700
+
+
+def test_a_full_disk_is_reported_with_the_name_of_the_file(tmp_path, monkeypatch):
+    def full(_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(durable, "sync_open", full)
+    with pytest.raises(OSError, match="No space") as raised:
+        durable.write_file(tmp_path / "out", b"v")
+    assert raised.value.filename == str(tmp_path / "out")

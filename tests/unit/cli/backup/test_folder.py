@@ -160,6 +160,15 @@ def test_the_backups_of_a_new_cluster_do_not_hide_those_of_the_old_one(folder):
         catalog.choose(folder, "3", [], "aa")
 
 
+def test_empty_backups_do_not_displace_the_last_one_with_keys(folder, capsys):
+    for name, keys in (("1", 5), ("2", 5), ("3", 0), ("4", 0)):
+        folder.save(snapshot(name, keys=keys))
+    assert prune(folder, 1) == ["2", "4"]
+    assert "kept 2, because later backups have no keys of carts" in capsys.readouterr().err
+    folder.save(snapshot("5", keys=1))
+    assert prune(folder, 1) == ["5"]
+
+
 def test_the_new_backup_is_kept_even_if_the_clock_was_set_back(folder):
     for name in ("2027", "2026"):
         folder.save(snapshot(name))

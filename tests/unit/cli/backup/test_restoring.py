@@ -38,13 +38,13 @@ class Store:
 
     async def restore(self, several: Iterable[Saved]) -> int:
         self.taken.append(list(several))
-        return sum(one.versions == b"old" for one in self.taken[-1])
+        return sum(one.key == b"old" for one in self.taken[-1])
 
 
 def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
     folder: BackupFolder,
 ) -> None:
-    keys = [Saved(b"", b"a", b"1"), Saved(b"room", b"x", b"2"), Saved(b"", b"b", b"old")]
+    keys = [record(0), record(1)._replace(collection=b"room"), record(2)._replace(key=b"old")]
     name, _ = folder.add(b"".join(map(packed, keys)))
     store, restoring = Store(), Restoring(folder)
 

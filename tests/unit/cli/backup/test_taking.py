@@ -23,7 +23,7 @@ CARTS = kvclient.KeyspaceSettings(name="carts", n=3, r=2, w=2)
 
 async def saved(count: int) -> AsyncIterator[Saved]:
     for at in range(count):
-        yield Saved(b"", b"%d" % at, b"versions")
+        yield Saved(b"", b"%d" % at, packed([SavedVersion(1, bytes(16), 0, False, b"v")]))
 
 
 def taken(folder: BackupFolder) -> tuple[SavedKeyspace, Written]:
