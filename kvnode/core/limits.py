@@ -138,7 +138,8 @@ class Limits:
         high=1 << 40,
         doc="Requests of all clients that are not answered yet, and as much again of answers that "
         "they have not read yet. One client may have as much of each as is left free; beyond it "
-        "that client gets Overloaded. Besides, each stream may have one answer of any size.",
+        "that client gets Overloaded. Besides, each stream may have one answer of any size. "
+        "Partly received messages may take as much again; beyond that a connection is closed.",
     )
     client_beat_ms: int = _limit(
         50,

@@ -6,9 +6,11 @@ which listens on a loopback port that nobody is told.
 
 With a gate both sides meet by TLS first, and nobody is served whom it does not admit.
 
-Laws: no byte is lost or changed on the way through; who says nothing is sent away; so is whoever
-comes when few files are left to open: a store that cannot open its next one ends the node; whatever
-is open here ends with the listener; who speaks TLS where nobody does, or the reverse, is told so.
+Invariants: every connection has a ticket (kvnode.runtime.access.unauthenticated) from the moment it
+is accepted until it has authenticated, or, without a gate, until its protocol is known. When few
+files are left to open, unauthenticated connections are evicted or the new one is refused, because a
+store that cannot open a file ends the node. Every connection ends with the listener, after GOAWAY.
+A caller that speaks TLS to a plaintext node, or the reverse, gets an error that says so.
 Tests: tests/unit/runtime/test_listener.py, tests/cluster/test_services.py.
 Source: docs/decisions/0018-streams.md.
 """
@@ -18,13 +20,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import resource
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
+from kvnode.core.limits import Limits
 from kvnode.runtime.access.gate import PLAIN, Gate, Way
+from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.access.visitors import HERE
 from kvnode.runtime.grpc_wire import StreamMethod
+from kvnode.runtime.memory_budget import PartialMessages
+from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import listen
 from kvproto import frames
 from kvproto.secured import HANDSHAKE, NO_TLS, Secured
@@ -33,14 +40,12 @@ from kvproto.stream import Served
 
 log = logging.getLogger(__name__)
 
-_FIRST_WORDS_S = 10.0
-"""For a client to say what it speaks."""
-_MEETING_S = 5.0
-"""For meeting by TLS, and the same."""
 _HEARD_S = 0.2
 """For one who speaks in clear to hear that nobody does."""
-_MEETING_MAX = 1_024
-"""At a time. For one more the oldest is hung up on: who means it takes milliseconds."""
+_EARLY_BYTES = 32 << 10
+"""The part of a single stream that is parsed before its caller is known. The headers must fit."""
+_PARSED_COST = 8
+"""Parsed input may take this many times its size, as tiny messages or as answers to pings."""
 _BACKLOG = 1_024
 """Connections that may wait to be taken."""
 _SPARE_FILES = 320
@@ -51,6 +56,7 @@ would shut the nodes out."""
 _THROUGH_FILES = 3
 """Of a connection to gRPC's own server: its own, and both ends of the way through."""
 _TELL_AGAIN_S = 60.0
+_CLOSED = "the connection was closed before its caller was admitted"
 
 
 class Listener:
@@ -62,6 +68,8 @@ class Listener:
         quiet_s: after so long without a byte a client is asked whether it is there.
         on_crash: told what a method raised; only bugs do.
         gate: has everybody speak TLS, and knows who may come in; None: whoever comes may.
+        unauthenticated: the node's account of connections that have not authenticated.
+        limits: `clients_bytes` bounds the incomplete messages of all clients together.
     """
 
     def __init__(
@@ -72,8 +80,12 @@ class Listener:
         quiet_s: float,
         on_crash: Callable[[BaseException], None],
         gate: Gate | None = None,
+        unauthenticated: Unauthenticated | None = None,
+        limits: Limits | None = None,
     ) -> None:
         self.gate = gate
+        self.unauthenticated = unauthenticated or Unauthenticated()
+        self.partial_messages = PartialMessages((limits or Limits()).clients_bytes)
         self._streams = streams
         self._behind = behind
         self.quiet_s = quiet_s
@@ -82,10 +94,10 @@ class Listener:
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: dict[asyncio.Transport, int] = {}
         """With the files that each takes, or will; those of a way through count with who came."""
-        self._through: set[asyncio.Transport] = set()
+        self._through: dict[asyncio.Transport, Relay] = {}
         """Of those, the ones that were handed through to gRPC's own server."""
-        self.meeting: dict[asyncio.Transport, None] = {}
-        """Of those, the ones that have not met by TLS yet, in the order in which they came."""
+        self._single: dict[asyncio.Transport, Served] = {}
+        """Of those, the ones that carry a single stream."""
         self._is_shut = False
         self._parting: set[asyncio.Transport] = set()
         """Of those, the ones that close once the other side has heard all."""
@@ -104,27 +116,24 @@ class Listener:
     def shut(self) -> None:
         """Let nobody in any more, and no call through.
 
-        What comes while gRPC's own server stops is cancelled there, which tells a caller nothing.
-        What is held back here ends with its connection: UNAVAILABLE.
+        gRPC's own server would cancel a call that arrives while it stops, which tells the caller
+        nothing. Such a call is held back here, and GOAWAY says that it may be repeated elsewhere.
         """
+        if self._is_shut:
+            return
         self._is_shut = True
         for server in self._servers:
             server.close()
-        for near in self._through:
-            near.pause_reading()
-
-    def read_on(self, transport: asyncio.Transport) -> None:
-        """Take from a connection again, unless it brings calls that nobody would answer."""
-        if not (self._is_shut and transport in self._through):
-            transport.resume_reading()
+        for relay in self._through.values():
+            relay.shut()
+        for stream in self._single.values():
+            stream.go_away()
 
     async def close(self, *, grace_s: float = 0.0) -> None:
         """End whatever is left; what is ending already has so long for its last words."""
         self.shut()
-        for near in self._through:
-            near.close()
-            if near.get_write_buffer_size():
-                self.part(near)
+        for relay in list(self._through.values()):
+            relay.end()
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 while self._tasks or self._parting:
@@ -143,19 +152,27 @@ class Listener:
     def leave(self, transport: asyncio.Transport) -> None:
         """A connection has ended."""
         self._open.pop(transport, None)
-        self._through.discard(transport)
+        self._through.pop(transport, None)
+        self._single.pop(transport, None)
         self._parting.discard(transport)
-        self.meeting.pop(transport, None)
         self._has_less.set()
 
-    def turn_away(self, transport: asyncio.Transport, *, spare: int) -> bool:
-        """End a connection if it leaves fewer than `spare` files; say whether."""
+    def turn_away(
+        self, transport: asyncio.Transport, ticket: Ticket, *, spare: int, files: int = 1
+    ) -> bool:
+        """End a connection if it leaves fewer than `spare` files; say whether.
+
+        If unauthenticated connections can free the `files` that it adds, they are evicted instead.
+        """
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # A new file gets the lowest number that is free: all below it were taken when it came. Who
         # has come since, and what a way through has still to open, is known here alone.
         newest = transport.get_extra_info("socket").fileno()
         taken = max(newest, sum(self._open.values()))
         if most == resource.RLIM_INFINITY or taken < most - min(spare, most // 2):
+            return False
+        evict, reason = self.unauthenticated.evict_oldest, "the node is short of open files"
+        if all(evict(reason, keep=ticket) for _ in range(files)):
             return False
         transport.abort()
         self._open.pop(transport, None)  # what it leaves is the next one's
@@ -169,43 +186,71 @@ class Listener:
         if transport in self._open:
             self._parting.add(transport)
 
-    def meet(self, transport: asyncio.Transport, first: bytes, gate: Gate) -> None:
+    def note_refusal(self, transport: asyncio.Transport, reason: str) -> None:
+        """Log and count a connection that was closed before it authenticated."""
+        if self.gate is not None:
+            self.gate.refuse(host_of(transport), reason)
+
+    def figures(self) -> Iterable[tuple[str, str, str, float]]:
+        """Yield the metrics of the limits on connections. Any thread may call this."""
+        waiting, parts = self.unauthenticated, self.partial_messages
+        text = "Connections that have not authenticated, on all ports."
+        yield "gauge", "unauthenticated_connections", text, waiting.connections
+        text = "Bytes buffered for connections that have not authenticated."
+        yield "gauge", "unauthenticated_bytes", text, waiting.buffered_bytes
+        text = "Unauthenticated connections closed because of a limit."
+        yield "counter", "unauthenticated_evictions", text, waiting.evictions
+        text = "Bytes of messages that authenticated clients have not finished sending."
+        yield "gauge", "partial_message_bytes", text, parts.buffered_bytes
+        text = "Connections closed because unfinished messages exceeded clients_bytes."
+        yield "counter", "partial_message_evictions", text, parts.evictions
+
+    def meet(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Speak TLS from here on with one whose first bytes have come."""
+        assert self.gate is not None
         self.leave(transport)
-        if len(self.meeting) >= _MEETING_MAX:
-            next(iter(self.meeting)).abort()
-        secured = Secured(_Knock(self, gate=gate), gate.context(), host=None)
-        self.meeting[secured] = None
+        secured = Secured(_Knock(self, ticket), self.gate.context(), host=None)
         transport.set_protocol(secured)
         secured.connection_made(transport)
         secured.data_received(first)
 
-    def serve(self, transport: asyncio.Transport, first: bytes) -> None:
+    def serve(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Serve a single stream, whose first bytes have come."""
-        stream = _Stream(self, quiet_s=self.quiet_s)
-        transport.set_protocol(stream)
+        stream = self._single[transport] = _Stream(self, quiet_s=self.quiet_s)
         stream.connection_made(transport)
-        stream.data_received(first[len(frames.PREFACE) :])
-        self._spawn(self._run(stream, transport))
+        waiting = _WaitingStream(self, stream, transport, ticket)
+        transport.set_protocol(waiting)
+        waiting.data_received(first[len(frames.PREFACE) :])
+        self._spawn(self._run(stream, transport, ticket, waiting))
 
-    def hand_through(self, transport: asyncio.Transport, first: bytes) -> None:
+    def hand_through(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Have gRPC's own server take over."""
         self._open[transport] = _THROUGH_FILES
-        if self.turn_away(transport, spare=_SPARE_FILES + _OWN_FILES):
+        spare = _SPARE_FILES + _OWN_FILES
+        if self.turn_away(transport, ticket, spare=spare, files=_THROUGH_FILES - 1):
             return
-        transport.pause_reading()
-        self._through.add(transport)
-        self._spawn(self._join(transport, first))
+        way = way_of(transport, ticket)
+        if self.gate is None or self.gate.bearer(way).is_known:
+            ticket.release()
+        relay = self._through[transport] = Relay(self, transport, first, ticket)
+        if self._is_shut:
+            relay.shut()
+        self._spawn(self._join(relay, way))
 
-    async def _run(self, stream: Served, transport: asyncio.Transport) -> None:
+    async def _run(
+        self, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, waiting: _WaitingStream
+    ) -> None:
         status = Status(Code.OK, "")
         try:
             path = await stream.path()
             if self.gate is not None:
-                await self._admit(self.gate, stream, transport, path)
+                await self._admit(self.gate, stream, transport, ticket, path)
             method = self._streams.get(path)
             if method is None:
                 raise StreamEnded(Code.UNIMPLEMENTED, f"no stream is called {path!r}")
+            if not HERE.get().node:  # A link between nodes is never evicted for a client's sake.
+                stream.on_partial = stream.account
+            waiting.let_in()
             await method(stream)
         except StreamEnded as ended:
             status = ended.status
@@ -214,34 +259,41 @@ class Listener:
             self._on_crash(exc)
         finally:
             stream.end(status)
+            waiting.discard()
             self.part(transport)
             if self.gate is not None and not isinstance(transport, Secured):
                 self._loop.call_later(_HEARD_S, transport.close)  # nobody would answer another call
 
-    async def _admit(self, gate: Gate, stream: Served, transport: Any, path: str) -> None:
+    async def _admit(
+        self, gate: Gate, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, path: str
+    ) -> None:
         """Learn who is calling. Raises: StreamEnded."""
         if not isinstance(transport, Secured):
             raise StreamEnded(Code.UNAUTHENTICATED, PLAIN)
-        visitor = await gate.meet(way_of(transport), stream.authorization)
+        if transport.is_closing():
+            raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
+        # A task that outlived its connection would be memory that no ticket accounts for.
+        stream.admission = asyncio.current_task()
+        try:
+            visitor = await gate.meet(way_of(transport, ticket), stream.authorization)
+        finally:
+            stream.admission = None
         gate.admit(visitor, path)
         HERE.set(visitor)  # for the task that serves it, and whatever that begins
 
-    async def _join(self, near: asyncio.Transport, first: bytes) -> None:
-        way_in, way_out = _Way(self), _Way(self)
-        way_in.other, way_out.other = way_out, way_in
-        way_in.connection_made(near)
+    async def _join(self, relay: Relay, way: Way) -> None:
         try:
-            await self._loop.create_connection(lambda: way_out, "127.0.0.1", self._behind)
+            far, _ = await self._loop.create_connection(
+                lambda: relay.server, "127.0.0.1", self._behind
+            )
         except OSError:  # the node is stopping
-            near.abort()
+            relay.evict()
             return
-        if self.gate is not None:
-            way_out.port = way_out.transport.get_extra_info("sockname")[1]
-            self.gate.ways[way_out.port] = way_of(near)
-        near.set_protocol(way_in)
-        way_in.data_received(first)
-        if not way_out.is_full:
-            self.read_on(near)
+        if self.gate is not None and not relay.is_ended:
+            port = far.get_extra_info("sockname")[1]
+            self.gate.ways[port] = way
+            relay.on_end = partial(self.gate.ways.pop, port)  # Another relay may get that port.
+        relay.start()
 
     def _spawn(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -254,66 +306,79 @@ class Listener:
 
 
 class _Knock(asyncio.Protocol):
-    """A connection of which it is not known what it is for. With a gate it is to meet by TLS."""
+    """A connection whose protocol is not known yet.
 
-    def __init__(self, listener: Listener, *, gate: Gate | None = None) -> None:
+    Args:
+        listener: the port that accepted it.
+        ticket: the one that it got when it was accepted, if it is now inside TLS.
+    """
+
+    def __init__(self, listener: Listener, ticket: Ticket | None = None) -> None:
         self._listener = listener
-        self._gate = gate
+        self._is_secured = ticket is not None
+        self._ticket = ticket or listener.unauthenticated.admit(self._evict)
+        self._ticket.close = self._evict
         self._said = b""
-        self._transport: asyncio.Transport
+        self._reason = ""
+        self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._listener.enter(self._transport)
-        self._patience = asyncio.get_running_loop().call_later(
-            _MEETING_S if self._gate else _FIRST_WORDS_S, self._give_up
-        )
-        self._listener.turn_away(self._transport, spare=_SPARE_FILES)
+        if self._reason:
+            self._transport.abort()
+        elif not self._is_secured:
+            self._listener.turn_away(self._transport, self._ticket, spare=_SPARE_FILES)
 
     def data_received(self, data: bytes) -> None:
+        listener, transport = self._listener, self._transport
+        assert transport is not None
         self._said += data
-        if self._gate is None and self._said[0] == HANDSHAKE:
-            self._patience.cancel()
-            self._begin_tls()
+        if not self._ticket.hold(len(self._said)):
+            self._said = b""
             return
         is_single = frames.is_single(self._said)
         if is_single is None:
             return
-        self._patience.cancel()
-        self._listener.meeting.pop(self._transport, None)
-        if self._listener.gate is None or self._gate is not None:
-            take = self._listener.serve if is_single else self._listener.hand_through
-            take(self._transport, self._said)
+        first, self._said = self._said, b""
+        self._ticket.hold(0)
+        if not self._is_secured and first[0] == HANDSHAKE:
+            self._begin_tls(transport, first)
+        elif listener.gate is None or self._is_secured:
+            take = listener.serve if is_single else listener.hand_through
+            take(transport, first, self._ticket)
         else:
-            self._refuse_plain(self._listener.gate)
+            self._refuse_plain(transport, first)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._patience.cancel()
+        assert self._transport is not None
+        self._ticket.release()
         self._listener.leave(self._transport)
-        if self._gate is not None and exc is not None:
-            self._gate.refuse(host_of(self._transport), str(exc))
+        reason = str(exc) if self._is_secured and exc is not None else self._reason
+        if reason:
+            self._listener.note_refusal(self._transport, reason)
 
-    def _give_up(self) -> None:
-        if self._gate is not None:
-            self._gate.refuse(host_of(self._transport), f"nothing was said for {_MEETING_S:g} s")
-        self._transport.abort()
+    def _evict(self, reason: str) -> None:
+        self._reason = reason
+        if self._transport is not None:
+            self._transport.abort()
 
-    def _begin_tls(self) -> None:
+    def _begin_tls(self, transport: asyncio.Transport, first: bytes) -> None:
         if self._listener.gate is not None:
-            self._listener.meet(self._transport, self._said, self._listener.gate)
+            self._listener.meet(transport, first, self._ticket)
             return
         why = "they speak TLS, and this cluster does not: see `kvnode certs`"
-        log.warning("connection_refused from=%s why=%s", host_of(self._transport), why)
-        self._transport.write(NO_TLS)
-        self._transport.close()
+        log.warning("connection_refused from=%s why=%s", host_of(transport), why)
+        transport.write(NO_TLS)
+        transport.close()
 
-    def _refuse_plain(self, gate: Gate) -> None:
+    def _refuse_plain(self, transport: asyncio.Transport, first: bytes) -> None:
         """Say what is missing, if they would understand."""
-        gate.refuse(host_of(self._transport), "they speak no TLS")
-        if self._said.startswith(frames.PREFACE):
-            self._listener.serve(self._transport, self._said)
+        self._listener.note_refusal(transport, "they speak no TLS")
+        if first.startswith(frames.PREFACE):
+            self._listener.serve(transport, first, self._ticket)
         else:
-            self._transport.close()
+            transport.close()
 
 
 class _Stream(Served):
@@ -322,72 +387,93 @@ class _Stream(Served):
     def __init__(self, listener: Listener, *, quiet_s: float) -> None:
         super().__init__(quiet_s=quiet_s)
         self._listener = listener
+        self.admission: asyncio.Task[Any] | None = None
+        """The task that waits for the caller's credentials to be checked."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        self.on_partial = None
         self._listener.leave(self._transport)
+        if self.admission is not None:
+            self.admission.cancel()
+
+    def account(self, size: int, is_new: bool) -> None:
+        """Count the incomplete message towards the limit of all clients."""
+        self._listener.partial_messages.update(self, size, is_new=is_new)
+
+    def evict(self) -> None:
+        """Close the connection, because incomplete messages take too much memory."""
+        self.cancel()
 
 
-class _Way(asyncio.Protocol):
-    """One end of a way through: what comes here is said at the other."""
+class _WaitingStream(asyncio.Protocol):
+    """Stands between a connection and its single stream until the caller is admitted.
 
-    other: _Way
+    The first bytes are parsed, so that the headers arrive and pings are answered. Beyond them one
+    read is held back and the socket is left alone. Afterwards the stream reads the connection
+    directly, so an authenticated caller pays nothing for this.
+    """
 
-    def __init__(self, listener: Listener) -> None:
-        self._listener = listener
-        self.transport: asyncio.Transport
-        self.port = 0
-        """From which it comes to gRPC's server, where that asks who is calling."""
-        self._patience: asyncio.TimerHandle | None = None
-        self.is_full = False
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
-        self._listener.enter(self.transport, files=0)
+    def __init__(
+        self, listener: Listener, stream: _Stream, transport: asyncio.Transport, ticket: Ticket
+    ) -> None:
+        self._listener, self._stream, self._transport = listener, stream, transport
+        self._ticket = ticket
+        self._parsed = 0
+        self._held = b""
+        self._is_over = False
+        ticket.close = self._evict
 
     def data_received(self, data: bytes) -> None:
-        self.other.transport.write(data)
+        if self._is_over:
+            return
+        room = _EARLY_BYTES - self._parsed
+        early = data[:room]
+        self._parsed += len(early)
+        self._held += data[room:]
+        if not self._ticket.hold(_PARSED_COST * self._parsed + len(self._held)):
+            self.discard()
+            return
+        self._stream.data_received(early)
+        if self._transport.is_closing() or not self._held:
+            return
+        if self._stream.has_request:
+            self._transport.pause_reading()
+        else:
+            self._evict("it sent too much before authenticating")
 
     def pause_writing(self) -> None:
-        self.is_full = True
-        self._wait()
-        self.other.transport.pause_reading()
+        self._stream.pause_writing()
 
     def resume_writing(self) -> None:
-        self.is_full = False
-        if not self.transport.is_closing():
-            self._wait_no_more()
-        self._listener.read_on(self.other.transport)
+        self._stream.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._wait_no_more()
-        self._forget()
-        self._listener.leave(self.transport)
-        self.other.finish()
+        self._held = b""
+        self._ticket.release()
+        self._stream.connection_lost(exc)
 
-    def finish(self) -> None:
-        """Hang up once all is said that the other end has left."""
-        self._forget()
-        self.transport.close()
-        if self.transport.get_write_buffer_size():
-            self._listener.part(self.transport)
-            self._wait()
+    def let_in(self) -> None:
+        """Connect the stream to its connection. Raises: StreamEnded, if that was evicted."""
+        self._ticket.release()
+        if not self._ticket.is_released or self._transport.is_closing():
+            raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
+        held = self._held
+        self.discard()
+        self._transport.set_protocol(self._stream)
+        if held:
+            self._stream.data_received(held)
 
-    def _forget(self) -> None:
-        """Somebody else may have the port next."""
-        if self.port and self._listener.gate is not None:
-            self._listener.gate.ways.pop(self.port, None)
+    def discard(self) -> None:
+        """Drop what is held back and all further input, and read on to see the caller hang up."""
+        if self._held and not self._transport.is_closing():
+            self._transport.resume_reading()
+        self._held, self._is_over = b"", True
 
-    def _wait(self) -> None:
-        """Give up who reads nothing for long: gRPC, which would, sees this node alone."""
-        if self._patience is None:
-            loop = asyncio.get_running_loop()
-            self._patience = loop.call_later(self._listener.quiet_s, self.transport.abort)
-
-    def _wait_no_more(self) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-            self._patience = None
+    def _evict(self, reason: str) -> None:
+        if not self._transport.is_closing():
+            self._listener.note_refusal(self._transport, reason)
+        self._transport.abort()
 
 
 def host_of(transport: asyncio.Transport) -> str:
@@ -395,6 +481,6 @@ def host_of(transport: asyncio.Transport) -> str:
     return str((transport.get_extra_info("peername") or ("somewhere",))[0])
 
 
-def way_of(transport: asyncio.Transport) -> Way:
+def way_of(transport: asyncio.Transport, ticket: Ticket) -> Way:
     """Return by what it may be known who is there."""
-    return Way(transport.get_extra_info("peercert"), host_of(transport), transport.close)
+    return Way(transport.get_extra_info("peercert"), host_of(transport), transport.close, ticket)

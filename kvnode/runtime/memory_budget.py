@@ -12,6 +12,8 @@ Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory 
 
 from __future__ import annotations
 
+from typing import Protocol
+
 
 class Budget:
     """Bytes that some holders share; each keeps count of its own."""
@@ -37,3 +39,40 @@ class Budget:
         """Give back what was taken."""
         self._taken -= size
         assert self._taken >= 0, "more was given back than was taken"
+
+
+class Evictable(Protocol):
+    """A connection that can be closed to free its memory."""
+
+    def evict(self) -> None:
+        """Close the connection and drop what it has buffered."""
+
+
+class PartialMessages:
+    """Bounds the bytes of all messages that authenticated clients have begun and not finished.
+
+    Such bytes cannot be refused with an answer, because no request is known yet. Pausing the
+    senders could deadlock, with everybody holding a part. So above the limit a connection is
+    closed: of those that hold at least the average, the one whose message has taken longest.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._held: dict[Evictable, int] = {}
+        """The bytes of each connection, the one with the oldest message first."""
+        self.buffered_bytes = 0
+        self.evictions = 0
+
+    def update(self, connection: Evictable, size: int, *, is_new: bool = False) -> None:
+        """Record that a connection holds `size` bytes; `is_new` if it has completed a message."""
+        self.buffered_bytes += size - self._held.get(connection, 0)
+        if is_new or not size:
+            self._held.pop(connection, None)
+        if size:
+            self._held[connection] = size
+        while self.buffered_bytes > self._size:
+            average = self.buffered_bytes // len(self._held)
+            oldest = next(each for each, held in self._held.items() if held >= average)
+            self.buffered_bytes -= self._held.pop(oldest)
+            self.evictions += 1
+            oldest.evict()

@@ -41,6 +41,7 @@ HEAD: Final = Struct(">IBI")
 """Length and kind in one word, flags, stream."""
 _setting = Struct(">HI")
 _NUMBER_MOST = (1 << 31) - 1
+STREAM_ID_MAX: Final = _NUMBER_MOST
 
 
 class BadBytes(Exception):
@@ -50,6 +51,11 @@ class BadBytes(Exception):
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     """Return a frame."""
     return HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload
+
+
+def goaway(last_stream: int) -> bytes:
+    """Return a GOAWAY frame without an error. Streams above `last_stream` were not processed."""
+    return frame(Kind.GOAWAY, 0, 0, last_stream.to_bytes(4, "big") + bytes(4))
 
 
 def say_settings(said: dict[int, int]) -> bytes:

@@ -37,6 +37,7 @@ from kvproto.frames import (
     BadBytes,
     Kind,
     frame,
+    goaway,
     number,
     say_settings,
     settings,
@@ -99,6 +100,8 @@ class Connection:
         """How the server ended the stream, or either side gave it up."""
         self.pong = 0
         """Number of the last ping that was answered."""
+        self.partial_bytes = 0
+        """Bytes that are kept of an incomplete message or frame."""
         self._pings = 0
         self._is_client = False
         self._owes_headers = False
@@ -212,6 +215,10 @@ class Connection:
         self.unsent.clear()
         self._say_headers(headers, END_STREAM)
 
+    def go_away(self) -> None:
+        """Say as a server that the connection is about to end. The one stream may still finish."""
+        self.out.append(goaway(_STREAM))
+
     def ping(self) -> int:
         """Ask whether the other side is there; return the number by which `pong` will tell."""
         self._pings += 1
@@ -272,7 +279,12 @@ class Connection:
                 return messages
             at = at_next
         self._rest = data[at:]
+        self.partial_bytes = self._messages.kept + (end - at if at < end else 0)
         return messages
+
+    def discard_input(self) -> None:
+        """Free what is kept of an incomplete message. `receive` must not be called again."""
+        self._messages, self._rest, self.partial_bytes = Messages(), b"", 0
 
     def _take_data(
         self, data: bytes, begin: int, end: int, flags: int, messages: list[bytes]

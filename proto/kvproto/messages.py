@@ -32,13 +32,15 @@ def check_message_size(length: int) -> None:
 class Messages:
     """The messages of one stream, as they come. Cost: a copy of each byte; of small pieces, two."""
 
-    __slots__ = ("_head", "_missing", "_parts")
+    __slots__ = ("_head", "_missing", "_parts", "kept")
 
     def __init__(self) -> None:
         self._head = b""
         self._missing = _IN_ITS_HEAD
         """Bytes that the message still lacks."""
         self._parts: list[bytearray | memoryview] = []
+        self.kept = 0
+        """Bytes that have arrived of the incomplete message."""
 
     @property
     def is_between(self) -> bool:
@@ -59,9 +61,11 @@ class Messages:
             self._missing -= len(part)
             self._keep(part)
             if self._missing:
+                self.kept += len(part)
                 return whole
             whole.append(b"".join(self._parts))
             self._parts.clear()
+            self.kept = 0
             self._missing = _IN_ITS_HEAD
 
     def _take_head(self, piece: bytes, at: int) -> int:

@@ -73,6 +73,9 @@ class Secured(asyncio.Transport, asyncio.Protocol):
         self._unsaid: list[bytes] | None = []
         """Written before both have met; None: they have."""
         self._why: Unproven | None = None
+        self._is_lost = False
+        self._is_over = False
+        """Whether TLS has failed or the connection is lost, so that `_tls` is of no use."""
 
     # ---- what is below says --------------------------------------------------------------
 
@@ -84,7 +87,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Take what came."""
-        if self._why is not None:
+        if self._is_over:
             return  # Nothing after a failure can be decrypted, so none of it is kept.
         if self._unsaid is None:
             self._read(data)
@@ -101,7 +104,12 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The connection is gone."""
-        self._above.connection_lost(self._why or exc)
+        why = self._why or exc
+        if not self._is_lost:
+            # The garbage collector does not see OpenSSL's buffers, and would free them too late.
+            del self._tls, self._in, self._out
+        self._is_lost = self._is_over = True
+        self._above.connection_lost(why)
 
     # ---- who is above asks ---------------------------------------------------------------
 
@@ -110,7 +118,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
         if self._unsaid is not None:
             self._unsaid.append(bytes(data))
             return
-        if self._why is not None or self._below.is_closing():
+        if self._is_over or self._below.is_closing():
             return
         left = memoryview(data)
         while left:  # a record at a time
@@ -123,7 +131,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Hang up once all is sent; the other side can tell that from a cut."""
-        if self._unsaid is None and self._why is None and not self._below.is_closing():
+        if self._unsaid is None and not self._is_over and not self._below.is_closing():
             with suppress(ssl.SSLError):  # whose answer is not waited for
                 self._tls.unwrap()
             self._flush()
@@ -164,7 +172,8 @@ class Secured(asyncio.Transport, asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return the other side's certificate as `peercert`; the rest is what is below's."""
         if name == "peercert":
-            return (self._tls.getpeercert() if self._unsaid is None else None) or default
+            has_met = self._unsaid is None and not self._is_lost
+            return (self._tls.getpeercert() if has_met else None) or default
         return self._below.get_extra_info(name, default)
 
     # ---- inside --------------------------------------------------------------------------
@@ -218,7 +227,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def _part(self, error: ssl.SSLError) -> None:
         """Tell the other side why, and hang up."""
-        self._why = Unproven(*_told(error))
+        self._why, self._is_over = Unproven(*_told(error)), True
         self._flush()
         if self._is_server and self._below.can_write_eof():
             self._below.write_eof()  # to close with something unread would take it back

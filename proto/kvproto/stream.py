@@ -63,6 +63,9 @@ class Stream(asyncio.Protocol):
         self._quiet_s = quiet_s
         self._heard_at = self._asked_at = 0.0
         self._watch: asyncio.TimerHandle | None = None
+        self.on_partial: Callable[[int, bool], None] | None = None
+        """Receives the size of the incomplete message when it changes, and whether it is new."""
+        self._partial_bytes = 0
 
     async def read(self) -> bytes | None:
         """Return the next message; None if the other side has said all. Raises: StreamEnded."""
@@ -161,6 +164,8 @@ class Stream(asyncio.Protocol):
             self._flush()
             if self._is_full and self._transport.get_write_buffer_size() > _UNSENT_BYTES_MAX:
                 self._lose(Status(Code.INTERNAL, "the other side does not read its answers"))
+        if connection.partial_bytes != self._partial_bytes:
+            self._report_partial(is_new=bool(messages))
         self._tell()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -227,7 +232,14 @@ class Stream(asyncio.Protocol):
         if self._status is None:
             self._status = status
             self._watch_no_more()
+            self._connection.discard_input()
+            self._report_partial(is_new=False)
             self._tell()
+
+    def _report_partial(self, *, is_new: bool) -> None:
+        self._partial_bytes = self._connection.partial_bytes
+        if self.on_partial is not None:
+            self.on_partial(self._partial_bytes, is_new)
 
     def _watch_no_more(self) -> None:
         if self._watch is not None:
@@ -324,6 +336,17 @@ class Served(Stream):
     def authorization(self) -> str:
         """What the client has said of who it is, once its path is known; empty: nothing."""
         return (self._connection.headers or {}).get("authorization", "")
+
+    @property
+    def has_request(self) -> bool:
+        """Whether the headers of the request have arrived."""
+        return self._connection.headers is not None
+
+    def go_away(self) -> None:
+        """Announce that the server is shutting down."""
+        if not self._transport.is_closing():
+            self._connection.go_away()
+            self._flush()
 
     def end(self, status: Status) -> None:
         """End the stream, and say how; the client hangs up."""

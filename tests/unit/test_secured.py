@@ -211,3 +211,11 @@ def test_a_connection_that_is_lost_is_told_as_it_was(authority):
     lost = OSError("gone")
     near.tls.connection_lost(lost)
     assert near.talker.lost is lost
+
+
+def test_bytes_after_a_bad_record_are_not_kept(authority):
+    far = End(served(authority), None)
+    far.tls.data_received(b"\x16\x03\x01\x00\x04\xff\x00\x00\x00")
+    far.tls.data_received(bytes(100_000))
+    assert far.wire.is_over
+    assert far.tls._in.pending == 0

@@ -60,32 +60,35 @@ class Behind(grpc.aio.ServerInterceptor):
 
 
 def _guarded(handler: Any, admit: Admit) -> Any:
-    """Return a method that begins once its caller is let in."""
-    kind = f"{_word(handler.request_streaming)}_{_word(handler.response_streaming)}"
-    method = getattr(handler, kind)
-    made = getattr(grpc, f"{kind}_rpc_method_handler")
-    return made(
-        _yielding(method, admit) if inspect.isasyncgenfunction(method) else _plain(method, admit),
+    """Return a method that begins once its caller is let in.
+
+    gRPC reads the whole request of a unary method before it calls that method. So every method is
+    registered as taking a stream, which looks the same on the wire, and reads its request itself.
+    """
+    answers = _word(handler.response_streaming)
+    method = getattr(handler, f"{_word(handler.request_streaming)}_{answers}")
+
+    async def begin(requests: Any, context: Any) -> Any:
+        await admit(context)
+        if handler.request_streaming:
+            return requests
+        request = await context.read()
+        if request is grpc.aio.EOF:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
+        return request
+
+    async def plain(requests: Any, context: Any) -> Any:
+        return await method(await begin(requests, context), context)
+
+    async def yielding(requests: Any, context: Any) -> Any:
+        async for answer in method(await begin(requests, context), context):
+            yield answer
+
+    return getattr(grpc, f"stream_{answers}_rpc_method_handler")(
+        yielding if inspect.isasyncgenfunction(method) else plain,
         request_deserializer=handler.request_deserializer,
         response_serializer=handler.response_serializer,
     )
-
-
-def _plain(method: Any, admit: Admit) -> Any:
-    async def call(request: Any, context: Any) -> Any:
-        await admit(context)
-        return await method(request, context)
-
-    return call
-
-
-def _yielding(method: Any, admit: Admit) -> Any:
-    async def call(requests: Any, context: Any) -> Any:
-        await admit(context)
-        async for answer in method(requests, context):
-            yield answer
-
-    return call
 
 
 def _word(is_stream: bool) -> str:

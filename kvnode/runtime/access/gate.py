@@ -61,6 +61,8 @@ PLAIN: Final = (
 UNKNOWN: Final = "this node must know who is calling: by a certificate, or by name and password"
 _TELL_AGAIN_S = 60.0
 _TOLD_MAX = 256
+_LOGGED_CHARS_MAX = 300
+"""A reason may quote the caller, who chooses its length."""
 PASSWORD_CHARS_MAX = 1_024
 
 
@@ -200,7 +202,7 @@ class Gate:
 
     def _tell(self, what: str, who: str, why: str) -> None:
         """Log it; the same again says nothing new for a while."""
-        now = monotonic()
+        now, why = monotonic(), why[:_LOGGED_CHARS_MAX]
         if now - self._told.get((who, why), -_TELL_AGAIN_S) < _TELL_AGAIN_S:
             return
         if len(self._told) >= _TOLD_MAX:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
+from base64 import b64encode
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -63,6 +64,16 @@ class _Check:
     waiters: set[Future[_Outcome]] = field(default_factory=set)
 
 
+def _unmatchable(hasher: PasswordHasher) -> str:
+    """Return a stored hash that is as slow to check as a real one, and matches no password."""
+    salt, digest = (
+        b64encode(secrets.token_bytes(size)).decode().rstrip("=")
+        for size in (hasher.salt_len, hasher.hash_len)
+    )
+    costs = f"m={hasher.memory_cost},t={hasher.time_cost},p={hasher.parallelism}"
+    return f"$argon2id$v=19${costs}${salt}${digest}"
+
+
 class Passwords:
     """Checks the passwords of one node's callers. Any event loop in any thread may use it."""
 
@@ -71,7 +82,7 @@ class Passwords:
         self._find = find
         self._now = now
         self._hasher = PasswordHasher()
-        self._nobody = ""
+        self._nobody = _unmatchable(self._hasher)
         """The hash of a password that nobody has: what a name costs that does not exist."""
         self._secret = secrets.token_bytes(32)
         self._known: OrderedDict[bytes, bool] = OrderedDict()
@@ -142,7 +153,6 @@ class Passwords:
             self._work()
 
     def _verify(self, check: _Check) -> _Outcome:
-        self._nobody = self._nobody or self._hasher.hash(secrets.token_hex(16))
         user = check.user if check.user is not None and check.user.password else None
         try:
             is_right = self._hasher.verify(user.password if user else self._nobody, check.password)

@@ -57,7 +57,9 @@ class Ticket:
         """Called at most once, on the connection's loop. A protocol that takes over replaces it."""
         self._owner = owner
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(DEADLINE_S, self._expire)
+        self.deadline = self._loop.time() + DEADLINE_S
+        """When the connection is closed unless it has authenticated, by the loop's clock."""
+        self._timer = self._loop.call_at(self.deadline, self._expire)
         self.is_released = False
         """Whether the connection has authenticated or ended, so that no limit applies to it."""
         self.on_release: Callable[[], None] | None = None

@@ -311,6 +311,8 @@ class Server:
             quiet_s=QUIET_MS / 1_000,
             on_crash=self._pump.fail,
             gate=self._gate,
+            unauthenticated=self._site.unauthenticated,
+            limits=self._limits,
         )
         try:
             await server.start()
@@ -393,6 +395,7 @@ class Server:
         alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
         yield "counter", "alarms", "Lines of the log that someone should read.", alarms
         yield from self._cluster.figures()
+        yield from self._listener.figures()
         if self._gate is not None:
             yield from self._gate.figures()
 

@@ -20,6 +20,7 @@ import pytest
 
 from kvnode.core.limits import Limits
 from kvnode.runtime import listener as door_module
+from kvnode.runtime.access import unauthenticated
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
 from kvproto import frames, http2
@@ -182,7 +183,7 @@ def test_a_bug_in_a_method_is_told_to_the_node() -> None:
 
 
 def test_who_says_nothing_is_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(door_module, "_FIRST_WORDS_S", 0.05)
+    monkeypatch.setattr(unauthenticated, "DEADLINE_S", 0.05)
 
     async def test() -> None:
         async with House() as house:
@@ -226,6 +227,7 @@ def test_connections_of_grpcs_own_making_leave_files_to_single_streams(
                 latest = [*house.listener._open][-1].get_extra_info("socket")
                 return 2 * latest.fileno(), 2 * latest.fileno()
 
+            monkeypatch.setattr(unauthenticated, "_connections_max", lambda: 8)
             monkeypatch.setattr(door_module, "_OWN_FILES", 1 << 20)
             monkeypatch.setattr(door_module, "_SPARE_FILES", 1)
             monkeypatch.setattr(resource, "getrlimit", limit)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.runtime.memory_budget import Budget
+from kvnode.runtime.memory_budget import Budget, PartialMessages
 
 
 def fill(budget: Budget) -> int:
@@ -32,3 +32,25 @@ def test_what_is_given_back_is_free_again() -> None:
 def test_to_give_back_more_than_was_taken_is_a_bug() -> None:
     with pytest.raises(AssertionError):
         Budget(100).give_back(1)
+
+
+class Holder:
+    is_evicted = False
+
+    def evict(self) -> None:
+        self.is_evicted = True
+
+
+def test_above_the_limit_the_large_holder_with_the_oldest_message_is_evicted() -> None:
+    messages = PartialMessages(100)
+    holders = small, busy, stalled, new = [Holder() for _ in range(4)]
+    for holder, size in ((small, 1), (busy, 40), (stalled, 40)):
+        messages.update(holder, size)
+    messages.update(busy, 40, is_new=True)
+    messages.update(new, 19)
+    assert not messages.evictions
+    messages.update(new, 40)
+    assert [holder.is_evicted for holder in holders] == [False, False, True, False]
+    for holder in holders:
+        messages.update(holder, 0)
+    assert (messages.buffered_bytes, messages.evictions) == (0, 1)

@@ -13,8 +13,7 @@ import pytest
 
 from kvnode.core.limits import Limits
 from kvnode.core.ring.users.rights import ADMINISTRATOR, Right, Role, User
-from kvnode.runtime import listener as door
-from kvnode.runtime.access import needs
+from kvnode.runtime.access import needs, unauthenticated
 from kvnode.runtime.access.behind import Behind
 from kvnode.runtime.access.certificates import Certificates
 from kvnode.runtime.access.gate import Gate
@@ -196,8 +195,8 @@ def test_a_foreign_certificate_is_refused_and_named(authority, tmp_path, caplog)
 
 
 def test_half_open_handshakes_end_and_hold_up_nobody(authority, monkeypatch):
-    monkeypatch.setattr(door, "_MEETING_S", 0.5)
-    monkeypatch.setattr(door, "_MEETING_MAX", 8)
+    monkeypatch.setattr(unauthenticated, "DEADLINE_S", 2.0)
+    monkeypatch.setattr(unauthenticated, "CONNECTIONS_MAX", 8)
 
     async def scenario() -> None:
         async with House(authority).opened() as house:

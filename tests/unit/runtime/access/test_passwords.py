@@ -6,6 +6,8 @@ import asyncio
 from threading import Event
 
 import pytest
+from argon2 import PasswordHasher
+from argon2.exceptions import VerifyMismatchError
 
 from kvnode.core.ring.users.rights import User
 from kvnode.runtime.access import passwords as module
@@ -172,3 +174,11 @@ def test_the_hash_is_argon2s():
     assert kept.startswith("$argon2id$")
     found = Passwords({"ada": User(name="ada", password=kept)}.get)
     assert asyncio.run(found.check("ada", "secret", "h")).name == "ada"
+
+
+@pytest.mark.slow
+def test_an_unknown_name_is_checked_against_a_valid_hash_with_the_usual_costs():
+    stored = Passwords({}.get)._nobody
+    assert not PasswordHasher().check_needs_rehash(stored)
+    with pytest.raises(VerifyMismatchError):
+        PasswordHasher().verify(stored, "secret")

@@ -1,0 +1,270 @@
+"""Relays one connection between the node's port and gRPC's own server on loopback.
+
+Until the caller has authenticated, only as many frames are passed on as fit into an allowance. The
+rest is held back and the socket is not read, so a legitimate first request of any size only waits
+for its password to be checked. Anonymous health checks give their share back when they end.
+
+Invariants: the bytes of both sides arrive unchanged and in order, and the only addition is GOAWAY.
+No call is passed on after a GOAWAY that excludes it, so a client may safely repeat such a call.
+
+Tests: tests/unit/runtime/test_listener.py, tests/unit/runtime/access/test_limits.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Protocol, cast
+
+from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX, Ticket
+from kvnode.runtime.memory_budget import PartialMessages
+from kvnode.runtime.relayed_calls import RelayedCalls
+from kvproto import frames
+
+_ALLOWANCE_BYTES = CONNECTION_BYTES_MAX // 2
+"""The other half is for one read that is held back, and for answers that are not sent yet."""
+_NOTICE_S = 2.0
+"""This long before its deadline, an unauthenticated client is asked to use a new connection."""
+_FLUSH_S = 0.05
+"""The time that a GOAWAY has to leave before an evicted connection is aborted."""
+
+
+class Port(Protocol):
+    """The listener, as a relay needs it."""
+
+    quiet_s: float
+    partial_messages: PartialMessages
+
+    def enter(self, transport: asyncio.Transport, *, files: int = 1) -> None:
+        """Record a new connection."""
+
+    def leave(self, transport: asyncio.Transport) -> None:
+        """Record that a connection has ended."""
+
+    def part(self, transport: asyncio.Transport) -> None:
+        """Record that a connection closes once its output is sent."""
+
+    def note_refusal(self, transport: asyncio.Transport, reason: str) -> None:
+        """Log and count a connection that was closed before it authenticated."""
+
+
+class Relay:
+    """Takes over a client's connection, of which `first` has been read.
+
+    Connect `server` to gRPC's server, and then call `start`.
+    """
+
+    def __init__(self, port: Port, near: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
+        self._port = port
+        self._ticket = ticket
+        self._loop = asyncio.get_running_loop()
+        self._calls = RelayedCalls()
+        self.client = _End(port, self, self._from_client)
+        self.server = _End(port, self, self._from_server)
+        self.on_end: Callable[[], object] | None = None
+        """Called once, before the connection to the server is closed."""
+        self._for_server, self._for_client = first, b""
+        """Bytes that were read and are not passed on yet."""
+        self._goaway = b""
+        """A frame that waits for a gap between the server's frames."""
+        self._is_started = self._is_shut = self.is_ended = False
+        self._is_paused = True
+        self._partial_bytes = self._completed = 0
+        self._notice: asyncio.TimerHandle | None = None
+        near.pause_reading()
+        near.set_protocol(self.client)
+        self.client.connection_made(near)
+        if not ticket.is_released:
+            self._calls.allowance = _ALLOWANCE_BYTES
+            ticket.close, ticket.on_release = self._refuse, self._on_authenticated
+            self._notice = self._loop.call_at(
+                ticket.deadline - _NOTICE_S, self._send_goaway, frames.STREAM_ID_MAX
+            )
+            ticket.hold(len(first))
+
+    def start(self) -> None:
+        """Begin to relay, now that `server` is connected."""
+        self._is_started = True
+        if self.is_ended:
+            self.server.finish()
+        else:
+            self._from_client(b"")
+
+    def shut(self) -> None:
+        """Pass nothing more to the server, and send GOAWAY with the last call that it has seen."""
+        if not self._is_shut and not self.is_ended:
+            self._is_shut = True
+            self._for_server = b""
+            self.regulate()
+            self._send_goaway(self._calls.last_stream)
+
+    def evict(self) -> None:
+        """Close the connection, even if the client reads nothing."""
+        self.shut()
+        self.end()
+        self._loop.call_later(_FLUSH_S, self.client.abort)
+        self.server.abort()
+
+    def end(self) -> None:
+        """Close both connections once their output is sent."""
+        if self.is_ended:
+            return
+        self.is_ended = self._is_shut = True
+        self._for_server = b""
+        if self._notice is not None:
+            self._notice.cancel()
+        self._port.partial_messages.update(self, 0)
+        if self.on_end is not None:
+            self.on_end()
+        self.client.finish()
+        self.server.finish()
+
+    def on_lost(self, end: _End) -> None:
+        """Handle the end of either connection."""
+        self.end()
+        if end is self.client:
+            self._ticket.release()
+
+    def regulate(self) -> None:
+        """Read from the client if and only if its bytes can be passed on."""
+        must_pause = self._is_shut or self.server.is_full or self._calls.is_stalled
+        if must_pause != self._is_paused and self._is_started:
+            self._is_paused = must_pause
+            self.client.set_reading(is_on=not must_pause)
+
+    def _from_client(self, data: bytes) -> None:
+        if self._is_shut:
+            return
+        data, calls = self._for_server + data, self._calls
+        size = calls.from_client(data) if self._is_started else 0
+        self._for_server = data[size:]
+        if calls.allowance is not None and not self._account():
+            return
+        if size:
+            self.server.transport.write(data[:size])
+        if calls.partial_bytes or self._partial_bytes:
+            self._report_partial()
+        if calls.is_stalled and not calls.open:
+            self._refuse("it sent too much before authenticating")  # No call could authenticate it.
+        elif calls.is_stalled or self._is_paused:
+            self.regulate()
+
+    def _from_server(self, data: bytes) -> None:
+        if self.is_ended:
+            return
+        data, calls = self._for_client + data, self._calls
+        if self._goaway:
+            size = calls.from_server(data, until_gap=True)
+            self.client.transport.write(data[:size])
+            data = data[size:]
+            self._send_goaway()
+        size = calls.from_server(data)
+        self._for_client = data[size:]
+        self.client.transport.write(data[:size])
+        if self._partial_bytes:
+            self._report_partial()
+        if calls.allowance is not None:
+            self._from_client(b"")  # Calls that have ended make room for what is held back.
+
+    def _account(self) -> bool:
+        """Report what the connection holds. Return False if it has been evicted."""
+        unsent = self.client.transport.get_write_buffer_size()
+        if self._ticket.hold(self._calls.cost + len(self._for_server) + unsent):
+            return True
+        self.shut()
+        return False
+
+    def _report_partial(self) -> None:
+        calls = self._calls
+        has_advanced, self._completed = calls.completed > self._completed, calls.completed
+        self._partial_bytes = calls.partial_bytes
+        if calls.allowance is None and not self.is_ended:
+            self._port.partial_messages.update(self, calls.partial_bytes, is_new=has_advanced)
+
+    def _on_authenticated(self) -> None:
+        self._calls.allowance = None
+        if self._notice is not None:
+            self._notice.cancel()
+        self._from_client(b"")
+
+    def _refuse(self, reason: str) -> None:
+        if not self.is_ended:
+            self._port.note_refusal(self.client.transport, reason)
+        self.evict()
+
+    def _send_goaway(self, last_stream: int | None = None) -> None:
+        """Send GOAWAY now or at the next gap. Without an argument, send the one that waits."""
+        if last_stream is not None:
+            self._goaway = frames.goaway(last_stream)
+        if self._calls.can_insert and not self.client.transport.is_closing():
+            self.client.transport.write(self._goaway)
+            self._goaway = b""
+
+
+class _End(asyncio.Protocol):
+    """One of the two connections of a relay."""
+
+    def __init__(self, port: Port, relay: Relay, receive: Callable[[bytes], None]) -> None:
+        self._port = port
+        self._relay = relay
+        self.data_received = receive  # type: ignore[assignment, method-assign]
+        self.transport: asyncio.Transport
+        self._is_connected = False
+        self._timeout: asyncio.TimerHandle | None = None
+        self.is_full = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        self._is_connected = True
+        self._port.enter(self.transport, files=0)
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+        self._start_timeout()
+        self._regulate_other()
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        if not self.transport.is_closing():
+            self._cancel_timeout()
+        self._regulate_other()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_connected = False
+        self._cancel_timeout()
+        self._port.leave(self.transport)
+        self._relay.on_lost(self)
+
+    def set_reading(self, *, is_on: bool) -> None:
+        """Resume or pause reading."""
+        if self._is_connected and not self.transport.is_closing():
+            (self.transport.resume_reading if is_on else self.transport.pause_reading)()
+
+    def finish(self) -> None:
+        """Close the connection once its output is sent."""
+        if self._is_connected:
+            self.transport.close()
+            if self.transport.get_write_buffer_size():
+                self._port.part(self.transport)
+                self._start_timeout()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        if self._is_connected:
+            self.transport.abort()
+
+    def _regulate_other(self) -> None:
+        if self is self._relay.server:
+            self._relay.regulate()
+        else:
+            self._relay.server.set_reading(is_on=not self.is_full)
+
+    def _start_timeout(self) -> None:
+        """Give up on a side that reads nothing for long. gRPC would, but it only sees the relay."""
+        if self._timeout is None:
+            self._timeout = asyncio.get_running_loop().call_later(self._port.quiet_s, self.abort)
+
+    def _cancel_timeout(self) -> None:
+        if self._timeout is not None:
+            self._timeout.cancel()
+            self._timeout = None
