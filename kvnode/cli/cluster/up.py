@@ -162,7 +162,35 @@ def _born(arguments: Arguments) -> LocalCluster:
         refuse_taken_ports(arguments.data, settings)
     except ClusterError as error:
         raise CommandError(f"{error}; --base-port PORT takes others") from error
+    if file is not None and settings.certs is not None:
+        _link_certificates(file.parent, settings.certs, arguments.data)
     return LocalCluster.create(arguments.data, settings, text=text)
+
+
+def _link_certificates(home: Path, certs: str, data: Path) -> None:
+    """Make the certificates of a cluster.toml in `home` available to its copy in `data`.
+
+    They are linked and not copied, so that a renewal in either directory reaches the nodes.
+    """
+    from kvnode.cli.access.authority import KEY  # noqa: PLC0415 (cryptography is slow to import)
+
+    if not (home / certs).is_dir():
+        raise CommandError(
+            f"{home / CONFIG_FILE} enables TLS, but {home / certs} does not exist: "
+            "run `kvnode certs` to create the certificates"
+        )
+    for name in (certs, KEY):
+        original, link = (home / name).resolve(), Path(os.path.normpath(data.resolve() / name))
+        if not original.exists() or link.resolve() == original:
+            continue
+        if link.exists() or not link.is_relative_to(data.resolve()):
+            raise CommandError(
+                f"cannot make {home / name} available as {link}: in cluster.toml, set `certs` to "
+                "an absolute path or to a directory next to that file, and use a new --data"
+            )
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)  # An earlier attempt may have left a dangling link.
+        link.symlink_to(os.path.relpath(original, link.parent))
 
 
 def _moved(settings: ClusterConfig, base_port: int) -> ClusterConfig:

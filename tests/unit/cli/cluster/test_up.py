@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -432,3 +433,16 @@ def test_a_stopping_node_gets_the_configured_drain_time(run, up, data, monkeypat
     monkeypatch.setattr(Process, "wait", lambda one, s: waits.append(s) or wait(one, s))
     assert run(*words, "--data", data)[0] == 0
     assert waits[0] > 120
+
+
+def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port, tmp_path):
+    home = tmp_path / "home"
+    home.mkdir()
+    (home / "cluster.toml").write_text(render(default_config(2, base_port)))
+    assert run("certs", "--data", home)[0] == 0
+    cluster = program._born(
+        SimpleNamespace(config=home / "cluster.toml", base_port=None, data=data)
+    )
+    assert (cluster.certs / "n1.crt").samefile(home / "certs" / "n1.crt")
+    assert run("certs", "--data", data, "--user", "ada")[0] == 0
+    assert (home / "certs" / "ada.crt").exists()
