@@ -224,3 +224,20 @@ def test_the_command_does_the_same_and_keeps_the_file(cluster: Callable[..., Nod
     assert nodes.run("keyspace", "drop", "carts")[0] == 2  # nobody was asked
     assert nodes.run("keyspace", "drop", "carts", "--yes") == (0, "dropped keyspace carts\n")
     assert nodes.run("get", "k", "--keyspace", "carts")[0] == 1
+
+
+@pytest.mark.parametrize(
+    "change",
+    [("keyspace", "create", "carts"), ("set", "n1", "--rack", "a", "--yes", "--detach")],
+    ids=["keyspace", "member"],
+)
+def test_a_node_that_was_down_during_the_first_change_starts_and_catches_up(cluster, change):
+    nodes = cluster()
+    with nodes.client() as db:
+        db.put("k", b"v", w=3)
+    nodes.kill("n2")
+    status, output = nodes.run(*change)  # The command also rewrites cluster.toml.
+    assert status == 0, output
+    nodes.start("n2")
+    until(lambda: is_agreed(nodes), what="n2 receiving the new topology")
+    assert nodes.status("n2").epoch > 1

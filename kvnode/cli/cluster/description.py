@@ -23,7 +23,6 @@ from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.topology_codec import decode_topology
 from kvproto import kv_pb2
 
-_HEAD = "# Cluster {} as its nodes agreed on it (epoch {}). They heed [limits] and `data` alone.\n"
 WAITS = ".waits"
 """Ends the name of a file that says of a node that it is to become a member."""
 _LIMITS = re.compile(r"^\s*\[\s*limits\s*\]", re.MULTILINE)
@@ -34,7 +33,7 @@ def show(seeds: tuple[str, ...]) -> int:
     known = ask.topology(seeds)
     if known is None:
         raise CommandError(f"no node answers at {', '.join(seeds)}")
-    print(_head(known) + config.render(config.settings_now(decode_topology(known))), end="")
+    print(config.render(config.settings_now(decode_topology(known))), end="")
     if changed := next((one.overrides() for one in ask.limits(seeds)), None):
         listed = ", ".join(f"{name} = {value}" for name, value in changed.items())
         print(f"kvnode: not shown are that node's own [limits]: {listed}", file=sys.stderr)
@@ -73,21 +72,17 @@ def described(
     now = config.settings_now(decode_topology(known), before)
     members = {node.id for node in now.nodes}
     more = [node for node in before.nodes if node.id in newcomers and node.id not in members]
-    return written(replace(now, nodes=(*now.nodes, *more)), text, head=_head(known))
+    return written(replace(now, nodes=(*now.nodes, *more)), text)
 
 
-def written(settings: ClusterConfig, text: str, *, head: str = "") -> str:
+def written(settings: ClusterConfig, text: str) -> str:
     """Return a cluster.toml with these settings, and the table of limits as `text` has it.
 
     Raises: ConfigError, if nodes would refuse it.
     """
-    others = head + config.render(replace(settings, limits=Limits()))
+    others = config.render(replace(settings, limits=Limits()))
     kept = f"{others}\n{_limits(text)}".rstrip() + "\n"
-    return kept if config.parse(kept) == settings else head + config.render(settings)
-
-
-def _head(known: kv_pb2.Topology) -> str:
-    return _HEAD.format(known.name, known.epoch)
+    return kept if config.parse(kept) == settings else config.render(settings)
 
 
 def _limits(text: str) -> str:

@@ -172,6 +172,7 @@ def _begin_life(
         place=place_of(folder.path),
         is_restored=is_restored,
         meant=birth.nodes,
+        config_epoch=config.epoch,
         job_failures=inherited_failures(),
     )
     planned = replace(topology_at_birth(config, birth.cluster_id), epoch=PLANNED_EPOCH)

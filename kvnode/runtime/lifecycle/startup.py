@@ -66,6 +66,8 @@ class Start:
     """Its operator vouches that the life known at another place is over."""
     meant: tuple[str, ...] = ()
     """For whom the cluster's key was made, as kvnode.core.ring.founding says."""
+    config_epoch: int = 0
+    """The epoch that cluster.toml describes if a command generated it, and otherwise 0."""
     job_failures: JobFailures = field(default_factory=dict)
     """The background jobs that failed before this process restarted itself."""
 
@@ -102,7 +104,7 @@ def begin_life(
         StorageDamaged: something that must be known cannot be read.
         ServeError: `born` is not what this store's cluster was born as, or the node has left it.
     """
-    topology = _known_topology(engine, born)
+    topology = _known_topology(engine, born, start.config_epoch)
     node, are_trees_whole = _known_node(engine, topology, start)
     identity = Identity(
         node,
@@ -225,7 +227,7 @@ def _known_conflicts(engine: Engine, bytes_max: int) -> ConflictLog:
     return log
 
 
-def _known_topology(engine: Engine, filed: Topology) -> Topology:
+def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> Topology:
     """Return the newest topology that this node has followed; until there is one it is the file's.
     The file may say anew where members are and what else holds in a keyspace."""
     found = engine.multi_get(Family.META, [TOPOLOGY])[0]
@@ -233,6 +235,9 @@ def _known_topology(engine: Engine, filed: Topology) -> Topology:
         raise StorageDamaged(f"the topology cannot be read: {found.reason}")
     known = None if found is None else decode_topology(kv_pb2.Topology.FromString(found))
     if known is not None and known.epoch != FIRST_EPOCH:
+        return known
+    if known is not None and config_epoch > FIRST_EPOCH:
+        # The cluster was changed while this node was down. Its peers will send the new topology.
         return known
     # Else nobody ever went by it, and a first file may have been wrong.
     is_heeded = known_peers(engine) or any(_has(engine, family) for family in _KEPT)

@@ -47,6 +47,12 @@ __all__ = [
     "topology_at_birth",
 ]
 
+_HEADING = (
+    "# Cluster {} as its nodes agreed on it (epoch {}). Nodes read only [limits] and `data` here.\n"
+)
+_HEADING_EPOCH = re.compile(r"^# Cluster .* agreed on it \(epoch (\d{1,20})\)", re.MULTILINE)
+"""Also matches the heading that release 0.2.0 wrote."""
+
 DEFAULT_KEYSPACE: Final = "default"
 DEFAULT_PORT: Final = 7_001
 DEFAULT_NODES: Final = 5
@@ -79,6 +85,12 @@ class ClusterConfig:
     """The folder of certificates, from the cluster's on. None: all is said in clear."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
     """What is allowed but perhaps not meant, one line each."""
+    epoch: int = field(default=0, compare=False)
+    """For a file that a command generated from a running cluster, the epoch that it describes.
+
+    It is 0 for a file that a person wrote. The epoch is stored in the comment that heads a
+    generated file, because nodes of earlier releases reject unknown keys.
+    """
 
 
 def load(path: Path) -> ClusterConfig:
@@ -168,6 +180,7 @@ def settings_now(topology: Topology, before: ClusterConfig | None = None) -> Clu
         keyspaces=tuple(_fitting(keyspace, owning) for keyspace in topology.keyspaces),
         limits=before.limits if before else Limits(),
         certs=before.certs if before else None,
+        epoch=topology.epoch,
     )
 
 
@@ -193,6 +206,7 @@ def _checked(source: Source) -> ClusterConfig:
     keyspaces = _keyspaces(source, owning)
     limits = _limits(source)
     _refuse_large_values(source, limits, max(keyspace.n for keyspace in keyspaces))
+    heading = _HEADING_EPOCH.search(source.text)
     return ClusterConfig(
         name=cluster["name"],
         partitions=cluster["partitions"],
@@ -201,6 +215,7 @@ def _checked(source: Source) -> ClusterConfig:
         limits=limits,
         certs=cluster["certs"],
         warnings=tuple(_warnings(keyspaces)),
+        epoch=int(heading[1]) if heading else 0,
     )
 
 
@@ -339,7 +354,8 @@ def render(config: ClusterConfig) -> str:
     ]
     usual, limits = dataclasses.asdict(Limits()), dataclasses.asdict(config.limits)
     changed = {key: value for key, value in limits.items() if value != usual[key]}
-    return "\n".join([*blocks, _block("[limits]", changed)] if changed else blocks)
+    heading = _HEADING.format(config.name, config.epoch) if config.epoch else ""
+    return heading + "\n".join([*blocks, _block("[limits]", changed)] if changed else blocks)
 
 
 def _keyspace_values(keyspace: Keyspace) -> dict[str, object]:

@@ -210,6 +210,7 @@ class Source:
     file: str
     data: dict[str, Any]
     lines: Mapping[tuple[TablePath, str], int]
+    text: str
 
     @classmethod
     def read(cls, path: Path) -> Source:
@@ -227,7 +228,7 @@ class Source:
             raise ConfigError(f"{file}: cannot be read: a number is too long") from error
         except RecursionError:
             raise ConfigError(f"{file}: cannot be read: too deeply nested") from None
-        return cls(file, data, _scan(content))
+        return cls(file, data, _scan(content), content)
 
     def line(self, path: TablePath, key: str = "") -> int | None:
         """Return the line of a key, or else of its table, from 1; None where it was not found."""
