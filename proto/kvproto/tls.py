@@ -27,6 +27,8 @@ from typing import Final, Generic, NoReturn, Self, TypeVar
 
 T = TypeVar("T")
 
+AUTHORITY_KEY: Final = "ca.key"
+"""The key that signs certificates. It lies next to cluster.toml, not with the certificates."""
 AUTHORITY: Final = "ca.crt"
 ADMIN: Final = "admin"
 """A user who is there from the start."""

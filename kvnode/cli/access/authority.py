@@ -34,9 +34,9 @@ from kvnode.runtime.access.certificate_checks import (
     read_certificates,
 )
 from kvnode.storage.durable import make_folder, remove_file, write_file
-from kvproto.tls import AUTHORITY, NODE_URI, USER_URI, node_name, read_file
+from kvproto.tls import AUTHORITY, AUTHORITY_KEY, NODE_URI, USER_URI, node_name, read_file
 
-KEY, NEXT_KEY = "ca.key", "ca.next.key"
+KEY, NEXT_KEY = AUTHORITY_KEY, "ca.next.key"
 OWN_DAYS = 3_650
 """The lifetime of the authority's own certificate."""
 _BACKDATING = timedelta(hours=1)

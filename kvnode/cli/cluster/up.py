@@ -30,6 +30,7 @@ from kvnode.cli.cluster.place import ClusterError, refuse_taken_ports
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
+from kvproto.tls import AUTHORITY_KEY
 
 _WATCH_S = 0.1
 
@@ -172,14 +173,12 @@ def _link_certificates(home: Path, certs: str, data: Path) -> None:
 
     They are linked and not copied, so that a renewal in either directory reaches the nodes.
     """
-    from kvnode.cli.access.authority import KEY  # noqa: PLC0415 (cryptography is slow to import)
-
     if not (home / certs).is_dir():
         raise CommandError(
             f"{home / CONFIG_FILE} enables TLS, but {home / certs} does not exist: "
             "run `kvnode certs` to create the certificates"
         )
-    for name in (certs, KEY):
+    for name in (certs, AUTHORITY_KEY):
         original, link = (home / name).resolve(), Path(os.path.normpath(data.resolve() / name))
         if not original.exists() or link.resolve() == original:
             continue
