@@ -32,9 +32,10 @@ def read_address(text: str, port_max: int = PORT_MAX) -> str:
         raise ValueError(_unbracketed(host, address))
     elif not colon or not host.isprintable() or not host or set(host) & _NEVER:
         raise ValueError("write it as host:port")
-    if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= port_max):
+    port = port.lstrip("0")  # so that six digits are always too many, whatever follows them
+    if not (port.isascii() and port.isdigit() and int(port[:6]) <= port_max):
         raise ValueError(f"the port must be a whole number from 1 to {port_max}")
-    return f"{host}:{int(port)}"
+    return f"{host}:{port}"
 
 
 def _unbracketed(host: str, address: str) -> str:

@@ -12,6 +12,7 @@ from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, core_end
 from kvnode.core.versions.record import DamagedRecord, encode, verify
 from kvnode.runtime.clients.validation import decode_failure
 from kvproto import kv_pb2
+from kvproto.address import read_address
 from kvproto.frames import END_STREAM, PREFACE, BadBytes, Kind, frame
 from kvproto.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
@@ -45,6 +46,12 @@ def test_a_server_refuses_data_after_the_end_of_the_stream():
 def test_a_peer_may_report_a_delay_that_overflows_in_microseconds():
     failure = kv_pb2.Failure(replies=[kv_pb2.Reply(node="n1", answer="absent", after_ms=1e308)])
     assert decode_failure(failure, validator()).replies[0].after_us == 0
+
+
+def test_leading_zeros_do_not_hide_a_port_that_is_too_large():
+    assert read_address("node:0007001") == "node:7001"
+    with pytest.raises(ValueError, match="the port must be"):
+        read_address("node:0700100")
 
 
 def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
