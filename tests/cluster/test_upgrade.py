@@ -318,6 +318,8 @@ with kvclient.Client(sys.argv[1], tls=sys.argv[2], user="admin", timeout=20) as 
     for name in nodes.ids:
         nodes.stop(name)
         start_upgraded(nodes, name)
+        if name == nodes.ids[1]:  # Nodes of both versions load what today's command renews.
+            run(TODAY.kvnode("certs", "--renew", "--data", directory))
         address = nodes.node(name).address
         with connect(address, user="shop", password="secret") as shop:
             shop.put("cart:1", name.encode(), w=3)

@@ -19,7 +19,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import NodeConfig
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.durable import write_file
-from kvproto.tls import AUTHORITY, TLS
+from kvproto.tls import AUTHORITY, TLS, node_files
 
 _CERTS = "certs"
 
@@ -31,7 +31,7 @@ def prepare(arguments: Arguments) -> Path:
     if before is not None and any(node.id == arguments.node for node in before.nodes):
         return file
     certs = before.certs if before is not None else _certs_beside(file)
-    tls = None if certs is None else TLS.of(file.parent / certs, arguments.node)
+    tls = None if certs is None else TLS(*node_files(file.parent / certs, arguments.node))
     known = ask.topology(arguments.join, tls=tls)
     if known is None:
         raise CommandError(f"no node answers at {', '.join(arguments.join)}: --join names members")

@@ -12,6 +12,7 @@ from kvnode.cli.cluster.joining import prepare
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology
+from tests.support.certificates import Authority
 from tests.support.nodes import free_base
 from tests.unit.cli.fakes import FakeNode
 
@@ -53,3 +54,14 @@ def test_what_is_missing_is_told(seed: str, tmp_path: Path) -> None:
         made(tmp_path / "cluster.toml", "--join", seed)
     with pytest.raises(CommandError, match="no node answers at"):
         made(tmp_path / "cluster.toml", "--join", f"127.0.0.1:{free_base(1)}", "--address", "h:7")
+
+
+def test_a_node_joins_with_the_files_of_a_kubernetes_secret(tmp_path: Path) -> None:
+    files = Authority(tmp_path / "certs").node("n4")
+    _, key = (file.rename(file.with_stem("tls")) for file in files)
+    words = ("--join", f"127.0.0.1:{free_base(1)}", "--address", "h:7")
+    with pytest.raises(CommandError, match="no node answers at"):  # The files were accepted.
+        made(tmp_path / "cluster.toml", *words)
+    key.unlink()
+    with pytest.raises(CommandError, match=r"tls\.key cannot be read"):
+        made(tmp_path / "cluster.toml", *words)
