@@ -12,6 +12,7 @@ import os
 import re
 import signal
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -90,12 +91,11 @@ def test_a_value_without_expiry_is_restored_without_one(db, name, run, tmp_path)
 def test_keep_leaves_the_backups_of_another_cluster(db, name, run, tmp_path):
     db.keyspace(name).put("k", b"v")
     run("backup", tmp_path, "--keyspace", name)
-    (own,) = (tmp_path / "snapshots").glob("*.json")
-    other = own.with_name("2001-01-01T00-00-00Z.json")
-    text = own.read_text().replace(db.topology.cluster_id.hex(), "ab" * 16)
-    other.write_text(text.replace(own.stem, other.stem))
+    folder, other = BackupFolder(tmp_path), "2001-01-01T00-00-00Z"
+    (own,) = folder.names()
+    folder.save(replace(folder.load(own), name=other, cluster_id="ab" * 16))
     run("backup", tmp_path, "--keyspace", name, "--keep", 1)
-    assert (own.exists(), other.exists()) == (False, True)
+    assert (own in folder.names(), other in folder.names()) == (False, True)
 
 
 def test_a_backup_does_not_reuse_an_emptied_file(db, name, run, tmp_path):

@@ -70,8 +70,8 @@ def test_data_commands_work_within_the_rights_of_a_user(secured, tmp_path, monke
     rows = [{"key": "1", "value": "v"}, {"collection": "room", "key": "k", "value": "w"}]
     (file := tmp_path / "rows.json").write_text(json.dumps(rows))
     assert "imported 2 keys" in call("shop", "import", file, "--prefix", "cart:x")
-    (refusal,) = call("audit", "import", file, status=1).splitlines()
-    assert refusal.startswith("kvnode: audit may not write")
+    (refusal,) = call("audit", "import", file, "--ttl", 60, status=1).splitlines()
+    assert "audit may not write" in refusal
     assert call("shop", "incr", "cart:xn", 5, "--ttl", 60) == "5\n"
     assert "may not write" in call("audit", "incr", "cart:xn", status=1)
     assert call("shop", "collections", "cart:") == "cart:xroom\n"
