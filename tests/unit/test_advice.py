@@ -47,6 +47,7 @@ SAFE = {
     "delete them all, and say how many": "what the flag means",
     "an empty one matches nothing": "it describes a range's end key, and advises no step",
     "remove the text above it": "it is about a file to import, not about stored data",
+    "Nodes remove them a minute or two": "it describes reaping, and advises only to wait",
     # processes, not data
     "kill {} --signal TERM": "a stop in order, of one node, which is to be looked into",
     "kill {}": "proposed only where reads outlive one death, and the disk stays",
