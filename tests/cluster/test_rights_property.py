@@ -14,6 +14,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
@@ -123,12 +124,14 @@ class World:
         conflicts = [self.conflict(item) for item in self.items if not item.is_part]
         self.call(CLUSTER + "RestoreConflicts", pb.RestoreConflictsRequest(conflicts=conflicts))
 
-    def _add_items(self, keyspace: str, prefix: bytes) -> None:
-        def marker() -> bytes:
-            made = b"<<%05d>>" % len(self.owners)
-            self.owners[made] = keyspace, prefix
-            return made
+    def marker(self, keyspace: str, prefix: bytes) -> bytes:
+        """Return a new marker that belongs to the keys with this prefix."""
+        made = b"<<%05d>>" % len(self.owners)
+        self.owners[made] = keyspace, prefix
+        return made
 
+    def _add_items(self, keyspace: str, prefix: bytes) -> None:
+        marker = partial(self.marker, keyspace, prefix)
         plain, counter, room, large = (prefix + marker() for _ in range(4))
         _, records = large_value(large, [marker(), marker()])
         self.items += [
@@ -442,6 +445,14 @@ def try_everything(world: World, model: Model, caller: Caller, requests: Request
             reply = check_call(world, model, caller, path, makers[short_name(path)]())
             if path == KV + "Pipeline":
                 check_frames(reply, requests.expected)
+    for role, keyspace, prefix in model.rights:
+        if role == "read" and prefix:
+            # A page that runs out of time ends at an arbitrary key, on a fast or a slow machine.
+            for timeout_ms in (2, 4, 8, 16, 32, 64):
+                request = pb.ListRequest(
+                    keyspace=keyspace, prefix=prefix, limit=1, timeout_ms=timeout_ms
+                )
+                check_call(world, model, caller, KV + "Lists", Call(request, True))
     for path in HTTP_ROUTES:
         status, body = caller.page(path)
         assert not world.leaks(model, body), (path, model.rights)
@@ -468,7 +479,10 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
         wait_for_all_nodes()
         with Caller(secured, "root") as root:
             world, changes = World(root), 0
-            for _ in range(scaled(8, soak=100)):
+            for keyspace in KEYSPACES:  # These surround the other keys, so that pages end at them.
+                filler = [b"z:" + world.marker(keyspace, b"z:") for _ in range(500)]
+                db.keyspace(keyspace).put_many(dict.fromkeys(filler, b""))
+            for _ in range(scaled(6, soak=100)):
                 model = Model(random_rights(rng))
                 rights = [
                     Right(role, space or None, prefix) for role, space, prefix in model.rights
@@ -481,8 +495,10 @@ def test_random_users_see_and_change_nothing_beyond_their_rights(secured):
                     try_everything(world, model, caller, Requests(world, model, rng, "user"))
 
                 after = world.records()
-                assert after.keys() == records.keys()
-                changed = [item for item in world.items if after[item[:3]] != records[item[:3]]]
+                changed = [
+                    item for item in world.items if after.pop(item[:3]) != records.pop(item[:3])
+                ]
+                assert after == records
                 assert [item for item in changed if not model.writes(item)] == [], model.rights
                 assert world.settings(model) == settings, model.rights
                 world.store(changed)
