@@ -48,7 +48,7 @@ class Upkeep:
         return port.thread.call(_hints(port.cluster, timeout_s))
 
     def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
-        """Return what keeps the cluster from rest right now. Administrators have nodes hurry."""
+        """Return why replicas have not converged yet, and ask the nodes to repair them now."""
         port = self._port
         timeout_s = port.opened(request.timeout_seconds(timeout, ANSWER_S))
         return port.thread.call(_report(port.cluster, timeout_s))
@@ -61,7 +61,7 @@ class Upkeep:
         While clients write, there may be no such moment. `watch` is told what is outstanding, time
         and again, by the client's own thread; it must not call the client.
 
-        Raises: Timeout, saying what was outstanding; PermissionDenied, except for administrators.
+        Raises: Timeout, saying what was outstanding; PermissionDenied, if the user has no right.
         """
         port = self._port
         timeout_s = port.opened(request.timeout_seconds(timeout, CONVERGE_TIMEOUT_S))
@@ -79,7 +79,7 @@ class AsyncUpkeep:
         return await _hints(*await self._port.connected(timeout_s))
 
     async def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
-        """Return what keeps the cluster from rest right now. Administrators have nodes hurry."""
+        """Return why replicas have not converged yet, and ask the nodes to repair them now."""
         timeout_s = request.timeout_seconds(timeout, ANSWER_S)
         cluster, left_s = await self._port.connected(timeout_s)
         return await _report(cluster, left_s)
@@ -92,7 +92,7 @@ class AsyncUpkeep:
         While clients write, there may be no such moment. `watch` is told what is outstanding, time
         and again.
 
-        Raises: Timeout, saying what was outstanding; PermissionDenied, except for administrators.
+        Raises: Timeout, saying what was outstanding; PermissionDenied, if the user has no right.
         """
         timeout_s = request.timeout_seconds(timeout, CONVERGE_TIMEOUT_S)
         cluster, left_s = await self._port.connected(timeout_s)

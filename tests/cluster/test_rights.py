@@ -250,10 +250,10 @@ def test_plans_and_kicks_need_a_right(secured):
     calls = [
         (CLUSTER + "GetConvergence", pb.GetConvergenceRequest()),
         (CLUSTER + "PlanTopology", change_request()),
-        (CLUSTER + "PlanTopology", change_request(alter)),
         (CLUSTER + "GetConvergence", pb.GetConvergenceRequest(kick=True)),
+        (CLUSTER + "PlanTopology", change_request(alter)),
     ]
-    for user, allowed in {"idle": 1, "ann": 2, "keeper": 4}.items():
+    for user, allowed in {"idle": 1, "ann": 3, "keeper": 4}.items():
         with Caller(secured, user) as caller:
             codes = [caller.call(*call).code for call in calls]
         assert codes == ["OK"] * allowed + [DENIED] * (len(calls) - allowed), user

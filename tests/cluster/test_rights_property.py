@@ -361,8 +361,7 @@ class Requests:
 
     def _convergence(self) -> Call:
         kick = self._rng.random() < 0.5
-        is_admin = any(role == "admin" for role, _, _ in self._model.rights)
-        return Call(pb.GetConvergenceRequest(kick=kick), is_admin or not kick)
+        return Call(pb.GetConvergenceRequest(kick=kick), bool(self._model.rights) or not kick)
 
     def _change(self) -> Call:
         rng, keyspace = self._rng, self._rng.choice(KEYSPACES)

@@ -92,7 +92,7 @@ class RepairCalls:
         request = await parsed(kv_pb2.GetConvergenceRequest, data, context)
         if request.kick:
             try:
-                require_somewhere((Role.ADMIN,), "start hint delivery and anti-entropy")
+                require_somewhere((Role.READ, Role.WRITE), "start hint delivery and anti-entropy")
             except Refused as refused:
                 await context.abort(STATUSES[refused.code], str(refused))
             self._node.handoff.hurry()
