@@ -44,6 +44,7 @@ class Way:
         host: the caller's address.
         hang_up: closes the connection.
         ticket: its account as an unauthenticated connection, released when it authenticates.
+        holder: the owner of the certificate, once a call has needed it.
         logins: by user name, the password that was accepted on it and the stored hash it matched.
     """
 
@@ -51,6 +52,7 @@ class Way:
     host: str
     hang_up: Callable[[], None]
     ticket: Ticket | None = None
+    holder: Visitor | None = None
     logins: dict[str, tuple[bytes, str]] = field(default_factory=dict, repr=False)
 
 
@@ -120,6 +122,8 @@ class Gate:
 
         Who is not known may have been made a moment ago, elsewhere: that is waited for.
         """
+        if not authorization and way.holder is not None and way.holder.is_known:
+            return way.holder
         try:
             visitor = await self.identify(way, authorization)
             if visitor.is_known or not visitor.name:
@@ -135,7 +139,7 @@ class Gate:
         if authorization:
             visitor = self._visitor(await self._log_in(way, *credentials(authorization)), way)
         else:
-            visitor = self.bearer(way)
+            visitor = way.holder = self.bearer(way)
         if way.ticket is not None and visitor.is_known:
             way.ticket.release()
             way.ticket = None
