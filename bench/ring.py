@@ -14,7 +14,7 @@ from typing import Any
 
 from kvclient.operation import Lane, LaneState, Operation
 from kvclient.routing import KeyspaceSettings, Member, Router, Topology
-from kvnode.core.ring.dealing.ownership import Owners, assign
+from kvnode.core.ring.assignment.ownership import Owners, assign
 
 REPLICAS = 3
 RACKS = 10

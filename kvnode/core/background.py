@@ -35,7 +35,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica.copied import take_copy
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.row_epochs import RowEpochs
+from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Background:
         self.cleanup = Cleanup(replica)
         self.schedule.former.give_up = self._give_up
         self.schedule.exchanges.copies.store = partial(take_copy, replica)
-        self._rows = RowEpochs(replica.topology)
+        self._rows = OwnershipEpochs(replica.topology)
         self.schedule.changed_after = self._rows.changed_after
         self.rebuilding = Rebuilding(replica)
 

@@ -28,7 +28,7 @@ from kvnode.core.codes import Status as Status
 from kvnode.core.codes import WriteKind as WriteKind
 from kvnode.core.keys import StorageKey
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.spans.messages import AskSlice, ClientLists, ListResult, TellSlice
 from kvnode.core.versions.counter import Heard
@@ -160,7 +160,7 @@ PeerMessage = (
     | AskSlice
     | TellSlice
     | Ballot
-    | Standing
+    | MemberStatus
 )
 """Between nodes. A ClientPut is one that is forwarded; PutResult and Failure answer it. Requests
 with id 0, and no others, are never answered."""
@@ -290,7 +290,7 @@ class PeerStanding:
     """A member tells how it stands, for those who have copies move."""
 
     sender: NodeNumber
-    standing: Standing
+    standing: MemberStatus
 
 
 @dataclass(slots=True)

@@ -36,7 +36,7 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
 )
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.spans.messages import AskSlice, TellSlice
 
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut)
@@ -95,5 +95,5 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
         events.append(PeerTells(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))
-    events += [PeerStanding(sender, standing) for standing in boxes.get(Standing, ())]
+    events += [PeerStanding(sender, standing) for standing in boxes.get(MemberStatus, ())]
     return events

@@ -14,22 +14,22 @@ from typing import Any, TypeVar
 
 from kvnode.core.ring.topology import (
     FIRST_EPOCH,
-    Dropped,
+    AppliedChange,
+    DroppedKeyspace,
     Durability,
-    Goal,
     Keyspace,
-    Made,
     Member,
     MemberState,
     NodeId,
-    Numbers,
+    OwnerTerm,
+    ReplicationSettings,
     Resolve,
-    Stage,
-    Term,
+    TargetReplicas,
     Topology,
     Transfer,
+    TransferStage,
 )
-from kvnode.core.ring.users.rights import Right, Role, User
+from kvnode.core.users.rights import Right, Role, User
 from kvproto import kv_pb2
 
 _Message = TypeVar("_Message", bound=Any)
@@ -133,14 +133,14 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
         next_number=message.next_number,
         keyspaces=tuple(_decode_keyspace(keyspace) for keyspace in message.keyspaces),
         owner_numbers=tuple(walk[at : at + width] for at in range(0, len(walk), width)),
-        dropped=tuple(Dropped(one.stored, one.n, one.epoch) for one in message.dropped),
-        made=tuple(Made(one.id, one.epoch) for one in message.made),
+        dropped=tuple(DroppedKeyspace(one.stored, one.n, one.epoch) for one in message.dropped),
+        made=tuple(AppliedChange(one.id, one.epoch) for one in message.made),
         transfers=tuple(
-            Transfer(one.partition, tuple(one.owner), Stage(one.stage), one.since)
+            Transfer(one.partition, tuple(one.owner), TransferStage(one.stage), one.since)
             for one in message.transfers
         ),
-        goals=tuple(Goal(one.partition, tuple(one.owner)) for one in message.goals),
-        terms=tuple(Term(one.partition, one.owner, one.epoch) for one in message.terms),
+        goals=tuple(TargetReplicas(one.partition, tuple(one.owner)) for one in message.goals),
+        terms=tuple(OwnerTerm(one.partition, one.owner, one.epoch) for one in message.terms),
         is_paused=message.paused,
         users=tuple(decode_user(user) for user in message.users),
         message=message.SerializeToString(),
@@ -197,8 +197,8 @@ def _decode_keyspace(message: kv_pb2.Keyspace) -> Keyspace:
         ttl_s=message.ttl_ms // 1_000 or None,
         durability=Durability(message.durability),
         life=message.life,
-        other=Numbers(other.n, other.r, other.w) if message.HasField("other") else None,
-        stage=Stage(message.stage) if message.stage else None,
+        other=ReplicationSettings(other.n, other.r, other.w) if message.HasField("other") else None,
+        stage=TransferStage(message.stage) if message.stage else None,
         since=message.since,
     )
 

@@ -4,7 +4,7 @@ Laws: a token depends on the keyspace's name and the key's partition part alone;
 token_vectors.json never change (a cluster's data lies where they say).
 Tests: tests/unit/test_token.py.
 Source: MurmurHash3_x64_128 (Appleby), by mmh3; Dynamo (SOSP 2007), section 6.2, strategy 3.
-Left out: who owns a partition (kvnode.core.ring.dealing.ownership).
+Left out: who owns a partition (kvnode.core.ring.assignment.ownership).
 
 The hash is taken, with seed `SEED`, over
 

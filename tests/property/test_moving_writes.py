@@ -41,7 +41,7 @@ from kvnode.core.quorum.write import WriteOp
 from kvnode.core.quorum.writes import Writes
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Keyspace, Stage, Term, Topology, Transfer
+from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, put, topology
@@ -64,14 +64,14 @@ def following(now: Topology, chance: Random) -> Topology:
     if transfer is None:
         fresh = chance.sample([n for n in NODES if n not in row], chance.choice((1, 1, 2, 3)))
         new = tuple(chance.sample([*chance.sample(row, 3 - len(fresh)), *fresh], 3))
-        moves = [Transfer(0, new, Stage.FILLING, epoch)]
-    elif transfer.stage is Stage.HANDING_OVER or chance.random() < 0.3:
+        moves = [Transfer(0, new, TransferStage.FILLING, epoch)]
+    elif transfer.stage is TransferStage.HANDING_OVER or chance.random() < 0.3:
         moves = []
     else:
-        row, moves = transfer.row, [Transfer(0, row, Stage.HANDING_OVER, epoch)]
+        row, moves = transfer.row, [Transfer(0, row, TransferStage.HANDING_OVER, epoch)]
     held = [n for n in NODES if n in row or any(n in each.row for each in moves)]
     was = now.holders(0, 3)
-    terms = [Term(0, n, now.term(0, n) if n in was else epoch) for n in held]
+    terms = [OwnerTerm(0, n, now.term(0, n) if n in was else epoch) for n in held]
     terms = [each for each in terms if each.epoch > 1]
     return replace(
         now, epoch=epoch, owner_numbers=(row,), transfers=tuple(moves), terms=tuple(terms)

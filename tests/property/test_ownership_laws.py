@@ -25,7 +25,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvnode.core.ring.dealing.ownership import Owners, assign, shares
+from kvnode.core.ring.assignment.ownership import Owners, assign, shares
 
 EXAMPLES = settings(max_examples=settings().max_examples * 3 // 5)
 """Fewer than the profile says: an example assigns up to 512 partitions to 200 nodes, twice."""

@@ -18,23 +18,23 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.ring.assignment.ownership import assign
 from kvnode.core.ring.changes import (
     AddNode,
     Change,
     CreateKeyspace,
     DropKeyspace,
-    Impossible,
+    InvalidChange,
     RemoveNode,
     ReplaceNode,
     SetNode,
-    Steering,
     SteerTransfers,
+    TransferAction,
     changed,
 )
-from kvnode.core.ring.dealing.ownership import assign
-from kvnode.core.ring.standings import Standing, View, to_prove
-from kvnode.core.ring.topology import Keyspace, Member, NodeId, Stage, Topology
-from kvnode.core.ring.transfers import due, is_moving
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
+from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology, TransferStage
 from tests.support.scale import scaled
 from tests.support.seeds import derive, run_seed
 
@@ -58,9 +58,9 @@ class Node:
         self.terms = {each: topology.term(each, number) for each in held}
         self.proven = {p: term for p, term in self.proven.items() if self.terms.get(p) == term}
 
-    def standing(self, topology: Topology, number: int) -> Standing:
+    def standing(self, topology: Topology, number: int) -> MemberStatus:
         proven = frozenset(each for each in to_prove(topology, number) if each in self.proven)
-        return Standing(self.epoch, proven, 1_000 * len(self.terms), 10**10)
+        return MemberStatus(self.epoch, proven, 1_000 * len(self.terms), 10**10)
 
 
 class History:
@@ -86,7 +86,7 @@ class History:
             for partition, row in enumerate(self.topology.owner_numbers)
             for number in row
         }
-        self.told: dict[int, Standing] = {}
+        self.told: dict[int, MemberStatus] = {}
         self.seen = {1: self.topology}
         for number, node in self.nodes.items():
             node.follow(self.topology, number)
@@ -122,8 +122,8 @@ class History:
         if node.epoch and self.chance.random() < 0.6:
             self.told[number] = node.standing(self.seen[node.epoch], number)
 
-    def view(self) -> View:
-        return View(self.told, [number for number, node in self.nodes.items() if node.is_up])
+    def view(self) -> ClusterView:
+        return ClusterView(self.told, [number for number, node in self.nodes.items() if node.is_up])
 
     def step(self) -> bool:
         following = due(self.topology, self.view())
@@ -135,7 +135,7 @@ class History:
         changes = [self.some_change() for _ in range(self.chance.choice((1, 1, 2)))]
         try:
             following = changed(self.topology, changes, b"")
-        except Impossible:
+        except InvalidChange:
             return
         gone = {m.number for m in self.topology.members} - {m.number for m in following.members}
         self.decide(following, lost=tuple(gone))
@@ -157,7 +157,7 @@ class History:
                 ReplaceNode(some, f"n{new}", f"a:{new}", lost=is_lost, accepts_loss=accepts),
                 SetNode(some, weight=chance.choice((0, 0.5, 1, 1, 2))),
                 SetNode(some, rack=f"r{chance.randint(0, 2)}"),
-                SteerTransfers(chance.choice([*Steering])),
+                SteerTransfers(chance.choice([*TransferAction])),
                 CreateKeyspace(chance.choice("abc"), {"n": chance.randint(1, 5)}),
                 DropKeyspace(chance.choice("abc")),
             ]
@@ -202,7 +202,7 @@ class History:
         width = min(len(was), len(row))
         ns = {each.n for each in before.keyspaces if now.stored(each.stored) is not None}
         old, new = before.transfer(partition), now.transfer(partition)
-        if old and old.stage is Stage.HANDING_OVER and new is None:
+        if old and old.stage is TransferStage.HANDING_OVER and new is None:
             late = [n for n in old.row if n in self.nodes and self.nodes[n].epoch < old.since]
             for keyspace in before.keyspaces:
                 assert len({*late} & {*old.row[: keyspace.n]}) < keyspace.r
@@ -214,7 +214,7 @@ class History:
             return
         assert old is not None
         assert new is not None
-        assert (new.stage, new.since, new.row) == (Stage.HANDING_OVER, now.epoch, was)
+        assert (new.stage, new.since, new.row) == (TransferStage.HANDING_OVER, now.epoch, was)
         for owner in before.newcomers(partition):
             assert self.nodes[owner].proven[partition] == now.term(partition, owner)
         for owner in {*row} - {*was, 0}:
@@ -224,8 +224,8 @@ class History:
     def end(self) -> None:
         """All comes back and works; what was paused or cancelled goes on."""
         try:
-            resumed = changed(self.topology, [SteerTransfers(Steering.RESUME)], b"")
-        except Impossible:
+            resumed = changed(self.topology, [SteerTransfers(TransferAction.RESUME)], b"")
+        except InvalidChange:
             return  # until a node is added: too few are left for some keyspace
         self.decide(resumed, ())
         for _ in range(200):

@@ -31,7 +31,7 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import DamagedEntry, key_of
 from kvnode.core.replica.tombstones import key_in
-from kvnode.core.ring.topology import Durability, Stage
+from kvnode.core.ring.topology import Durability, TransferStage
 from kvnode.core.versions.duplicates import Named
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
@@ -172,7 +172,7 @@ class Watch:
     def _note_single_copies(self) -> None:
         """A disk fails: record the keyspaces in which it may have held the only copy of a write."""
         for keyspace in self._cluster.topology.keyspaces:
-            if keyspace.w == 1 and keyspace.stage is not Stage.HANDING_OVER:
+            if keyspace.w == 1 and keyspace.stage is not TransferStage.HANDING_OVER:
                 self._only_copy_failed_us[keyspace.stored] = self._cluster.now_us
 
     def _find_logged(self, node: NodeNumber) -> None:

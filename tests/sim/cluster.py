@@ -38,8 +38,8 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
-from kvnode.core.ring.parts import NOBODY
-from kvnode.core.ring.topology import Keyspace, Member, NodeId, Numbers, Topology
+from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
+from kvnode.core.ring.types import NOBODY
 from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull, StorageStalled
@@ -97,7 +97,7 @@ class Cluster:
         """As the cluster was founded; and the newest that any node follows."""
         self.epochs: dict[int, Topology] = {}
         """What nodes have followed, by number."""
-        self._numbers: dict[str, dict[Numbers, None]] = {}
+        self._numbers: dict[str, dict[ReplicationSettings, None]] = {}
         self._keyspaces: dict[str, Keyspace] = {}
         """Every keyspace that has ever existed, by its stored name."""
         self._note_numbers(self.born)
@@ -394,7 +394,7 @@ class Cluster:
         life = self.hosts[node].life
         return self.topology if life is None else life.topology
 
-    def numbers_of(self, key: StorageKey) -> Collection[Numbers]:
+    def numbers_of(self, key: StorageKey) -> Collection[ReplicationSettings]:
         """Return each n, r and w that a key's keyspace ever had, or was to have."""
         return self._numbers[keyspace_of(key)]
 

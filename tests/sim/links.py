@@ -23,7 +23,7 @@ from kvnode.core.liveness.detector import Change, Detector
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerMessage, PeerReplies
 from kvnode.core.ring.ballots import Ballot, BallotKind
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
 from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers import claims
@@ -343,7 +343,7 @@ class Links:
             return
         assert peer.stream is not None
         for message in messages:
-            if type(message) is Standing:
+            if type(message) is MemberStatus:
                 self._world.votes.on_standing(self._identity.number, message)
         for batch in batches(messages, self._world.limits):
             peer.in_flight.begin(batch.messages, is_bulk=batch.is_bulk)

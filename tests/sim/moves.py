@@ -24,8 +24,8 @@ from kvnode.core.ring.membership import (
     RemoveNode,
     ReplaceNode,
     SetNode,
-    Steering,
     SteerTransfers,
+    TransferAction,
     can_decide,
 )
 from tests.sim.atlas import Atlas
@@ -84,7 +84,7 @@ class Operator:
             case "alter":
                 self.ask(chance, self._alteration(args))
             case _:
-                self.ask(chance, SteerTransfers(Steering[what.upper()]))
+                self.ask(chance, SteerTransfers(TransferAction[what.upper()]))
         return True
 
     def ask(self, chance: random.Random, *changes: Change) -> None:
@@ -108,7 +108,7 @@ class Operator:
         if not (self.lost or self.can_decide()):
             order = Recover(())
         elif self._world.topology.is_paused or unmade(self._world.topology):
-            order = SteerTransfers(Steering.RESUME)
+            order = SteerTransfers(TransferAction.RESUME)
         if order is not None:
             _Asked(self, self._next_id(), (order,), self._world.chance("resume"), tries=1)
         self._world.later(_PATIENCE_US, self._look)
@@ -226,7 +226,7 @@ class _Asked:
         self._ask()
 
     def _ask(self) -> None:
-        if self._operator.goes_on and SteerTransfers(Steering.PAUSE) in self.changes:
+        if self._operator.goes_on and SteerTransfers(TransferAction.PAUSE) in self.changes:
             self.is_over = True
             return
         alive = [number for number, host in self._world.hosts.items() if host.life is not None]

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.topology import Keyspace, Made
+from kvnode.core.ring.topology import AppliedChange, Keyspace
 from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -195,7 +195,7 @@ class Running:
                 self.world.after(1_000 * item.timeout_ms, self._judge_anew, item, made)
         self.workloads.begin(item)
 
-    def _judge_anew(self, item: Operation, made: tuple[Made, ...]) -> None:
+    def _judge_anew(self, item: Operation, made: tuple[AppliedChange, ...]) -> None:
         """An operation's time is up. A change that was made meanwhile may ask for more than the
         core has; steps of copies that move excuse nothing."""
         if self.world.topology.made != made and not self._can_serve(item):

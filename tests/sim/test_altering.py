@@ -9,8 +9,8 @@ import pytest
 
 from kvnode.core.agreement.wish import Fate
 from kvnode.core.ring.changes import AlterKeyspace, Change
-from kvnode.core.ring.membership import RemoveNode, Steering, SteerTransfers
-from kvnode.core.ring.topology import Keyspace, Stage
+from kvnode.core.ring.membership import RemoveNode, SteerTransfers, TransferAction
+from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.healing import end_well
@@ -21,7 +21,7 @@ S = 1_000_000
 KEYS = [b"key %d" % each for each in range(40)]
 DEFAULT = Keyspace(name="default", sloppy=False)
 ONE = Keyspace(name="one", n=1, r=1, w=1, sloppy=False)
-CANCEL = SteerTransfers(Steering.CANCEL)
+CANCEL = SteerTransfers(TransferAction.CANCEL)
 
 
 def filled(seed: int, *keyspaces: Keyspace, nodes: int = 5) -> Cluster:
@@ -48,7 +48,7 @@ def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:
     change(cluster, AlterKeyspace(name, numbers))
 
 
-def stage(cluster: Cluster, name: str = "default") -> Stage | None:
+def stage(cluster: Cluster, name: str = "default") -> TransferStage | None:
     found = cluster.topology.keyspace(name)
     assert found is not None
     return found.stage
@@ -122,7 +122,7 @@ def test_reads_of_one_see_what_was_written_to_two_while_an_owner_was_away(seed: 
         assert client.put(key, b"new").outcome == OK
     alter(cluster, r=1, w=3)
     cluster.run(10 * S)
-    assert stage(cluster) is Stage.FILLING, "it is waited for"
+    assert stage(cluster) is TransferStage.FILLING, "it is waited for"
     cluster.hosts[2].start()
     settle(cluster)
     for key in KEYS:
@@ -150,7 +150,7 @@ def test_the_copies_that_go_may_be_the_last_where_an_owner_that_stays_lost_its_d
 ) -> None:
     cluster = filled(seed)
     alter(cluster, n=2)
-    until(cluster, lambda: stage(cluster) is not Stage.FILLING)
+    until(cluster, lambda: stage(cluster) is not TransferStage.FILLING)
     cluster.hosts[1].kill()
     cluster.hosts[1].wipe()
     cluster.hosts[1].start()
@@ -164,7 +164,7 @@ def test_a_change_that_is_cancelled_and_asked_for_again_leaves_nothing_old(seed:
     for _ in range(3):
         alter(cluster, "one", n=3)
         cluster.run(cluster.chance("cancel").randrange(2 * S))
-        if stage(cluster, "one") is Stage.FILLING:
+        if stage(cluster, "one") is TransferStage.FILLING:
             change(cluster, CANCEL)
         use(cluster, rounds=20)
         settle(cluster)
@@ -193,7 +193,7 @@ def test_who_slept_through_all_of_it_comes_back_rightly(seed: int, before: int, 
     quorum = before // 2 + 1
     cluster = filled(seed, replace(DEFAULT, n=before, r=quorum, w=quorum))
     alter(cluster, n=after)
-    until(cluster, lambda: stage(cluster) is not Stage.FILLING)
+    until(cluster, lambda: stage(cluster) is not TransferStage.FILLING)
     cluster.hosts[3].stop()
     use(cluster)
     cluster.hosts[3].start()

@@ -16,9 +16,9 @@ from kvnode.core.messages import Event, PeerRequests
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.replica.proofs import Proving
 from kvnode.core.ring.changes import AlterKeyspace
-from kvnode.core.ring.keyspaces import altering
-from kvnode.core.ring.standings import View
-from kvnode.core.ring.topology import Keyspace, Stage, Topology
+from kvnode.core.ring.keyspaces import replication_change
+from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.healing import wait_until
@@ -44,23 +44,23 @@ def what_others_saw_is_believed() -> Sequence[Place]:
 
 def who_stays_is_not_compared() -> Sequence[Place]:
     """Reads ask fewer owners at once, and each may lack what the others have acknowledged."""
-    return [(altering, "_may_lack_too_much", lambda old, new: False)]
+    return [(replication_change, "_may_lack_too_much", lambda old, new: False)]
 
 
 def hand_over_waits_for_nobody() -> Sequence[Place]:
     """The old numbers are forgotten although most owners may not have heard of the new ones."""
-    return [(altering, "late", lambda topology, keyspace, view: ())]
+    return [(replication_change, "late", lambda topology, keyspace, view: ())]
 
 
 def copies_go_while_who_stays_is_in_doubt() -> Sequence[Place]:
     """The copies that go may be the last: an owner that stays has just lost its disk."""
-    unready = altering.unready
+    unready = replication_change.unready
 
-    def broken(topology: Topology, keyspace: Keyspace, view: View) -> Counter[int]:
-        is_filling = keyspace.stage is Stage.FILLING
+    def broken(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counter[int]:
+        is_filling = keyspace.stage is TransferStage.FILLING
         return unready(topology, keyspace, view) if is_filling else Counter()
 
-    return [(altering, "unready", broken)]
+    return [(replication_change, "unready", broken)]
 
 
 def writes_go_by_one_set_of_numbers() -> Sequence[Place]:
@@ -82,7 +82,7 @@ def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:
     assert outcomes[0].fate is Fate.MADE, outcomes
 
 
-def until(cluster: Cluster, stage: Stage | None, name: str = "default") -> None:
+def until(cluster: Cluster, stage: TransferStage | None, name: str = "default") -> None:
     def is_there() -> bool:
         keyspace = cluster.topology.keyspace(name)
         return keyspace is not None and keyspace.stage is stage
@@ -136,12 +136,12 @@ def most_owners_have_not_heard_of_it(cluster: Cluster) -> None:
     behind = [node for node in cluster.owners(NAME) if node != 1][:2]  # node 1 takes the steps
     others = [node for node in cluster.hosts if node not in behind]
     alter(cluster, n=5)
-    until(cluster, Stage.HANDING_OVER)
+    until(cluster, TransferStage.HANDING_OVER)
     for node in others:
         for late in behind:
             cluster.cut(late, node)
     known = [host.life.topology for host in (cluster.hosts[node] for node in behind) if host.life]
-    assert [each.altering[0].stage for each in known] == [Stage.FILLING] * 2
+    assert [each.altering[0].stage for each in known] == [TransferStage.FILLING] * 2
     cluster.run(20 * S)
     Client(cluster, 1).put(KEY, b"new", at=others[0])
     cluster.run(S // 100)
@@ -152,7 +152,7 @@ def who_does_not_acknowledge_is_read(cluster: Cluster) -> None:
     """While the keyspace fills two of five have a write; then three others are read."""
     fill(cluster)
     alter(cluster, n=5)
-    assert cluster.topology.altering[0].stage is Stage.FILLING
+    assert cluster.topology.altering[0].stage is TransferStage.FILLING
     for node in cluster.owners(NAME)[2:]:
         for other in cluster.hosts:
             cluster.cut(node, other)
@@ -165,7 +165,7 @@ def who_stays_loses_its_disk(cluster: Cluster) -> None:
     name = encode_key(TWO.name, KEY)
     stays, goes = cluster.owners(name)
     alter(cluster, TWO.name, n=1)
-    until(cluster, Stage.HANDING_OVER, TWO.name)
+    until(cluster, TransferStage.HANDING_OVER, TWO.name)
     cluster.cut(stays, goes)
     cluster.hosts[stays].kill()
     cluster.hosts[stays].wipe()
@@ -191,7 +191,9 @@ def a_write_waits_while_its_copy_goes(cluster: Cluster) -> None:
         (waiting.append if name in [write.key for write in writes] else hear)(event)
 
     alter(cluster, TWO.name, n=1)
-    until(cluster, Stage.HANDING_OVER, TWO.name)  # both are compared, and a write is for both
+    until(
+        cluster, TransferStage.HANDING_OVER, TWO.name
+    )  # both are compared, and a write is for both
     with planted(Mutant("waits", "", lambda: [(host, "hear", put_aside)])):
         written = Client(cluster, 1).put(
             KEY, b"new", keyspace=TWO.name, at=stays, timeout_us=60 * S, wait=False

@@ -16,11 +16,11 @@ from kvnode.core.keys import Partition, encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.membership import SetNode, Steering, SteerTransfers
-from kvnode.core.ring.parts import NOBODY
-from kvnode.core.ring.rows import Rows
-from kvnode.core.ring.standings import View
+from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
+from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Keyspace, Topology, Transfer
+from kvnode.core.ring.types import NOBODY
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import counted_votes
 from tests.sim.client import Client
@@ -48,30 +48,30 @@ BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, TellKeys)
 def no_hand_over() -> Sequence[Place]:
     """As soon as newcomers are proven the old row is forgotten, and some may read by it still."""
 
-    def broken(self: Rows, partition: int) -> None:
+    def broken(self: PreferenceLists, partition: int) -> None:
         self.read[partition] = self.moving.pop(partition).row
 
-    return [(Rows, "hand_over", broken)]
+    return [(PreferenceLists, "hand_over", broken)]
 
 
 def hand_over_waits_for_nobody() -> Sequence[Place]:
     """The old row is forgotten although most of it may not have heard that another one is read."""
-    return [(View, "late", lambda self, topology, partition: ())]
+    return [(ClusterView, "late", lambda self, topology, partition: ())]
 
 
 def terms_ignored() -> Sequence[Place]:
     """A newcomer counts as proven by what it told in an earlier term."""
 
-    def broken(self: View, topology: Topology, partition: int, number: int) -> bool:
+    def broken(self: ClusterView, topology: Topology, partition: int, number: int) -> bool:
         return partition in self.standings[number].proven
 
-    return [(View, "_is_proven", broken)]
+    return [(ClusterView, "_is_proven", broken)]
 
 
 def who_moves_forward_is_believed() -> Sequence[Place]:
     """Owners change places though keyspaces have different n: who was the last of three comes first
     and keeps its floors, but has nothing of what has one copy."""
-    return [(Rows, "is_free", True)]
+    return [(PreferenceLists, "is_free", True)]
 
 
 def reaped_by_the_row_that_is_read() -> Sequence[Place]:
@@ -156,7 +156,7 @@ def a_newcomer_begins_again_and_is_not_heard(cluster: Cluster) -> None:
     assert cluster.run(S, until=is_known)
     for node in cluster.hosts:
         cluster.network.link(newcomer, node).holds = lambda told: type(told) is not Ballot
-    for number, order in enumerate((Steering.CANCEL, Steering.RESUME)):
+    for number, order in enumerate((TransferAction.CANCEL, TransferAction.RESUME)):
         cluster.change(others[0].number, b"%d" % number, SteerTransfers(order))
         cluster.run(S)
     cluster.run(5 * S)

@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.antientropy import copies as slices
 from kvnode.core.antientropy.copies import Copies
 from kvnode.core.ring.membership import AddNode
-from kvnode.core.ring.topology import Stage
+from kvnode.core.ring.topology import TransferStage
 from tests.sim import cluster as world
 from tests.sim.checks import OK
 from tests.sim.client import Client
@@ -65,7 +65,7 @@ def test_who_copies_from_those_that_serve_clients_takes_its_time(
     cluster.add_strangers(1)
     cluster.run(2 * S)
     cluster.change(1, b"id", AddNode("n6", "sim:6"))
-    while not any(each.stage is Stage.HANDING_OVER for each in cluster.topology.transfers):
+    while not any(each.stage is TransferStage.HANDING_OVER for each in cluster.topology.transfers):
         client.get(KEYS[0], wait=False)
         cluster.run(S // 100)
     assert not paced[0]

@@ -19,7 +19,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.conflict_log import encode_entry, entry_of
 from kvnode.core.replica.sibling_limit import CROWDED_OUT
 from kvnode.core.ring.changes import CreateKeyspace
-from kvnode.core.ring.topology import Durability, Stage, Transfer
+from kvnode.core.ring.topology import Durability, Transfer, TransferStage
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot
 from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record import encode
@@ -151,7 +151,7 @@ def test_an_ok_is_judged_by_the_owners_that_its_coordinator_knew(seed: int) -> N
     assert all((owner, Family.RECORDS, NAME) in held for owner in world.owners)
     assert write.outcome is None
     row = (world.owners[0], *others)
-    moving = Transfer(cluster.partition_of(NAME), row, Stage.FILLING, topology.epoch + 1)
+    moving = Transfer(cluster.partition_of(NAME), row, TransferStage.FILLING, topology.epoch + 1)
     cluster.follow(others[0], replace(topology, epoch=topology.epoch + 1, transfers=(moving,)))
     assert cluster.run(50_000, until=lambda: write.outcome == OK)
 

@@ -1,12 +1,12 @@
 """Who is new hears whether its cluster lives before it serves anybody:
-kvnode.core.ring.founding."""
+kvnode.core.ring.bootstrap."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.membership import ReplaceNode, Steering, SteerTransfers
+from kvnode.core.ring.membership import ReplaceNode, SteerTransfers, TransferAction
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.history import OK
@@ -133,7 +133,7 @@ def test_a_member_without_its_disk_does_not_go_by_what_one_says_who_is_behind(se
         world.cut(number, 4)
         for way in ((number, 5), (5, number)):
             world.network.link(*way).delay_us = (100_000, 100_000)
-    world.change(1, b"id", SteerTransfers(Steering.PAUSE))
+    world.change(1, b"id", SteerTransfers(TransferAction.PAUSE))
     world.run(5 * S)
     newest = world.topology.epoch
     assert world.hosts[4].identity.topology.epoch < newest

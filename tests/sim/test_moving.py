@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.core.ring.membership import SetNode
-from kvnode.core.ring.topology import Keyspace, Stage
+from kvnode.core.ring.topology import Keyspace, TransferStage
 from tests.sim.checks import OK
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -61,7 +61,9 @@ def check_well(cluster: Cluster) -> None:
 
 def newcomer_of(cluster: Cluster) -> int:
     """Return who fills a partition, as soon as anybody does."""
-    until(cluster, lambda: any(t.stage is Stage.FILLING for t in cluster.topology.transfers))
+    until(
+        cluster, lambda: any(t.stage is TransferStage.FILLING for t in cluster.topology.transfers)
+    )
     return cluster.topology.newcomers(cluster.topology.transfers[0].partition)[0]
 
 

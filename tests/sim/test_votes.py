@@ -9,9 +9,9 @@ import pytest
 from kvnode.core.agreement.voter import Voter
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import CreateKeyspace
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import SetNode
-from kvnode.core.ring.standings import Standing
-from kvnode.core.ring.topology import Stage, Term, Transfer
+from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from tests.sim.story import Broken
 from tests.sim.test_cluster import cluster_of
 from tests.sim.test_transfers import is_still
@@ -104,17 +104,17 @@ def test_a_newcomer_is_read_once_it_has_told_that_it_is_proven(epoch: int) -> No
         born(4, partitions=4),
         epoch=9,
         owner_numbers=(read,) * 4,
-        transfers=(Transfer(0, goal, Stage.FILLING, 9),),
-        terms=(Term(0, 4, 9),),
+        transfers=(Transfer(0, goal, TransferStage.FILLING, 9),),
+        terms=(OwnerTerm(0, 4, 9),),
     )
     handed = replace(
         before,
         epoch=10,
         owner_numbers=(goal, *before.owner_numbers[1:]),
-        transfers=(Transfer(0, read, Stage.HANDING_OVER, 10),),
+        transfers=(Transfer(0, read, TransferStage.HANDING_OVER, 10),),
     )
     votes = Votes(1)
-    votes.on_standing(4, Standing(epoch, frozenset({0})))
+    votes.on_standing(4, MemberStatus(epoch, frozenset({0})))
     if epoch == before.epoch:
         votes.on_topology(before, handed)
         return

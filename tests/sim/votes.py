@@ -21,8 +21,8 @@ from heapq import merge
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from kvnode.core.ring.standings import Standing
-from kvnode.core.ring.topology import Stage, Topology
+from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.ring.topology import Topology, TransferStage
 from tests.sim.story import Broken
 
 _Vote = tuple[NodeNumber, int, int]
@@ -58,7 +58,7 @@ class Votes:
         elif ballot.accepted < accepted:
             self._fail(node, f"tells of {ballot.accepted}, and had accepted {accepted}")
 
-    def on_standing(self, node: NodeNumber, standing: Standing) -> None:
+    def on_standing(self, node: NodeNumber, standing: MemberStatus) -> None:
         """A member tells another one how it stands, or proposes what follows by that."""
         for partition in map(Partition, standing.proven):
             self._proven[partition, node] = standing.epoch
@@ -68,7 +68,7 @@ class Votes:
         for transfer in before.transfers:
             partition = Partition(transfer.partition)
             was, reads = before.owner_numbers[partition], now.owner_numbers[partition]
-            if transfer.stage is not Stage.FILLING or was == reads or reads != transfer.row:
+            if transfer.stage is not TransferStage.FILLING or was == reads or reads != transfer.row:
                 continue
             for node in before.newcomers(partition):
                 term = before.term(partition, node)

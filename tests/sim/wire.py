@@ -15,13 +15,15 @@ from kvnode.core.background_messages import ASKS, SETTLE_ASKS
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec
 from kvnode.runtime.peers.identity import Identity
 from kvproto import peer_pb2
 
-REQUESTS = frozenset((ReplicaWrite, ReplicaRead, ClientPut, Ballot, Standing, *ASKS, *SETTLE_ASKS))
+REQUESTS = frozenset(
+    (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_ASKS)
+)
 """What goes on its sender's own stream; all else, on its receiver's."""
 
 

@@ -1,14 +1,14 @@
 """Clusters whose copies move in no time: for tests of kvnode.core.ring. Its test files are those of
-that folder, as tests/unit/core/ring/test_goals.py."""
+that folder, as tests/unit/core/ring/test_targets.py."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import Change, changed
-from kvnode.core.ring.standings import Standing, View, to_prove
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
-from kvnode.core.ring.transfers import due
 
 FREE = 10**12
 
@@ -33,11 +33,11 @@ def born(nodes: int = 5, *keyspaces: Keyspace, partitions: int = 256, racks: int
 
 def seen(
     topology: Topology, *, copy_bytes: int = 0, free_bytes: int = FREE, away: Collection[int] = ()
-) -> View:
+) -> ClusterView:
     """Return how things stand where all who are not away have done all that they were to do."""
     here = [member.number for member in topology.members if member.number not in away]
     standings = {
-        number: Standing(
+        number: MemberStatus(
             topology.epoch,
             frozenset(to_prove(topology, number)),
             copy_bytes * sum(number in row for row in topology.owner_numbers),
@@ -45,7 +45,7 @@ def seen(
         )
         for number in here
     }
-    return View(standings, here)
+    return ClusterView(standings, here)
 
 
 def steps(topology: Topology) -> list[Topology]:

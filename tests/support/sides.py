@@ -36,7 +36,7 @@ from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import Trees, fingerprint
 from kvnode.core.replica.proofs import Proving
 from kvnode.core.request_ids import Questions
-from kvnode.core.ring.row_epochs import changed_partitions
+from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join, sync
 from kvnode.core.versions.record import Encoded, core_of, decode, encode

@@ -27,7 +27,7 @@ from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.batch import WriteBatch
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from kvnode.core.ring.changes import Change, Impossible, NameVoter, UnknownName, changed
+from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, UnknownName, changed
 from kvnode.core.ring.membership import can_decide, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
@@ -267,7 +267,7 @@ class Agreement:
             self._wanted(wish)
         except UnknownName as exc:
             return Outcome(Fate.UNKNOWN, why=str(exc))
-        except Impossible as exc:
+        except InvalidChange as exc:
             return Outcome(Fate.IMPOSSIBLE, why=str(exc))
         return None
 

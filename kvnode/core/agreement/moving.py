@@ -4,7 +4,7 @@ do, and has the steps that are due decided when it is the first in line.
 Laws: what is told is durable here first; nothing is told more often than once in 200 ms; while
 nothing moves a member tells of itself now and then, so that plans know of room.
 Tests: tests/unit/core/agreement/test_moving.py; as whole clusters: tests/sim/test_transfers.py.
-Left out: which steps are due (kvnode.core.ring.transfers), copying (kvnode.core.antientropy).
+Left out: which steps are due (kvnode.core.rebalance.steps), copying (kvnode.core.antientropy).
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import NamedTuple
 from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
-from kvnode.core.ring.driver import Driver
-from kvnode.core.ring.standings import Standing, View, to_prove
+from kvnode.core.rebalance.driver import RebalanceDriver
+from kvnode.core.rebalance.steps import is_moving
+from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.transfers import is_moving
 from kvnode.core.timer_wheel import earliest
 
 _LOOK_US = 200_000
@@ -72,19 +72,19 @@ class Moving:
         self._agreement = agreement
         self._is_proven = is_proven
         self._keeps = keeps
-        self._driver = Driver(number)
-        self._standings: dict[NodeNumber, Standing] = {}
+        self._driver = RebalanceDriver(number)
+        self._standings: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
         """Members that can be reached, this one among them."""
         self.room: Callable[[], Room] = Room
         """Says how full the disk is. Asked a few times a second at most."""
-        self._told: Standing | None = None
+        self._told: MemberStatus | None = None
         self._look_at = self._tell_at = Instant(0)
 
     @property
-    def view(self) -> View:
+    def view(self) -> ClusterView:
         """All members, as this one sees them."""
-        return View(self._standings, self._near)
+        return ClusterView(self._standings, self._near)
 
     def follow(self, topology: Topology) -> None:
         """Another topology is in force."""
@@ -105,7 +105,7 @@ class Moving:
         self._near.pop(node, None)
         self._driver.look_soon()
 
-    def on_standing(self, sender: NodeNumber, standing: Standing) -> None:
+    def on_standing(self, sender: NodeNumber, standing: MemberStatus) -> None:
         """A member tells how it stands."""
         self._standings[sender] = standing
         self._agreement.on_life(sender, standing.voter)
@@ -132,7 +132,7 @@ class Moving:
             return
         asked = map(Partition, self._to_prove)
         proven = frozenset([partition for partition in asked if self._is_proven(partition)])
-        standing = Standing(
+        standing = MemberStatus(
             topology.epoch,
             proven,
             *self.room(),

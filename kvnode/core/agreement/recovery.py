@@ -25,7 +25,7 @@ from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
-from kvnode.core.ring.changes import Change, Impossible, NameVoter, changed
+from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, changed
 from kvnode.core.ring.membership import Recover, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 
@@ -117,7 +117,7 @@ class Recovery:
         self.follow(topology)  # it may be made already
         try:
             check_names(wish.changes, topology, self._number, near)
-        except Impossible as exc:
+        except InvalidChange as exc:
             self._end(Outcome(Fate.IMPOSSIBLE, why=str(exc)))
 
     def follow(self, topology: Topology) -> None:
@@ -169,7 +169,7 @@ class Recovery:
             return
         try:
             value = self._choose(answers, self._wish, topology)
-        except Impossible as exc:
+        except InvalidChange as exc:
             self._end(Outcome(Fate.IMPOSSIBLE, why=str(exc)))
             return
         self._awaited = BallotKind.ACCEPTED
@@ -231,12 +231,12 @@ def check_names(
 ) -> None:
     """See that a recovery names members that are gone, if any. Raises: Impossible."""
     if len(changes) > 1:
-        raise Impossible("a recovery is made alone: other changes come after it")
+        raise InvalidChange("a recovery is made alone: other changes come after it")
     for name in lost_in(changes):
         member = topology.member(name)
         if member is None:
-            raise Impossible(f"{name} is no member: name those that are lost for good")
+            raise InvalidChange(f"{name} is no member: name those that are lost for good")
         if member.number in (here, *near):
-            raise Impossible(
+            raise InvalidChange(
                 f"{name} answers, and is not lost: leave it out, even if its disk was lost"
             )

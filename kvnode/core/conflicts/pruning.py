@@ -32,7 +32,7 @@ from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import entry_of
 from kvnode.core.replica.replica import Replica, Unreadable
-from kvnode.core.ring.row_epochs import RowEpochs
+from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Dot, Record, find
 from kvnode.core.versions.record import decode
@@ -53,7 +53,7 @@ class Pruner:
     def __init__(self, replica: Replica, limits: Limits) -> None:
         self._replica = replica
         self._limits = limits
-        self._rows = RowEpochs(replica.topology)
+        self._rows = OwnershipEpochs(replica.topology)
 
     def on_ask(
         self, sender: NodeNumber, ask: AskState | LogLosers | Prune, wall_ms: int, out: Outbox

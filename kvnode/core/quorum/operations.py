@@ -28,7 +28,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.write import ForwardOp, Row, Rows, WriteOp
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.row_epochs import RowEpochs
+from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.timer_wheel import Wheel, at_common_instant
 
 _Request = TypeVar("_Request", ClientGet, ClientPut)
@@ -57,7 +57,7 @@ class Operations:
 
     def __init__(self, replica: Replica, *, first_id: int) -> None:
         self._replica = replica
-        self._row_epochs = RowEpochs(replica.topology)
+        self._row_epochs = OwnershipEpochs(replica.topology)
         self._next_id = first_id
         self.table: dict[int, Operation] = {}
         self.wheel = Wheel()

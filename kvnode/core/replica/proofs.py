@@ -25,8 +25,8 @@ from collections.abc import Iterable
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.keyspaces.altering import new_to
 from kvnode.core.ring.keyspaces.comparisons import Comparisons, has_heard_enough
+from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
 
 UNPROVEN = b"unproven"

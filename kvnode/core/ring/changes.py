@@ -2,7 +2,7 @@
 
 Laws: the result is of the next epoch, and names the change; changes made together are one: what is
 left is judged once all are made; copies go from node to node, or a keyspace gets another n, r or w
-(kvnode.core.ring.keyspaces.altering), never both at a time. Whatever cannot be is refused in words
+(kvnode.core.ring.keyspaces.replication_change), never both at a time. Whatever cannot be is refused in words
 for who asked. Tests: tests/unit/core/ring/test_changes.py. Left out: who decides that it is
 made (kvnode.core.agreement), changes of members (kvnode.core.ring.membership).
 """
@@ -14,34 +14,34 @@ from dataclasses import replace
 from typing import Any, NamedTuple, assert_never
 
 from kvnode.core.bounds import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTES_MAX, KEYSPACES_MAX
-from kvnode.core.ring.goals import aimed
-from kvnode.core.ring.impossible import Impossible as Impossible
-from kvnode.core.ring.impossible import UnknownName as UnknownName
-from kvnode.core.ring.keyspaces.altering import altered, cancelled
-from kvnode.core.ring.keyspaces.row_length import closed_up, with_keyspaces
+from kvnode.core.ring.errors import InvalidChange as InvalidChange
+from kvnode.core.ring.errors import UnknownName as UnknownName
+from kvnode.core.ring.keyspaces.list_length import closed_up, with_keyspaces
+from kvnode.core.ring.keyspaces.replication_change import altered, cancelled
 from kvnode.core.ring.membership import AddNode as AddNode
-from kvnode.core.ring.membership import MemberChange, Membership
+from kvnode.core.ring.membership import MemberChange, MembershipEditor
 from kvnode.core.ring.membership import NameVoter as NameVoter
 from kvnode.core.ring.membership import Recover as Recover
 from kvnode.core.ring.membership import RemoveNode as RemoveNode
 from kvnode.core.ring.membership import ReplaceNode as ReplaceNode
 from kvnode.core.ring.membership import SetNode as SetNode
-from kvnode.core.ring.membership import Steering as Steering
 from kvnode.core.ring.membership import SteerTransfers as SteerTransfers
-from kvnode.core.ring.rows import terms_after
+from kvnode.core.ring.membership import TransferAction as TransferAction
+from kvnode.core.ring.preference_lists import terms_after
+from kvnode.core.ring.targets import aimed
 from kvnode.core.ring.topology import (
-    Dropped,
+    AppliedChange,
+    DroppedKeyspace,
     Keyspace,
-    Made,
     MemberState,
-    Numbers,
-    Stage,
+    ReplicationSettings,
     Topology,
+    TransferStage,
 )
-from kvnode.core.ring.users.changes import AlterUser as AlterUser
-from kvnode.core.ring.users.changes import CreateUser as CreateUser
-from kvnode.core.ring.users.changes import RemoveUser as RemoveUser
-from kvnode.core.ring.users.changes import UserChange, with_user
+from kvnode.core.ring.user_changes import AlterUser as AlterUser
+from kvnode.core.ring.user_changes import CreateUser as CreateUser
+from kvnode.core.ring.user_changes import RemoveUser as RemoveUser
+from kvnode.core.ring.user_changes import UserChange, with_user
 from kvproto.words import listed
 
 DEFAULT_KEYSPACE = "default"
@@ -83,14 +83,16 @@ def changed(
     following, membership = topology, None
     for change in changes:
         if isinstance(change, MemberChange):
-            membership = membership or Membership(topology)
+            membership = membership or MembershipEditor(topology)
             membership.make(change)
         elif isinstance(change, UserChange):
             users = with_user(following.users, change, epoch)
             following = replace(following, users=users)
         else:
             following = _with(following, change, epoch)
-    if any(each.stage is Stage.FILLING and each.since == epoch for each in following.altering):
+    if any(
+        each.stage is TransferStage.FILLING and each.since == epoch for each in following.altering
+    ):
         _check_rest(topology, membership)
     if membership is not None:
         membership.is_dealt_anew &= not (topology.altering and _is_steering(changes))
@@ -100,17 +102,17 @@ def changed(
     return replace(
         following,
         epoch=epoch,
-        made=(*topology.made, Made(change_id, epoch))[-CHANGES_KNOWN:],
+        made=(*topology.made, AppliedChange(change_id, epoch))[-CHANGES_KNOWN:],
         terms=terms_after(topology, following.terms, rows, moving, epoch),
     )
 
 
-def _check_rest(topology: Topology, membership: Membership | None) -> None:
+def _check_rest(topology: Topology, membership: MembershipEditor | None) -> None:
     """See that no copies move from node to node while a keyspace gets other numbers. Raises:
     Impossible."""
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
     if membership is not None or topology.transfers or topology.goals or not is_still:
-        raise Impossible(
+        raise InvalidChange(
             "copies move to other nodes: n, r and w can be altered once that is done, or cancelled "
             "(kvnode transfers)"
         )
@@ -120,7 +122,7 @@ def _is_steering(changes: Sequence[Change]) -> bool:
     return all(isinstance(change, SteerTransfers) for change in changes)
 
 
-def _beside(topology: Topology, membership: Membership, epoch: int) -> Topology:
+def _beside(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
     """Return the topology whose members change: never beside the numbers of a keyspace. Raises:
     Impossible."""
     if not topology.altering:
@@ -129,7 +131,7 @@ def _beside(topology: Topology, membership: Membership, epoch: int) -> Topology:
         return cancelled(topology, epoch)
     if membership.is_dealt_anew or membership.successors:
         text = _being_altered(topology.altering[0])
-        raise Impossible(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
+        raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
     return topology
 
 
@@ -147,12 +149,12 @@ def _with(topology: Topology, change: KeyspaceChange, epoch: int) -> Topology:
 
 def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: int) -> Topology:
     if topology.keyspace(name) is not None:
-        raise Impossible(f"keyspace {name} exists already")
+        raise InvalidChange(f"keyspace {name} exists already")
     if not (name.isprintable() and 1 <= len(name.encode()) <= KEYSPACE_NAME_BYTES_MAX):
         most = KEYSPACE_NAME_BYTES_MAX
-        raise Impossible(f"a keyspace's name must be printable text of 1 to {most} bytes")
+        raise InvalidChange(f"a keyspace's name must be printable text of 1 to {most} bytes")
     if len(topology.keyspaces) >= KEYSPACES_MAX:
-        raise Impossible(f"a cluster has at most {KEYSPACES_MAX:,} keyspaces")
+        raise InvalidChange(f"a cluster has at most {KEYSPACES_MAX:,} keyspaces")
     nodes = sum(member.owns for member in topology.members)
     n = settings.get("n", min(3, nodes))
     _check_copies(name, n, nodes)
@@ -164,20 +166,26 @@ def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: i
 def _altered(
     topology: Topology, keyspace: Keyspace, settings: Mapping[str, Any], epoch: int
 ) -> Topology:
-    numbers = {name: settings[name] for name in Numbers._fields if name in settings}
+    numbers = {name: settings[name] for name in ReplicationSettings._fields if name in settings}
     others = {name: value for name, value in settings.items() if name not in numbers}
     now = Keyspace(**{**_fields(keyspace), **others})
-    aim = keyspace.other if keyspace.other and keyspace.stage is Stage.FILLING else now.numbers
+    aim = (
+        keyspace.other
+        if keyspace.other and keyspace.stage is TransferStage.FILLING
+        else now.numbers
+    )
     if any(value != getattr(aim, name) for name, value in numbers.items()):
         if keyspace.other is not None:
             text = _being_altered(keyspace)
-            raise Impossible(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
+            raise InvalidChange(f"{text}: wait until that is done, or cancel it (kvnode transfers)")
         now = altered(now, _aimed(topology, keyspace, numbers), epoch)
     kept = (now if each is keyspace else each for each in topology.keyspaces)
     return with_keyspaces(closed_up(topology) if numbers else topology, kept)
 
 
-def _aimed(topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]) -> Numbers:
+def _aimed(
+    topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]
+) -> ReplicationSettings:
     """Return the numbers that a keyspace is to have; what is not named stays, but a majority stays
     a majority. Raises: Impossible."""
     old, n = keyspace.numbers, numbers.get("n", keyspace.n)
@@ -186,11 +194,11 @@ def _aimed(topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]) -
     usual = {"r": old.r, "w": old.w}
     if n != old.n and old.r == old.w == old.n // 2 + 1:
         usual = {"r": n // 2 + 1, "w": n // 2 + 1}
-    now = Numbers(**{"n": n, **usual, **numbers})
+    now = ReplicationSettings(**{"n": n, **usual, **numbers})
     _check_quorums(keyspace.name, now._asdict())
     is_named = {"r", "w"} <= numbers.keys()
     if n != old.n and not is_named and old.r + old.w > old.n and now.r + now.w <= n:
-        raise Impossible(
+        raise InvalidChange(
             f"keyspace {keyspace.name}: with n = {n}, reads of {now.r} would miss writes to "
             f"{now.w}: name r and w, too"
         )
@@ -201,18 +209,20 @@ def _being_altered(keyspace: Keyspace) -> str:
     """Say what of a keyspace is being altered."""
     assert keyspace.other is not None
     old, new = keyspace.numbers, keyspace.other
-    if keyspace.stage is Stage.HANDING_OVER:
+    if keyspace.stage is TransferStage.HANDING_OVER:
         old, new = new, old
-    pairs = zip(Numbers._fields, old, new, strict=True)
+    pairs = zip(ReplicationSettings._fields, old, new, strict=True)
     told = listed([f"{name} = {was} becomes {now}" for name, was, now in pairs if was != now])
     return f"keyspace {keyspace.name} is being altered ({told})"
 
 
 def _drop(topology: Topology, keyspace: Keyspace, epoch: int) -> Topology:
     if keyspace.name == DEFAULT_KEYSPACE:
-        raise Impossible(f"keyspace {DEFAULT_KEYSPACE} always exists: delete what is in it instead")
+        raise InvalidChange(
+            f"keyspace {DEFAULT_KEYSPACE} always exists: delete what is in it instead"
+        )
     kept = tuple(each for each in topology.keyspaces if each is not keyspace)
-    gone = Dropped(keyspace.stored, keyspace.copies, epoch)
+    gone = DroppedKeyspace(keyspace.stored, keyspace.copies, epoch)
     rest = with_keyspaces(topology, kept)
     return replace(rest, dropped=(*topology.dropped, gone)[-DROPPED_MAX:])
 
@@ -236,11 +246,13 @@ def _made(name: str, settings: Mapping[str, Any]) -> Keyspace:
 
 def _check_copies(name: str, n: int, nodes: int) -> None:
     if not 1 <= n <= nodes:
-        raise Impossible(f"keyspace {name}: n must be 1 to the number of nodes, {nodes}, not {n}")
+        raise InvalidChange(
+            f"keyspace {name}: n must be 1 to the number of nodes, {nodes}, not {n}"
+        )
 
 
 def _check_quorums(name: str, settings: Mapping[str, Any]) -> None:
     for quorum in ("r", "w"):
         if not 1 <= settings[quorum] <= settings["n"]:
             text = f"{quorum} must be 1 to its n, {settings['n']}, not {settings[quorum]}"
-            raise Impossible(f"keyspace {name}: {text}")
+            raise InvalidChange(f"keyspace {name}: {text}")

@@ -6,7 +6,7 @@
 Laws: a number never names two members; whoever is lost is no member from the next epoch on; as many
 nodes are left as the largest n asks for, but after a recovery.
 Tests: tests/unit/core/ring/test_membership.py. Left out: which rows follow from it
-(kvnode.core.ring.goals).
+(kvnode.core.ring.targets).
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from enum import Enum, auto
 from typing import NamedTuple, assert_never
 
 from kvnode.core.bounds import NODES_MAX
-from kvnode.core.ring.impossible import Impossible, UnknownName
-from kvnode.core.ring.parts import Member, MemberState, NodeId
+from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.types import Member, MemberState, NodeId
 
 
 class AddNode(NamedTuple):
@@ -73,7 +73,7 @@ class NameVoter(NamedTuple):
     voter: int
 
 
-class Steering(Enum):
+class TransferAction(Enum):
     """What is to become of partitions that move."""
 
     PAUSE = auto()
@@ -87,7 +87,7 @@ class Steering(Enum):
 class SteerTransfers(NamedTuple):
     """Pause, resume or cancel what moves."""
 
-    order: Steering
+    order: TransferAction
 
 
 class Recover(NamedTuple):
@@ -116,13 +116,13 @@ def can_decide(topology: Topology, lost: Collection[str], lives: Mapping[int, in
 def check_recovery(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> None:
     """See that without a recovery nothing can be decided any more. Raises: Impossible."""
     if can_decide(topology, lost, lives):
-        raise Impossible(
+        raise InvalidChange(
             "most members are left, and agree without a recovery: `kvnode remove ID --lost` does "
             "without the others"
         )
 
 
-class Membership:
+class MembershipEditor:
     """The members of the next topology, while changes are made to them."""
 
     __slots__ = (
@@ -166,9 +166,9 @@ class Membership:
                 if number in self._members:
                     self._alter(number, voter=voter)
             case SteerTransfers(order):
-                self.is_paused = order is Steering.PAUSE
-                self.is_cancelled |= order is Steering.CANCEL
-                self.is_dealt_anew |= order is Steering.RESUME
+                self.is_paused = order is TransferAction.PAUSE
+                self.is_cancelled |= order is TransferAction.CANCEL
+                self.is_dealt_anew |= order is TransferAction.RESUME
             case Recover(lost):
                 for node in lost:
                     self._remove(self._known(node), lost=True, accepts_loss=True)
@@ -190,7 +190,7 @@ class Membership:
             left = f"{owners} nodes" if owners > 1 else "1 node" if owners else "no node"
             text = f"keyspace {largest.name} has n = {largest.copies} and {left} would be left"
             few = f"`kvnode keyspace alter {largest.name} --n {max(1, owners)}`"
-            raise Impossible(f"{text}: add one first, or in the same change; or {few} first")
+            raise InvalidChange(f"{text}: add one first, or in the same change; or {few} first")
 
     def on_cancelled(self, holders: Collection[int], replicas: int) -> None:
         """What was to move stays, and so does who was to leave. A newcomer that has nothing goes,
@@ -218,15 +218,17 @@ class Membership:
             self._join(change)
             self.is_dealt_anew = True
         elif not known.stays:
-            raise Impossible(f"{known.id} is about to leave: add it again once it has left")
+            raise InvalidChange(f"{known.id} is about to leave: add it again once it has left")
         elif known.address != change.address:
             text = f"{known.id} is a member already, at {known.address}"
-            raise Impossible(f"{text}: kvnode set {known.id} --address {change.address} moves it")
+            raise InvalidChange(
+                f"{text}: kvnode set {known.id} --address {change.address} moves it"
+            )
 
     def _join(self, new: AddNode) -> int:
         self._take_address(new.address)
         if len(self._members) >= NODES_MAX:
-            raise Impossible(f"a cluster has at most {NODES_MAX:,} nodes")
+            raise InvalidChange(f"a cluster has at most {NODES_MAX:,} nodes")
         number, self.next_number = self.next_number, self.next_number + 1
         self._members[number] = Member(
             id=NodeId(new.node),
@@ -255,7 +257,7 @@ class Membership:
             if by.address == change.address and not old.stays:
                 return  # it was asked for before
             text = f"{by.id} is a member already: kvnode remove {old.id} has the others take over"
-            raise Impossible(text)
+            raise InvalidChange(text)
         rack = old.rack if change.rack is None else change.rack
         weight = old.weight if change.weight is None else change.weight
         self._remove(old, lost=change.lost, accepts_loss=change.accepts_loss)
@@ -279,7 +281,7 @@ class Membership:
     def _take_address(self, address: str) -> None:
         for member in self.members:
             if member.address.lower() == address.lower():
-                raise Impossible(f"{address} is the address of {member.id}")
+                raise InvalidChange(f"{address} is the address of {member.id}")
 
     def _find(self, node: str) -> Member | None:
         return next((member for member in self.members if member.id == node), None)

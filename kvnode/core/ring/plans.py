@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 
 from kvnode.core.bounds import TRANSFER_BUSY_BYTES_PER_S, TRANSFER_BYTES_PER_S, TRANSFER_ROOM
 from kvnode.core.ring.changes import AlterKeyspace, Change, changed
-from kvnode.core.ring.goals import at_risk
-from kvnode.core.ring.impossible import Impossible
-from kvnode.core.ring.keyspaces import altering
-from kvnode.core.ring.parts import NOBODY, Keyspace, Member, Row, Stage
-from kvnode.core.ring.rows import Rows
-from kvnode.core.ring.standings import View
+from kvnode.core.ring.errors import InvalidChange
+from kvnode.core.ring.keyspaces import replication_change
+from kvnode.core.ring.member_status import ClusterView
+from kvnode.core.ring.preference_lists import PreferenceLists
+from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.types import NOBODY, Keyspace, Member, Row, TransferStage
 from kvproto.words import count, listed, size
 
 _STEPS_S = 2.0
@@ -59,7 +59,7 @@ class Plan:
     warnings: tuple[str, ...]
 
 
-def plan(topology: Topology, changes: Sequence[Change], view: View) -> Plan:
+def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Plan:
     """Return what these changes would move; without any, what is left to move.
 
     A newcomer's standing is under the number that it will get, from `topology.next_number` on.
@@ -109,13 +109,13 @@ def _rows(topology: Topology, after: Topology) -> tuple[list[Row], list[Row]]:
         numbers = [(each.n, each.other.n) for each in filling if each.other]
         before = [row[:n] for n, _ in numbers for row in after.owner_numbers]
         return before, [row[:n] for _, n in numbers for row in after.owner_numbers]
-    rows, width = Rows(after, after.epoch), min(topology.replicas, after.replicas)
+    rows, width = PreferenceLists(after, after.epoch), min(topology.replicas, after.replicas)
     ends = [(rows.goals.get(each) or rows.end(each))[:width] for each in range(after.partitions)]
     return [row[:width] for row in topology.owner_numbers], ends
 
 
 def _filling(topology: Topology) -> list[Keyspace]:
-    return [each for each in topology.altering if each.stage is Stage.FILLING]
+    return [each for each in topology.altering if each.stage is TransferStage.FILLING]
 
 
 def _is_estimate(after: Topology) -> bool:
@@ -123,24 +123,24 @@ def _is_estimate(after: Topology) -> bool:
     return bool(_filling(after)) and len(after.keyspaces) > 1
 
 
-def _free(view: View, number: int) -> int:
+def _free(view: ClusterView, number: int) -> int:
     standing = view.standings.get(number)
     return standing.free_bytes if standing else 0
 
 
-def _check_room(member: Member, received: int, view: View) -> None:
+def _check_room(member: Member, received: int, view: ClusterView) -> None:
     """See that what a member gets fits. Raises: Impossible."""
     free, need = _free(view, member.number), TRANSFER_ROOM * received + view.min_free_bytes
     if received and member.number in view.standings and free < need:
         text = f"{member.id} has no room for the {size(received)} that it would get"
-        raise Impossible(f"{text}: {size(free)} free, {size(need)} needed")
+        raise InvalidChange(f"{text}: {size(free)} free, {size(need)} needed")
 
 
 # --- warnings -------------------------------------------------------------------------------------
 
 
 def _warnings(
-    topology: Topology, after: Topology, view: View, received: Counter[int]
+    topology: Topology, after: Topology, view: ClusterView, received: Counter[int]
 ) -> Iterator[str]:
     lost = {
         member.number: member
@@ -172,13 +172,13 @@ def _warnings(
     yield _may_die(after, len(lost) + sum(member.votes for member in away))
 
 
-def _of_altered(after: Topology, view: View) -> Iterator[str]:
+def _of_altered(after: Topology, view: ClusterView) -> Iterator[str]:
     """Say what becomes of copies where keyspaces get another n, and what that waits for."""
     for keyspace in _filling(after):
         what, fewer = f"keyspace {keyspace.name}", keyspace.n - (keyspace.other or keyspace).n
         if fewer > 0:
             yield f"{count(fewer * after.partitions, 'copy', 'copies')} of {what} go"
-        awaited = {number for _, number in altering.awaited(after, keyspace)}
+        awaited = {number for _, number in replication_change.awaited(after, keyspace)}
         for member in after.members:
             if member.number in awaited and member.number not in view.up:
                 yield f"{member.id} does not answer: {what} keeps its n, r and w until it does"
@@ -201,7 +201,7 @@ def _short_of_owners(after: Topology) -> Iterator[str]:
             continue
         what = " and ".join({"r": "reads", "w": "writes"}[flag] for flag in short)
         way = "`kvnode add` has another one join"
-        with suppress(Impossible):
+        with suppress(InvalidChange):
             settled = replace(after, transfers=(), goals=())
             changed(settled, [AlterKeyspace(keyspace.name, dict.fromkeys(short, left))], b"")
             flags = " ".join(f"--{flag} {left}" for flag in short)

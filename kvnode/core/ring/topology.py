@@ -5,8 +5,8 @@ begins with the owners; ids, addresses and numbers are unique; a number never na
 the life of a cluster; a change of the topology raises the epoch by one.
 Tests: tests/unit/core/ring/test_topology.py.
 Source: DeCandia et al., "Dynamo" (SOSP 2007), sections 4.3 and 6.2 (strategy 3).
-Leaves out: what it is made of (kvnode.core.ring.parts), how owners are chosen
-(kvnode.core.ring.dealing.ownership), the codec, who is alive.
+Leaves out: what it is made of (kvnode.core.ring.types), how owners are chosen
+(kvnode.core.ring.assignment.ownership), the codec, who is alive.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Final
 
-from kvnode.core.ring.dealing.ownership import Owners, assign
-from kvnode.core.ring.parts import NOBODY, Row
-from kvnode.core.ring.parts import Dropped as Dropped
-from kvnode.core.ring.parts import Durability as Durability
-from kvnode.core.ring.parts import Goal as Goal
-from kvnode.core.ring.parts import Keyspace as Keyspace
-from kvnode.core.ring.parts import Made as Made
-from kvnode.core.ring.parts import Member as Member
-from kvnode.core.ring.parts import MemberState as MemberState
-from kvnode.core.ring.parts import NodeId as NodeId
-from kvnode.core.ring.parts import Numbers as Numbers
-from kvnode.core.ring.parts import Resolve as Resolve
-from kvnode.core.ring.parts import Stage as Stage
-from kvnode.core.ring.parts import Term as Term
-from kvnode.core.ring.parts import Transfer as Transfer
-from kvnode.core.ring.users.rights import User, everybody
+from kvnode.core.ring.assignment.ownership import Owners, assign
+from kvnode.core.ring.types import NOBODY, Row
+from kvnode.core.ring.types import AppliedChange as AppliedChange
+from kvnode.core.ring.types import DroppedKeyspace as DroppedKeyspace
+from kvnode.core.ring.types import Durability as Durability
+from kvnode.core.ring.types import Keyspace as Keyspace
+from kvnode.core.ring.types import Member as Member
+from kvnode.core.ring.types import MemberState as MemberState
+from kvnode.core.ring.types import NodeId as NodeId
+from kvnode.core.ring.types import OwnerTerm as OwnerTerm
+from kvnode.core.ring.types import ReplicationSettings as ReplicationSettings
+from kvnode.core.ring.types import Resolve as Resolve
+from kvnode.core.ring.types import TargetReplicas as TargetReplicas
+from kvnode.core.ring.types import Transfer as Transfer
+from kvnode.core.ring.types import TransferStage as TransferStage
+from kvnode.core.users.rights import User, everybody
 
 CLUSTER_ID_BYTES: Final = 16
 PLANNED_EPOCH: Final = 0
-"""Of what a cluster.toml says before anybody goes by it (kvnode.core.ring.founding)."""
+"""Of what a cluster.toml says before anybody goes by it (kvnode.core.ring.bootstrap)."""
 FIRST_EPOCH: Final = 1
 PREFERENCE_MAX: Final = 64
 """Members in one preference list. Bounds what a large cluster keeps for each partition; further
@@ -66,17 +66,17 @@ class Topology:
     """For each partition, the numbers of the owners that reads ask, in order, as many as the
     largest n needs. NOBODY has the place of a lost copy that there is no node for: `row` leaves it
     out."""
-    dropped: tuple[Dropped, ...] = ()
+    dropped: tuple[DroppedKeyspace, ...] = ()
     """The latest keyspaces that are no more, in order. What is left of them goes by and by."""
-    made: tuple[Made, ...] = ()
+    made: tuple[AppliedChange, ...] = ()
     """The latest changes, in order."""
     transfers: tuple[Transfer, ...] = ()
     """What moves now, in order of partitions."""
-    goals: tuple[Goal, ...] = ()
+    goals: tuple[TargetReplicas, ...] = ()
     """What is still to move, in order of partitions; who moves already gets this row after that."""
     is_paused: bool = False
     """Whether no further partition is to begin to move."""
-    terms: tuple[Term, ...] = ()
+    terms: tuple[OwnerTerm, ...] = ()
     """Of owners that are such since a later epoch than the first, in order."""
     users: tuple[User, ...] = ()
     """In order of their names; without the administrator, as long as he is as he was."""
@@ -185,14 +185,14 @@ class Topology:
         transfer = self._moving.get(partition)
         if transfer is None:
             return ()
-        is_new = transfer.stage is Stage.FILLING
+        is_new = transfer.stage is TransferStage.FILLING
         row = _present(transfer.row if is_new else self.owner_numbers[partition])
         return tuple(each for each in row if self.term(partition, each) >= transfer.since)
 
     def predecessor(self, partition: int, newcomer: int) -> int:
         """Return whose place a newcomer takes in a partition that fills; NOBODY: no one's."""
         transfer, read = self._moving.get(partition), self.owner_numbers[partition]
-        if transfer is None or transfer.stage is not Stage.FILLING:
+        if transfer is None or transfer.stage is not TransferStage.FILLING:
             return NOBODY
         both = {*read}.intersection(transfer.row) - {NOBODY}
         come, go = ([each for each in row if each not in both] for row in (transfer.row, read))

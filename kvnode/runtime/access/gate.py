@@ -21,7 +21,7 @@ from time import monotonic
 from typing import Any, Final, Protocol
 
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.users.rights import Role, User
+from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.certificates import Certificates, holder_of
 from kvnode.runtime.access.needs import METHODS, Need
 from kvnode.runtime.access.unauthenticated import Ticket

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvnode.core.ring.users.rights import Right, Role, User
+from kvnode.core.users.rights import Right, Role, User
 
 _EVERYTHING: Final = User(name="anybody", rights=(Right(Role.ADMIN),))
 

@@ -26,17 +26,17 @@ from kvnode.core.ring.membership import (
     RemoveNode,
     ReplaceNode,
     SetNode,
-    Steering,
     SteerTransfers,
+    TransferAction,
 )
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.topology_codec import decode_rights
 from kvproto import kv_pb2
 
 _ORDERS = {
-    kv_pb2.TRANSFERS_GO_ON: Steering.RESUME,
-    kv_pb2.TRANSFERS_PAUSE: Steering.PAUSE,
-    kv_pb2.TRANSFERS_CANCEL: Steering.CANCEL,
+    kv_pb2.TRANSFERS_GO_ON: TransferAction.RESUME,
+    kv_pb2.TRANSFERS_PAUSE: TransferAction.PAUSE,
+    kv_pb2.TRANSFERS_CANCEL: TransferAction.CANCEL,
 }
 
 

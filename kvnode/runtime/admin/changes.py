@@ -18,11 +18,11 @@ from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.antientropy.copies import RECORD_S
 from kvnode.core.messages import Instant
 from kvnode.core.node import Node
+from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.changes import Change
-from kvnode.core.ring.impossible import Impossible
+from kvnode.core.ring.errors import InvalidChange
+from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.plans import plan
-from kvnode.core.ring.standings import Standing, View
-from kvnode.core.ring.waiting import waiting
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.change_codec import decode_changes, newcomers_of
@@ -68,7 +68,7 @@ class ChangeCalls:
         self._node = node
         self._why_apart = why_apart
         self._wake = wake
-        self._newcomers: dict[str, Standing] = {}
+        self._newcomers: dict[str, MemberStatus] = {}
         """Nodes that were to join, by address: how they stood."""
 
     def unary(self) -> dict[str, UnaryMethod]:
@@ -135,7 +135,7 @@ class ChangeCalls:
         try:
             self._node.agreement.check(changes)
             planned = plan(topology, changes, view)
-        except Impossible as exc:
+        except InvalidChange as exc:
             await context.abort(_CODES[Fate.IMPOSSIBLE], str(exc))
             raise
         store = Tuning(block_cache=self._node.limits.block_cache_bytes)
@@ -153,7 +153,7 @@ class ChangeCalls:
         )
         return answer.SerializeToString()
 
-    def _view(self, changes: Sequence[Change]) -> View:
+    def _view(self, changes: Sequence[Change]) -> ClusterView:
         """Return how members stand, newcomers among them: by the numbers that they will get."""
         view, number = self._node.moving.view, self._node.topology.next_number
         told = {

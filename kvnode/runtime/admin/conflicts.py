@@ -43,7 +43,7 @@ from kvnode.core.replica.conflict_log import (
     encode_entry,
 )
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
-from kvnode.core.ring.users.rights import Role
+from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, seal

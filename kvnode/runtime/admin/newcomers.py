@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Topology
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
@@ -20,7 +20,9 @@ _UNPROVEN = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)
 """How it ends where two nodes do not believe each other's certificates."""
 
 
-async def meet(address: str, node: str, topology: Topology, *, tls: TLS | None = None) -> Standing:
+async def meet(
+    address: str, node: str, topology: Topology, *, tls: TLS | None = None
+) -> MemberStatus:
     """Return how a newcomer stands. Raises: ValueError, in words for who wants it to join."""
     shown = None if tls is None else tls.of_node(node)
     try:
@@ -31,7 +33,9 @@ async def meet(address: str, node: str, topology: Topology, *, tls: TLS | None =
     except (StreamEnded, DecodeError) as exc:
         known = topology.member(node)
         if known is not None and known.address == address:
-            return Standing(0)  # a member that is down: whether it may join again is not asked here
+            return MemberStatus(
+                0
+            )  # a member that is down: whether it may join again is not asked here
         if isinstance(exc, StreamEnded) and exc.status.code in _UNPROVEN:
             raise ValueError(f"{node} at {address}: {exc}") from exc
         way = f"start it there with kvnode serve --node {node} --join HOST:PORT"
@@ -44,4 +48,4 @@ async def meet(address: str, node: str, topology: Topology, *, tls: TLS | None =
     if status.records and topology.member(node) is None:
         kept = f"{status.records:,} records"
         raise ValueError(f"{node} at {address} keeps {kept}: a node joins with an empty folder")
-    return Standing(status.epoch, bytes=status.bytes, free_bytes=status.free_bytes)
+    return MemberStatus(status.epoch, bytes=status.bytes, free_bytes=status.free_bytes)

@@ -18,7 +18,7 @@ from kvnode.core.antientropy.repair import Part, PartState, Repair
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, is_part
 from kvnode.core.node import Node
-from kvnode.core.ring.users.rights import Role
+from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.access.audit import note

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from kvnode.core.node import Node
-from kvnode.core.ring.users.rights import Role, everybody
+from kvnode.core.users.rights import Role, everybody
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
 from kvnode.runtime.access.visitors import HERE
 from kvnode.runtime.clients.rights.permits import require, require_somewhere

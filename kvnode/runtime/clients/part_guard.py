@@ -35,7 +35,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.ring.users.rights import Role, User
+from kvnode.core.users.rights import Role, User
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.clients.insider import NotDone
 from kvnode.runtime.clients.orphaned_parts import Store, adopt

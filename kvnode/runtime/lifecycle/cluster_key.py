@@ -2,7 +2,7 @@
 
 The key seals the contexts that clients hold. Whoever has it can forge them, so the file is
 readable by its owner alone. Every node of a cluster needs the same file. By its nodes those that
-were added to cluster.toml later are told from those of a new cluster (kvnode.core.ring.founding).
+were added to cluster.toml later are told from those of a new cluster (kvnode.core.ring.bootstrap).
 Tests: tests/unit/runtime/lifecycle/test_cluster_key.py.
 """
 

@@ -31,7 +31,7 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.spans.messages import ListResult
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Figure
@@ -79,7 +79,7 @@ _GRACE_S = 1.0
 """For who is slow to hear the end."""
 _LAST_WORDS_S = 0.1
 """For what is in the outboxes of streams, and for unary calls that came just before."""
-_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, Standing, *ASKS, *SETTLE_ASKS)
+_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_ASKS)
 
 
 class Server:

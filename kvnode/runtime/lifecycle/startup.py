@@ -65,7 +65,7 @@ class Start:
     is_restored: bool = False
     """Its operator vouches that the life known at another place is over."""
     meant: tuple[str, ...] = ()
-    """For whom the cluster's key was made, as kvnode.core.ring.founding says."""
+    """For whom the cluster's key was made, as kvnode.core.ring.bootstrap says."""
     config_epoch: int = 0
     """The epoch that cluster.toml describes if a command generated it, and otherwise 0."""
     job_failures: JobFailures = field(default_factory=dict)

@@ -10,13 +10,13 @@ from collections.abc import Sequence
 
 from kvnode.core.messages import NodeNumber, PeerBallots, PeerStanding
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvproto import peer_pb2
 
 Letter = PeerBallots | PeerStanding
 
 
-def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | Standing]) -> None:
+def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberStatus]) -> None:
     """Put letters into a frame; of how its sender stands the latest counts."""
     for letter in letters:
         if isinstance(letter, Ballot):
@@ -65,15 +65,15 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
     )
 
 
-def encode_standing(standing: Standing) -> peer_pb2.Standing:
+def encode_standing(standing: MemberStatus) -> peer_pb2.Standing:
     """Return the message."""
     told = standing._asdict() | {"proven": sorted(standing.proven)}
     return peer_pb2.Standing(**told)
 
 
-def decode_standing(message: peer_pb2.Standing) -> Standing:
+def decode_standing(message: peer_pb2.Standing) -> MemberStatus:
     """Return the value."""
-    return Standing(
+    return MemberStatus(
         message.epoch,
         frozenset(message.proven),
         message.bytes,

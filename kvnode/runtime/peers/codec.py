@@ -38,7 +38,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.ring.ballots import Ballot
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
 from kvnode.runtime.clients.validation import (
@@ -194,7 +194,7 @@ class PeerCodec:
             encode_settle_asks(frame.settle_asks, group)
         elif kind in SETTLE_TELLS:
             encode_settle_tells(frame.settle_tells, group)
-        elif kind is Ballot or kind is Standing:
+        elif kind is Ballot or kind is MemberStatus:
             encode_letters(frame, group)
         else:
             assert kind is Failure, kind

@@ -29,7 +29,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
-from kvnode.core.ring.row_epochs import RowEpochs
+from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import NodeId, Topology
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.membership import BeginAnew, Later, Membership
@@ -69,7 +69,7 @@ class Following:
     def __init__(
         self, node: Node, node_id: NodeId, engine: Engine, *, meant: Collection[str], later: Later
     ) -> None:
-        """Args: `meant` is as kvnode.core.ring.founding says; `later` does something later."""
+        """Args: `meant` is as kvnode.core.ring.bootstrap says; `later` does something later."""
         self.id = node_id
         self.follow: Callable[[], None] = lambda: None
         """Called when a newer topology is in force."""
@@ -83,7 +83,7 @@ class Following:
             self._membership = Membership(
                 node_id, node.topology, meant=meant, begin_by=self._begin_by
             )
-        self._rows = RowEpochs(node.topology)
+        self._rows = OwnershipEpochs(node.topology)
         self._told_apart = ""
         self._begins_anew = False
         self._followed = asyncio.Event()

@@ -67,7 +67,7 @@ class Identity(Following):
         later: Later = on_loop,
     ) -> None:
         """Make it known; `begin_life` makes it durable. `place` is as kvnode.runtime.peers.claims
-        says, `meant` as kvnode.core.ring.founding.
+        says, `meant` as kvnode.core.ring.bootstrap.
 
         With `is_restored` its operator vouches that the life known at another place is over.
         """

@@ -1,7 +1,7 @@
 """Whether this node is of a living cluster; if not, why, and what it waits for.
 
 Laws: a node is of none until a topology is in force that names it: one that others follow already,
-or that of a cluster which is founded now (kvnode.core.ring.founding). Until then it serves no
+or that of a cluster which is founded now (kvnode.core.ring.bootstrap). Until then it serves no
 client, refuses what peers ask, and says why. It begins by the newest that it was told of, once most
 members have answered, or have had a moment to: a single one may be behind, and name a node that has
 left since, or an owner that is none any more.
@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import TypeAlias
 
-from kvnode.core.ring.founding import Founding
+from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.core.ring.topology import FIRST_EPOCH, NodeId, Topology
 
 Later: TypeAlias = Callable[[float, Callable[[], None]], object]
@@ -46,12 +46,12 @@ class Membership:
         Args:
             here: this node.
             planned: what its cluster.toml says.
-            meant: as kvnode.core.ring.founding says.
+            meant: as kvnode.core.ring.bootstrap says.
             begin_by: puts the first topology in force.
         """
         self._here = here
         self._planned = planned
-        self._founding = Founding(here, planned, meant)
+        self._founding = Bootstrap(here, planned, meant)
         self._begin_by = begin_by
         self._epochs: dict[str, int] = {}
         """What members go by that have said hello: those of a newer one are about to tell it."""

@@ -21,7 +21,7 @@ from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.write import Rows
 from kvnode.core.replica.changes import Changes
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
-from kvnode.core.ring.topology import Stage
+from kvnode.core.ring.topology import TransferStage
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import Decision
@@ -66,7 +66,7 @@ def _gone_at_hand_over() -> Sequence[Place]:
         topology, number = self._holdings.topology(), self._holdings.number
         for partition, row, stage, _ in topology.transfers:
             is_read = number in topology.owner_numbers[partition]
-            if stage is Stage.HANDING_OVER and number in row and not is_read:
+            if stage is TransferStage.HANDING_OVER and number in row and not is_read:
                 self.give_up(Partition(partition))
 
     return [(Former, "look", broken)]

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from kvnode.core import keys
 from kvnode.core.replica.fetched import Fetched
-from kvnode.core.ring.founding import Founding
+from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.runtime.peers import claims
 from kvnode.runtime.peers.identity import Identity
 from tests.sim.planted import Place, everywhere, mutant
@@ -41,7 +41,7 @@ def _copy_let_in() -> Sequence[Place]:
 def _second_cluster() -> Sequence[Place]:
     """Most of the nodes that cluster.toml names are enough, whoever was added to it."""
 
-    def broken(self: Founding) -> bool:
+    def broken(self: Bootstrap) -> bool:
         return 2 * len(self._unheard) < self._members and (self.has_waited or not self._unheard)
 
-    return [(Founding, "is_due", property(broken))]
+    return [(Bootstrap, "is_due", property(broken))]

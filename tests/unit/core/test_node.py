@@ -42,7 +42,7 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node, Turn
 from kvnode.core.replica.floors import Floors, Seen
 from kvnode.core.replica.hash_trees import fingerprint
-from kvnode.core.ring.topology import Stage, Term, Transfer
+from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import (
@@ -348,8 +348,8 @@ def test_a_write_under_way_goes_to_who_holds_its_key_by_a_new_topology() -> None
     partition = partition_of_key(KEY, born.partition_bits)
     row = born.row(partition, 3)
     fresh = next(node for node in range(1, 5) if node not in row)
-    moves = (Transfer(partition, (*row[:2], fresh), Stage.FILLING, 2),)
-    moved = replace(born, epoch=2, transfers=moves, terms=(Term(partition, fresh, 2),))
+    moves = (Transfer(partition, (*row[:2], fresh), TransferStage.FILLING, 2),)
+    moved = replace(born, epoch=2, transfers=moves, terms=(OwnerTerm(partition, fresh, 2),))
     life.turn(PeerUp(2), PeerUp(3), PeerUp(4), ops(puts=[put()]))
     turn = life.turn(TopologyChanged(moved))
     asked = [node for node, box in turn.out.peers.items() if isinstance(box[0], ReplicaWrite)]

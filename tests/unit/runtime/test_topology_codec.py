@@ -9,17 +9,17 @@ import pytest
 
 from kvnode.core.ring.topology import (
     Durability,
-    Goal,
     Keyspace,
     Member,
     MemberState,
     NodeId,
-    Numbers,
+    OwnerTerm,
+    ReplicationSettings,
     Resolve,
-    Stage,
-    Term,
+    TargetReplicas,
     Topology,
     Transfer,
+    TransferStage,
 )
 from kvnode.runtime.topology_codec import decode_topology, digest_of_owners, encode_topology
 from kvproto import kv_pb2
@@ -54,16 +54,16 @@ def moving() -> Topology:
         still,
         members=(replace(first, weight=0.0, state=MemberState.LEAVING), *others),
         owner_numbers=(short, *still.owner_numbers[1:]),
-        transfers=(Transfer(3, (1, 2, 5), Stage.HANDING_OVER, 17),),
-        goals=(Goal(4, (5, 4, 3)),),
-        terms=(Term(3, 5, 17),),
+        transfers=(Transfer(3, (1, 2, 5), TransferStage.HANDING_OVER, 17),),
+        goals=(TargetReplicas(4, (5, 4, 3)),),
+        terms=(OwnerTerm(3, 5, 17),),
         is_paused=True,
     )
 
 
 def altering() -> Topology:
-    other = Numbers(5, 1, 5)
-    changing = Keyspace(name="default", other=other, stage=Stage.HANDING_OVER, since=17)
+    other = ReplicationSettings(5, 1, 5)
+    changing = Keyspace(name="default", other=other, stage=TransferStage.HANDING_OVER, since=17)
     return topology(5, keyspaces=[changing, EVERYTHING[1]])
 
 

@@ -1,7 +1,7 @@
 """What this node has compared since a keyspace began to get other numbers.
 
 It counts where it did before. But reads go by the new numbers only once whoever has to has told
-that it has all that was acknowledged by the old ones (kvnode.core.ring.keyspaces.altering): by the
+that it has all that was acknowledged by the old ones (kvnode.core.ring.keyspaces.replication_change): by the
 rule that ends a doubt, too (kvnode.core.replica.proofs), from exchanges that began in this stage.
 
 Law: after a restart it compares anew. Tests: tests/unit/core/ring/keyspaces/test_comparisons.py.
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvnode.core.keys import Partition
-from kvnode.core.ring.topology import Keyspace, Stage, Topology
+from kvnode.core.ring.topology import Keyspace, Topology, TransferStage
 
 
 def has_heard_enough(
@@ -32,8 +32,8 @@ def has_heard_enough(
         return True
     # What is acknowledged while it fills is at enough of those that are read.
     transfer = topology.transfer(partition)
-    is_handed_over = transfer is not None and transfer.stage is Stage.HANDING_OVER
-    n = keyspace.n if keyspace.stage is Stage.FILLING else keyspace.copies
+    is_handed_over = transfer is not None and transfer.stage is TransferStage.HANDING_OVER
+    n = keyspace.n if keyspace.stage is TransferStage.FILLING else keyspace.copies
     everyone = (topology.holders if is_handed_over else topology.row)(partition, n)
     return all(node in heard for node in everyone if node != number)
 
@@ -71,7 +71,7 @@ class Comparisons:
     def follow(self, topology: Topology) -> None:
         """Another topology is in force."""
         self._topology = topology
-        self._filling = tuple(k for k in topology.altering if k.stage is Stage.FILLING)
+        self._filling = tuple(k for k in topology.altering if k.stage is TransferStage.FILLING)
         since = max((keyspace.since for keyspace in self._filling), default=0)
         if since != self.since:
             self.since, self._heard = since, {}

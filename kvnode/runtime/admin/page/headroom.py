@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.parts import NOBODY
 from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.types import NOBODY
 
 FULL = 0.8
 """What a node should not have to do for long: from here on it answers ever more slowly."""

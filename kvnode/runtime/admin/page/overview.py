@@ -19,8 +19,8 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
+from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.topology import Member, Topology
-from kvnode.core.ring.waiting import waiting
 from kvnode.runtime.admin.page.findings import findings, headline
 from kvnode.runtime.admin.page.headroom import Fall, Sharing
 from kvnode.runtime.admin.page.seen import DOWN, SILENT, Done, Seen, holders_of_hints

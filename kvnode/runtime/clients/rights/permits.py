@@ -27,8 +27,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.users.rights import Role, User
 from kvnode.core.spans.messages import ClientList
+from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.visitors import ANYBODY, HERE, Visitor
 from kvnode.runtime.clients.lists import list_of
 from kvnode.runtime.clients.validation import Refused, Validator

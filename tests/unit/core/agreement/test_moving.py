@@ -8,8 +8,8 @@ from kvnode.core.agreement.moving import Moving, Room
 from kvnode.core.agreement.voter import Voter
 from kvnode.core.messages import Instant, Outbox
 from kvnode.core.ring.changes import changed
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
-from kvnode.core.ring.standings import Standing
 from kvnode.core.ring.topology import Topology
 from tests.support.council import founded
 
@@ -38,7 +38,7 @@ def mover(
     return moving, members
 
 
-def told(moving: Moving, ms: int) -> list[Standing]:
+def told(moving: Moving, ms: int) -> list[MemberStatus]:
     """Have time pass, and return what the first other member is told, once it is durable."""
     out = Outbox()
     moving.on_time(Instant(1_000 * ms), out)
@@ -48,7 +48,7 @@ def told(moving: Moving, ms: int) -> list[Standing]:
 
 def test_a_member_tells_of_itself_now_and_then_though_nothing_moves() -> None:
     moving, _ = mover(founded(3))
-    assert told(moving, 0) == [Standing(1, frozenset(), 7, 10**12)]
+    assert told(moving, 0) == [MemberStatus(1, frozenset(), 7, 10**12)]
     assert told(moving, 5_000) == []
     assert told(moving, 11_000) != []
 
@@ -65,7 +65,7 @@ def test_the_first_in_line_has_the_step_decided_that_is_due() -> None:
     second, others = mover(GROWING, 2)
     for moving in (first, second):
         for number in range(1, 5):
-            moving.on_standing(number, Standing(GROWING.epoch, free_bytes=10**12))
+            moving.on_standing(number, MemberStatus(GROWING.epoch, free_bytes=10**12))
         for ms in range(0, 3_000, 100):
             told(moving, ms)
     assert {each.epoch for each in proposed.proposed} == {GROWING.epoch + 1}
@@ -75,6 +75,6 @@ def test_the_first_in_line_has_the_step_decided_that_is_due() -> None:
 
 def test_who_left_is_forgotten() -> None:
     moving, _ = mover(GROWING)
-    moving.on_standing(4, Standing(2))
+    moving.on_standing(4, MemberStatus(2))
     moving.follow(founded(3))
     assert 4 not in moving.view.standings

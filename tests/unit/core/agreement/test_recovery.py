@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.agreement.recovery import generation_of
 from kvnode.core.agreement.wish import Fate
 from kvnode.core.ring.ballots import BallotKind
-from kvnode.core.ring.changes import CreateKeyspace, Impossible
+from kvnode.core.ring.changes import CreateKeyspace, InvalidChange
 from kvnode.core.ring.membership import Recover
 from tests.support.council import Council
 
@@ -137,7 +137,7 @@ def test_what_is_no_recovery_is_refused(lost: tuple[str, ...], words: str) -> No
         council.start(5)
     agreement = council.seats[1].agreement
     assert agreement is not None
-    with pytest.raises(Impossible, match=words):
+    with pytest.raises(InvalidChange, match=words):
         agreement.check([Recover(lost)])
     outcomes = council.wish(1, b"recover", Recover(lost))
     council.settle()

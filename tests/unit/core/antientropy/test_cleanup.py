@@ -16,7 +16,7 @@ from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.changes import DropKeyspace, changed
-from kvnode.core.ring.topology import Stage, Term, Topology, Transfer
+from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Clock
 from kvnode.storage.port import scan_all
@@ -294,7 +294,7 @@ def test_of_a_partition_that_moves_it_stays_until_all_who_own_it_now_have_it() -
     partition_of = store.replica.trees.partition_of
     owned = {name for name in names if 1 in MADE.row(partition_of(name), 1)}
     place = next(each for each in map(partition_of, names) if 1 not in MADE.row(each, 1))
-    moving = Transfer(place, MADE.owner_numbers[place], Stage.FILLING, 9)
+    moving = Transfer(place, MADE.owner_numbers[place], TransferStage.FILLING, 9)
     store.replica.follow(replace(settled, transfers=(moving,)))
     store.clean()
     left = {name for name in names if partition_of(name) == place}
@@ -355,8 +355,8 @@ def test_who_owns_a_partition_again_keeps_nothing_that_it_owned_only_before() ->
     owned = [name for name in map(StorageKey, store.names(Family.RECORDS))
              if 1 in MADE.row(partition_of(name), 1)]  # fmt: skip
     place = next(each for each in range(16) if MADE.row(each, 1) != (1,))
-    moving = Transfer(Partition(0), MADE.owner_numbers[0], Stage.FILLING, 9)
-    back = replace(MADE, terms=(Term(place, 1, 9),), epoch=9)
+    moving = Transfer(Partition(0), MADE.owner_numbers[0], TransferStage.FILLING, 9)
+    back = replace(MADE, terms=(OwnerTerm(place, 1, 9),), epoch=9)
     store.replica.follow(replace(back, transfers=(moving,)))
     store.clean()
     assert store.scans == 0, "it waits until nothing moves"

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kvnode.core.antientropy.former import Former
 from kvnode.core.keys import Partition
-from kvnode.core.ring.topology import Keyspace, Stage, Term, Topology, Transfer
+from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from tests.support.sides import Sides, keys_of, three_owners
 from tests.unit.core.builders import dot, record, tombstone, version
 
@@ -22,13 +22,13 @@ def rows(epoch: int, read: tuple[int, ...], *transfers: Transfer, since: int = 2
         epoch=epoch,
         owner_numbers=(read, (A, B, C)),
         transfers=transfers,
-        terms=(Term(P, D, since),) if D in read or transfers else (),
+        terms=(OwnerTerm(P, D, since),) if D in read or transfers else (),
     )
 
 
 BEFORE = rows(1, (A, B, C))
-FILLING = rows(2, (A, B, C), Transfer(P, (D, B, C), Stage.FILLING, since=2))
-HANDING_OVER = rows(3, (D, B, C), Transfer(P, (A, B, C), Stage.HANDING_OVER, since=3))
+FILLING = rows(2, (A, B, C), Transfer(P, (D, B, C), TransferStage.FILLING, since=2))
+HANDING_OVER = rows(3, (D, B, C), Transfer(P, (A, B, C), TransferStage.HANDING_OVER, since=3))
 AFTER = rows(4, (D, B, C))
 KEYS = keys_of(P, 40)
 
@@ -153,8 +153,8 @@ def test_who_is_an_owner_again_keeps_what_it_has() -> None:
     sides.follow(FILLING)
     sides.run(5)
     sides.follow(AFTER)
-    again = rows(5, (D, B, C), Transfer(P, (A, B, C), Stage.FILLING, since=5))
-    sides.follow(replace(again, terms=(*again.terms, Term(P, A, 5))))
+    again = rows(5, (D, B, C), Transfer(P, (A, B, C), TransferStage.FILLING, since=5))
+    sides.follow(replace(again, terms=(*again.terms, OwnerTerm(P, A, 5))))
     sides.run(12)
     assert len(sides[A].records) == len(KEYS)
     assert not sides[A].proving.is_proven(P)

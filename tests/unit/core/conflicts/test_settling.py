@@ -19,7 +19,7 @@ from kvnode.core.bounds import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Outbox, ReplicaWrite
-from kvnode.core.ring.topology import Dropped, Stage, Transfer
+from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record, sync
 from tests.support.settlers import A_WALK_US, Frame, Settlers
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, version
@@ -261,7 +261,7 @@ def test_a_conflict_of_a_keyspace_that_is_dropped_meanwhile_is_given_up() -> Non
     settler = settlers.settler
     assert settler.settling.under_way > 0
     kept = [each for each in settlers.members.keyspaces if each.name != "default"]
-    gone = (Dropped("default", 3, 2),)
+    gone = (DroppedKeyspace("default", 3, 2),)
     settler.replica.follow(replace(settlers.members, epoch=2, keyspaces=tuple(kept), dropped=gone))
     settlers.release()
     assert settler.settling.under_way == 0
@@ -405,7 +405,7 @@ def test_a_conflict_whose_copies_move_is_left_alone() -> None:
     settlers.hold(BOTH)
     partition = partition_of_key(KEY, settlers.members.partition_bits)
     row = settlers.members.owner_numbers[partition]
-    moving = Transfer(partition, row, Stage.HANDING_OVER, since=2)
+    moving = Transfer(partition, row, TransferStage.HANDING_OVER, since=2)
     settlers.move(*settlers.numbers, transfers=[moving])
     settlers.run(A_WHILE_US)
     assert not settled(settlers)

@@ -26,7 +26,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import Replica, TooMany, Unreadable
-from kvnode.core.ring.topology import Stage, Transfer
+from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded, decode, encode
@@ -261,7 +261,7 @@ def test_something_may_be_kept_for_whoever_holds_the_key_in_either_row() -> None
     fallback = Fallback()
     partition, row = partition_of_key(THEIRS, CLUSTER.partition_bits), fallback.owners
     fresh = next(node for node in range(2, 7) if node not in row)
-    moves = (Transfer(partition, (*row[1:], fresh), Stage.FILLING),)
+    moves = (Transfer(partition, (*row[1:], fresh), TransferStage.FILLING),)
     fallback.replica.follow(replace(CLUSTER, epoch=2, transfers=moves))
     assert fallback.stand_in.owners_of(THEIRS) == (*row, fresh)
 

@@ -29,7 +29,7 @@ from kvnode.core.messages import (
     TopologyChanged,
 )
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from tests.support.buggy_node import COMPONENTS, PlantedBug
 from tests.unit.core.builders import KEY, SECOND_US, at, record, replica_write, topology, version
 from tests.unit.core.test_node import Life
@@ -119,7 +119,7 @@ def test_a_resumed_job_learns_of_the_peers_and_the_topology_that_it_missed():
     life.turn(PeerUp(2), PeerUp(3), TopologyChanged(NEXT_TOPOLOGY), PeerDown(3))
     turn = life.turn(now=RESUMES_AT)
     epochs = {
-        peer: [each.epoch for each in sent(turn, peer) if isinstance(each, Standing)]
+        peer: [each.epoch for each in sent(turn, peer) if isinstance(each, MemberStatus)]
         for peer in (2, 3)
     }
     assert epochs == {2: [NEXT_TOPOLOGY.epoch], 3: []}
@@ -128,7 +128,7 @@ def test_a_resumed_job_learns_of_the_peers_and_the_topology_that_it_missed():
 def test_a_member_cannot_finish_leaving_while_settling_is_paused():
     def claims_to_keep_data(life):
         turn = life.turn(TopologyChanged(NEXT_TOPOLOGY), PeerUp(PEER))
-        (status,) = [each for each in sent(turn) if isinstance(each, Standing)]
+        (status,) = [each for each in sent(turn) if isinstance(each, MemberStatus)]
         return status.keeps
 
     assert claims_to_keep_data(with_paused(JobName.SETTLING))

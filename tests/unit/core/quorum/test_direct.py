@@ -16,7 +16,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.direct import NO_DIGEST
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Numbers, Stage, Transfer
+from kvnode.core.ring.topology import ReplicationSettings, Transfer, TransferStage
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Clock
@@ -153,7 +153,7 @@ def unreadable(desk: Desk) -> None:
 def moving(desk: Desk) -> None:
     at = partition_of_key(KEY, 4)
     row = desk.replica.topology.owner_numbers[at]
-    moves = Transfer(at, row[::-1], Stage.FILLING, 1)
+    moves = Transfer(at, row[::-1], TransferStage.FILLING, 1)
     desk.replica.follow(replace(desk.replica.topology, transfers=(moves,)))
 
 
@@ -166,7 +166,7 @@ def test_what_a_coordinator_would_not_believe_is_not_vouched_for(trouble: Any) -
 
 
 def test_nothing_is_vouched_for_while_a_keyspace_gets_other_numbers() -> None:
-    altered = replace(DEFAULT, other=Numbers(3, 3, 1), stage=Stage.FILLING)
+    altered = replace(DEFAULT, other=ReplicationSettings(3, 3, 1), stage=TransferStage.FILLING)
     assert Desk().digest(HELD, keyspace=altered) == NO_DIGEST
 
 

@@ -35,7 +35,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Keyspace, Stage, Term, Topology, Transfer
+from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded, encode
@@ -63,20 +63,20 @@ OLD, NEW = (2, 3, 4), (2, 3, 5)
 
 def settled(row: Sequence[NodeNumber] = OLD, epoch: int = 1, **terms: int) -> Topology:
     """Return a topology; `_5=2`: node 5 has held its copy since epoch 2."""
-    since = tuple(Term(0, int(name[1:]), began) for name, began in sorted(terms.items()))
+    since = tuple(OwnerTerm(0, int(name[1:]), began) for name, began in sorted(terms.items()))
     return replace(BORN, epoch=epoch, owner_numbers=(tuple(row),), terms=since)
 
 
 def filling(old: Sequence[NodeNumber] = OLD, new: Sequence[NodeNumber] = NEW) -> Topology:
     """Return epoch 2, in which newcomers are written to and not read."""
     fresh = {f"_{node}": 2 for node in new if node not in old}
-    moves = (Transfer(0, tuple(new), Stage.FILLING, 2),)
+    moves = (Transfer(0, tuple(new), TransferStage.FILLING, 2),)
     return replace(settled(old, 2, **fresh), transfers=moves)
 
 
 def handed_over() -> Topology:
     """Return epoch 3, in which the new row is read and both are written."""
-    moves = (Transfer(0, OLD, Stage.HANDING_OVER, 3),)
+    moves = (Transfer(0, OLD, TransferStage.HANDING_OVER, 3),)
     return replace(settled(NEW, 3, _5=2), transfers=moves)
 
 
@@ -288,7 +288,7 @@ def test_a_write_is_done_at_once_where_the_other_row_was_all_that_it_lacked() ->
 def test_an_acknowledgement_counts_for_nothing_beyond_its_term() -> None:
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(ME, 5)
-    again = replace(filling(MINE, MINE_NEW), epoch=4, terms=(Term(0, 5, 4),))
+    again = replace(filling(MINE, MINE_NEW), epoch=4, terms=(OwnerTerm(0, 5, 4),))
     desk.follow(again)
     assert desk.asked(ReplicaWrite) == [3, 4, 5]
     desk.took(4)
@@ -301,7 +301,7 @@ def test_what_was_acknowledged_in_an_earlier_term_counts_for_nothing_when_it_com
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(ME, 4)
     earlier = desk.last
-    desk.follow(replace(filling(MINE, MINE_NEW), epoch=4, terms=(Term(0, 5, 4),)))
+    desk.follow(replace(filling(MINE, MINE_NEW), epoch=4, terms=(OwnerTerm(0, 5, 4),)))
     desk.took(5, number=earlier)
     assert desk.answers == []
 

@@ -19,8 +19,8 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.write import WriteOp
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.keyspaces.row_length import with_keyspaces
-from kvnode.core.ring.topology import Numbers, Stage
+from kvnode.core.ring.keyspaces.list_length import with_keyspaces
+from kvnode.core.ring.topology import ReplicationSettings, TransferStage
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import (
@@ -139,7 +139,7 @@ def test_only_the_healthy_stand_in_this_node_among_them() -> None:
 # ---- keyspaces that get other numbers -----------------------------------------------------------
 
 
-def altering(now: Numbers, stage: Stage = Stage.FILLING) -> Operations:
+def altering(now: ReplicationSettings, stage: TransferStage = TransferStage.FILLING) -> Operations:
     """Return operations of a cluster whose keyspace has other numbers beside its own."""
     ops, (default, *others) = operations(), CLUSTER.keyspaces
     changing = replace(default, other=now, stage=stage, since=5)
@@ -149,7 +149,7 @@ def altering(now: Numbers, stage: Stage = Stage.FILLING) -> Operations:
 
 
 def test_a_write_satisfies_both_sets_of_numbers() -> None:
-    ops = altering(Numbers(5, 3, 3))
+    ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.renewed(put())
     three, five = ops.rows(request)
     assert (three.w, len(three.nodes), five.w, len(five.nodes)) == (2, 3, 3, 5)
@@ -170,7 +170,7 @@ def test_a_request_goes_by_the_numbers_in_force_and_what_it_named_stays() -> Non
 
 
 def test_nothing_counts_on_that_was_acknowledged_by_other_numbers() -> None:
-    ops = altering(Numbers(5, 3, 3))
+    ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.renewed(put())
     message = ReplicaWrite(1, KEY, Encoded(b""), at(9), WriteKind.WRITE, 0)
     sent = WriteOp(

@@ -16,7 +16,13 @@ from kvnode.core.replica.hash_trees import fingerprint, trees_of
 from kvnode.core.replica.proofs import UNPROVEN, Proving
 from kvnode.core.replica.tombstones import due_at, key_at, reaped_of
 from kvnode.core.request_ids import Questions
-from kvnode.core.ring.topology import Keyspace, Numbers, Stage, Term, Topology
+from kvnode.core.ring.topology import (
+    Keyspace,
+    OwnerTerm,
+    ReplicationSettings,
+    Topology,
+    TransferStage,
+)
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import is_open
@@ -229,7 +235,7 @@ def test_what_is_pruned_leaves_index_and_count() -> None:
 def moved(epoch: int, *, to: int = 1) -> Topology:
     """Return an epoch in which a node owns KEY's partition since then."""
     partition = partition_of_key(KEY, TOPOLOGY.partition_bits)
-    return replace(TOPOLOGY, epoch=epoch, terms=(Term(partition, to, epoch),))
+    return replace(TOPOLOGY, epoch=epoch, terms=(OwnerTerm(partition, to, epoch),))
 
 
 def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
@@ -332,7 +338,7 @@ def test_what_could_not_be_read_of_it_is_absent_too() -> None:
 def test_who_gets_to_own_one_more_keyspace_forgets_what_it_had_seen_and_counts_on() -> None:
     each, engine = shelf(), MemoryEngine()
     one = Keyspace(name="one", n=1, r=1, w=1)
-    grows = replace(one, other=Numbers(3, 2, 2), stage=Stage.FILLING, since=7)
+    grows = replace(one, other=ReplicationSettings(3, 2, 2), stage=TransferStage.FILLING, since=7)
     before = replace(TOPOLOGY, keyspaces=(*TOPOLOGY.keyspaces, one))
     filling = replace(TOPOLOGY, keyspaces=(*TOPOLOGY.keyspaces, grows), epoch=7)
     first, second = (

@@ -19,8 +19,8 @@ from kvnode.core.replica.hash_trees import (
     fingerprint,
     trees_of,
 )
-from kvnode.core.ring.parts import Dropped
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.ring.types import DroppedKeyspace
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import encode
 from tests.support.sides import three_owners
@@ -422,7 +422,7 @@ def test_so_has_one_that_got_another_n_and_was_dropped_before_a_node_heard_of_ei
 ) -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
     (default, one) = topology.keyspaces
-    later = replace(topology, keyspaces=(default,), dropped=(Dropped(one.stored, 3, 9),))
+    later = replace(topology, keyspaces=(default,), dropped=(DroppedKeyspace(one.stored, 3, 9),))
     trees = trees_of(topology)
     trees.follow(topology)
     key = key_of("x", "one")
@@ -439,7 +439,7 @@ def test_so_has_one_that_got_another_n_and_was_dropped_before_a_node_heard_of_ei
 def test_a_drop_alone_has_no_tree_rebuilt_nor_has_the_next_start() -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
     (default, one) = topology.keyspaces
-    later = replace(topology, keyspaces=(default,), dropped=(Dropped(one.stored, 1, 9),))
+    later = replace(topology, keyspaces=(default,), dropped=(DroppedKeyspace(one.stored, 1, 9),))
     trees = trees_of(topology)
     trees.follow(topology)
     key = key_of("x", "one")

@@ -9,8 +9,8 @@ import pytest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
 from kvnode.core.replica.proofs import UNPROVEN, Proving
-from kvnode.core.ring.parts import Row
-from kvnode.core.ring.topology import Keyspace, Stage, Term, Topology, Transfer
+from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
+from kvnode.core.ring.types import Row
 from tests.support.sides import three_owners
 
 P, Q = Partition(0), Partition(1)
@@ -197,7 +197,7 @@ def test_a_partition_that_is_owned_no_more_is_in_doubt_no_more() -> None:
 D, E = 4, 5
 
 
-def moving(stage: Stage, *, read: Row, other: Row, terms: dict[int, int]) -> Topology:
+def moving(stage: TransferStage, *, read: Row, other: Row, terms: dict[int, int]) -> Topology:
     """Return the fifth epoch, in which a partition has reached a stage that the fourth began."""
     topology = three_owners(nodes=5)
     return replace(
@@ -205,11 +205,11 @@ def moving(stage: Stage, *, read: Row, other: Row, terms: dict[int, int]) -> Top
         epoch=5,
         owner_numbers=(read, *topology.owner_numbers[1:]),
         transfers=(Transfer(P, other, stage, since=4),),
-        terms=tuple(Term(P, owner, epoch) for owner, epoch in terms.items()),
+        terms=tuple(OwnerTerm(P, owner, epoch) for owner, epoch in terms.items()),
     )
 
 
-FILLING = moving(Stage.FILLING, read=(ME, B, C), other=(D, B, C), terms={D: 4})
+FILLING = moving(TransferStage.FILLING, read=(ME, B, C), other=(D, B, C), terms={D: 4})
 
 
 def newcomer(topology: Topology = FILLING) -> Proving:
@@ -225,7 +225,9 @@ def test_a_newcomer_needs_enough_of_the_owners_that_are_read() -> None:
 
 
 def test_a_newcomer_takes_nobodys_word_that_is_new_itself() -> None:
-    each = newcomer(moving(Stage.FILLING, read=(ME, B, C), other=(D, E, C), terms={D: 4, E: 4}))
+    each = newcomer(
+        moving(TransferStage.FILLING, read=(ME, B, C), other=(D, E, C), terms={D: 4, E: 4})
+    )
     complete(each, B)
     assert not complete(each, E)
     assert complete(each, C)
@@ -239,7 +241,9 @@ def test_a_newcomer_is_believed_if_all_that_are_read_have_lost_something() -> No
 
 
 def test_while_it_is_handed_over_the_old_owners_are_asked_too() -> None:
-    each = newcomer(moving(Stage.HANDING_OVER, read=(D, B, C), other=(ME, B, C), terms={D: 2}))
+    each = newcomer(
+        moving(TransferStage.HANDING_OVER, read=(D, B, C), other=(ME, B, C), terms={D: 2})
+    )
     for peer in (B, C):
         assert not complete(each, peer, is_peer_proven=False)
     assert complete(each, ME, is_peer_proven=False)

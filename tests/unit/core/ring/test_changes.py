@@ -10,12 +10,12 @@ from kvnode.core.ring.changes import (
     Change,
     CreateKeyspace,
     DropKeyspace,
-    Impossible,
+    InvalidChange,
     NameVoter,
     UnknownName,
     changed,
 )
-from kvnode.core.ring.topology import Keyspace, Made, Member, NodeId, Resolve, Topology
+from kvnode.core.ring.topology import AppliedChange, Keyspace, Member, NodeId, Resolve, Topology
 
 
 def born(nodes: int = 5, *keyspaces: Keyspace) -> Topology:
@@ -40,7 +40,7 @@ def test_a_new_keyspace_has_the_usual_settings_and_moves_nobody() -> None:
     after = made(before, CreateKeyspace("carts", {"resolve": Resolve.SIBLINGS}), b"id")
     carts = after.keyspace("carts")
     assert carts == Keyspace(name="carts", resolve=Resolve.SIBLINGS, life=2)
-    assert (after.epoch, after.made) == (2, (Made(b"id", 2),))
+    assert (after.epoch, after.made) == (2, (AppliedChange(b"id", 2),))
     assert (after.owner_numbers, after.members) == (before.owner_numbers, before.members)
 
 
@@ -99,7 +99,7 @@ def test_settings_are_altered_and_what_is_not_named_stays() -> None:
     ],
 )
 def test_what_cannot_be_is_refused_in_words(change: CreateKeyspace, words: str) -> None:
-    with pytest.raises(Impossible, match=words):
+    with pytest.raises(InvalidChange, match=words):
         made(born(), change, b"")
 
 

@@ -13,17 +13,17 @@ from kvnode.core.ring.changes import (
     RemoveNode,
     ReplaceNode,
     SetNode,
-    Steering,
     SteerTransfers,
+    TransferAction,
     changed,
 )
-from kvnode.core.ring.impossible import Impossible, UnknownName
-from kvnode.core.ring.membership import Membership
+from kvnode.core.ring.errors import InvalidChange, UnknownName
+from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.topology import Keyspace, MemberState, Topology
 from tests.support.movers import born, settled
 
 SIX = AddNode("n6", "a:6", rack="b", weight=2.0, voter=77)
-CANCEL = SteerTransfers(Steering.CANCEL)
+CANCEL = SteerTransfers(TransferAction.CANCEL)
 
 
 def after(topology: Topology, *changes: Change) -> Topology:
@@ -46,7 +46,7 @@ def test_a_newcomer_has_the_next_number_and_no_vote_until_it_has_its_partitions(
 
 def test_members_are_changed_one_after_another_and_the_topology_is_not() -> None:
     before = born(5)
-    membership = Membership(before)
+    membership = MembershipEditor(before)
     membership.make(SIX)
     membership.make(RemoveNode("n1"))
     assert [member.id for member in membership.members if member.owns] == [
@@ -84,7 +84,7 @@ def test_a_lost_one_goes_though_fewer_are_left_than_keyspaces_ask_for() -> None:
     assert [member.id for member in without.members] == ["n1", "n2"]
     two = settled(settled(without), AlterKeyspace("default", {"n": 2}))
     assert {tuple(sorted(row)) for row in two.owner_numbers} == {(1, 2)}
-    with pytest.raises(Impossible, match="no node would be left"):
+    with pytest.raises(InvalidChange, match="no node would be left"):
         after(born(1, Keyspace(name="default", n=1, r=1, w=1)), RemoveNode("n1", lost=True))
 
 
@@ -146,7 +146,7 @@ def test_changes_made_together_are_judged_together() -> None:
     ],
 )
 def test_what_cannot_be_is_refused_in_words(changes: list[Change], words: str) -> None:
-    with pytest.raises(Impossible, match=words):
+    with pytest.raises(InvalidChange, match=words):
         after(born(3), *changes)
 
 
@@ -159,7 +159,7 @@ def test_who_is_not_there_is_told_apart(change: Change) -> None:
 
 
 def test_a_keyspace_has_no_more_copies_than_there_are_nodes_that_own_something() -> None:
-    with pytest.raises(Impossible, match="the number of nodes, 3, not 4"):
+    with pytest.raises(InvalidChange, match="the number of nodes, 3, not 4"):
         after(after(born(4), SetNode("n1", weight=0)), CreateKeyspace("carts", {"n": 4}))
 
 
@@ -169,5 +169,5 @@ def test_after_a_recovery_whoever_is_left_decides() -> None:
     assert (alone.epoch, states(alone)) == (1 << 32, {"n6": "joined"})
     assert {alone.row(partition, 3) for partition in range(256)} == {(4,)}
     assert {term.epoch for term in alone.terms} == {1 << 32}
-    with pytest.raises(Impossible, match="no node would be left"):
+    with pytest.raises(InvalidChange, match="no node would be left"):
         after(born(3), Recover(("n1", "n2", "n3")))

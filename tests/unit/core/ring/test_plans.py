@@ -11,14 +11,14 @@ from kvnode.core.ring.changes import (
     AlterKeyspace,
     Change,
     CreateKeyspace,
-    Impossible,
+    InvalidChange,
     Recover,
     RemoveNode,
     ReplaceNode,
     changed,
 )
+from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.plans import NodePlan, Plan, plan
-from kvnode.core.ring.standings import Standing, View
 from kvnode.core.ring.topology import Keyspace, Topology
 from tests.support.movers import born, seen
 
@@ -30,11 +30,11 @@ ONE = 81_000_000
 SIX = AddNode("n6", "a:6")
 
 
-def view(topology: Topology, *, free: int = 100 * GB) -> View:
+def view(topology: Topology, *, free: int = 100 * GB) -> ClusterView:
     """Return how things stand with a sixth node that waits to join."""
     known = seen(topology, copy_bytes=ONE, free_bytes=100 * GB)
-    standings = {**known.standings, 6: Standing(0, free_bytes=free)}
-    return View(standings, [*known.up, 6])
+    standings = {**known.standings, 6: MemberStatus(0, free_bytes=free)}
+    return ClusterView(standings, [*known.up, 6])
 
 
 def test_one_for_one_moves_what_the_old_one_held() -> None:
@@ -56,7 +56,7 @@ def test_many_small_records_take_longer_than_their_bytes() -> None:
 
 def test_what_does_not_fit_is_refused_with_figures() -> None:
     words = "n6 has no room for the 10.4 GB that it would get: 13.0 GB free, 14.0 GB needed"
-    with pytest.raises(Impossible, match=words):
+    with pytest.raises(InvalidChange, match=words):
         plan(born(), [SIX], view(born(), free=13 * GB))
 
 

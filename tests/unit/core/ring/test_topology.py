@@ -6,17 +6,17 @@ from dataclasses import FrozenInstanceError, replace
 
 import pytest
 
-from kvnode.core.ring.parts import NOBODY
 from kvnode.core.ring.topology import (
     PREFERENCE_MAX,
     Keyspace,
     Member,
     MemberState,
     NodeId,
-    Stage,
     Topology,
     Transfer,
+    TransferStage,
 )
+from kvnode.core.ring.types import NOBODY
 
 
 def member(number: int, *, rack: str = "", weight: float = 1.0) -> Member:
@@ -102,7 +102,7 @@ def test_who_leaves_stands_in_for_nobody_and_a_newcomer_has_no_vote() -> None:
 
 def test_all_who_must_hold_a_moving_partition_are_named_once_the_read_row_first() -> None:
     born = replace(topology(), owner_numbers=((1, 2, 3),) * 64)
-    moving = replace(born, transfers=(Transfer(7, (4, 2, 1), Stage.FILLING, 2),))
+    moving = replace(born, transfers=(Transfer(7, (4, 2, 1), TransferStage.FILLING, 2),))
     assert (moving.row(7, 3), moving.holders(7, 3)) == ((1, 2, 3), (1, 2, 3, 4))
     assert moving.holders(7, 1) == (1, 4)
     assert moving.holders(8, 3) == (1, 2, 3)
@@ -234,11 +234,11 @@ def test_a_keyspace_whose_quorums_cannot_be_met_is_a_bug(broken: dict[str, int])
 @pytest.mark.parametrize(
     ("read", "filled", "stage", "wanted"),
     [
-        ((1, 2, 3), (4, 2, 3), Stage.FILLING, {4: 1}),
-        ((1, 2, 3), (3, 5, 4), Stage.FILLING, {5: 1, 4: 2}),
-        ((1, NOBODY, 3), (1, 4, 5), Stage.FILLING, {5: 3}),
-        ((1, 2, 3), (1, 2, 3), Stage.FILLING, {}),
-        ((4, 2, 3), (1, 2, 3), Stage.HANDING_OVER, {}),
+        ((1, 2, 3), (4, 2, 3), TransferStage.FILLING, {4: 1}),
+        ((1, 2, 3), (3, 5, 4), TransferStage.FILLING, {5: 1, 4: 2}),
+        ((1, NOBODY, 3), (1, 4, 5), TransferStage.FILLING, {5: 3}),
+        ((1, 2, 3), (1, 2, 3), TransferStage.FILLING, {}),
+        ((4, 2, 3), (1, 2, 3), TransferStage.HANDING_OVER, {}),
     ],
 )
 def test_each_newcomer_has_a_predecessor_of_its_own_while_it_fills(read, filled, stage, wanted):

@@ -6,9 +6,9 @@ import pytest
 
 from kvnode.core.bounds import RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.changes import changed
-from kvnode.core.ring.impossible import Impossible, UnknownName
-from kvnode.core.ring.users.changes import AlterUser, CreateUser, RemoveUser, with_user
-from kvnode.core.ring.users.rights import ADMINISTRATOR, Right, Role, User, everybody
+from kvnode.core.ring.errors import InvalidChange, UnknownName
+from kvnode.core.ring.user_changes import AlterUser, CreateUser, RemoveUser, with_user
+from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, everybody
 from tests.unit.core.ring.test_changes import born
 
 READ, WRITE, ADMIN = Role.READ, Role.WRITE, Role.ADMIN
@@ -73,19 +73,19 @@ def test_a_name_that_is_given_away_again_is_another_user():
 
 def test_the_administrator_is_there_from_the_start_and_stays():
     assert everybody(())["admin"] is ADMINISTRATOR
-    with pytest.raises(Impossible, match="always exists"):
+    with pytest.raises(InvalidChange, match="always exists"):
         with_user((), RemoveUser("admin"), 2)
-    with pytest.raises(Impossible, match="exists already"):
+    with pytest.raises(InvalidChange, match="exists already"):
         with_user((), CreateUser("admin", "", ()), 2)
 
 
 def test_somebody_always_administers_the_cluster():
-    with pytest.raises(Impossible, match="nobody would administer"):
+    with pytest.raises(InvalidChange, match="nobody would administer"):
         with_user((), AlterUser("admin", None, ()), 2)
     users = with_user((), CreateUser("ada", "", (Right(ADMIN),)), 2)
     users = with_user(users, AlterUser("admin", None, ()), 3)
     assert not everybody(users)["admin"].may(ADMIN)
-    with pytest.raises(Impossible, match="nobody would administer"):
+    with pytest.raises(InvalidChange, match="nobody would administer"):
         with_user(users, RemoveUser("ada"), 4)
 
 
@@ -102,13 +102,13 @@ def test_somebody_always_administers_the_cluster():
     ],
 )
 def test_what_cannot_be_is_refused_in_words(change, why):
-    with pytest.raises(Impossible, match=why):
+    with pytest.raises(InvalidChange, match=why):
         with_user((), change, 2)
 
 
 def test_there_are_not_more_than_all_nodes_can_keep():
     users = tuple(User(name=f"u{number}") for number in range(USERS_MAX - 1))
-    with pytest.raises(Impossible, match="at most 1,000 users"):
+    with pytest.raises(InvalidChange, match="at most 1,000 users"):
         with_user(users, CreateUser("ada", "", ()), 2)
 
 

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from kvnode.core.limits import Limits
-from kvnode.core.ring.users.rights import ADMINISTRATOR, Right, Role, User
+from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
 from kvnode.runtime.access import needs, unauthenticated
 from kvnode.runtime.access.behind import Behind
 from kvnode.runtime.access.certificates import Certificates

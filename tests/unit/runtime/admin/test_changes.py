@@ -13,7 +13,7 @@ from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.node import Node
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
-from kvnode.core.ring.membership import RemoveNode, SetNode, Steering, SteerTransfers
+from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.admin.changes import ChangeCalls
 from kvproto import kv_pb2
@@ -151,7 +151,7 @@ def test_changes_of_members_are_read_as_they_are_meant() -> None:
         RemoveNode("n3", lost=True),
         SetNode("n2", "127.0.0.1:7009"),
         SetNode("n2", weight=0.0),
-        SteerTransfers(Steering.PAUSE),
+        SteerTransfers(TransferAction.PAUSE),
     )
 
 

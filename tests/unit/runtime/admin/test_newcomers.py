@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.runtime.admin import newcomers
 from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
@@ -18,7 +18,7 @@ OWN = topology().cluster_id
 
 def meet(
     monkeypatch: pytest.MonkeyPatch, status: kv_pb2.Status | None, node: str = "n4"
-) -> Standing:
+) -> MemberStatus:
     async def ask(*_: object, **__: object) -> bytes:
         if status is None:
             raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
@@ -30,7 +30,7 @@ def meet(
 
 def test_an_empty_node_of_this_cluster_may_join(monkeypatch: pytest.MonkeyPatch) -> None:
     status = kv_pb2.Status(node="n4", cluster_id=OWN, bytes=7, free_bytes=8)
-    assert meet(monkeypatch, status) == Standing(0, bytes=7, free_bytes=8)
+    assert meet(monkeypatch, status) == MemberStatus(0, bytes=7, free_bytes=8)
 
 
 @pytest.mark.parametrize(
@@ -57,4 +57,4 @@ def test_a_member_that_is_down_is_not_asked_again(monkeypatch: pytest.MonkeyPatc
         raise StreamEnded(Code.UNAVAILABLE, "nobody is there")
 
     monkeypatch.setattr(newcomers, "ask", ask)
-    assert asyncio.run(newcomers.meet(member.address, member.id, topology())) == Standing(0)
+    assert asyncio.run(newcomers.meet(member.address, member.id, topology())) == MemberStatus(0)

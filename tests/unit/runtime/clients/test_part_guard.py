@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.ring.users.rights import Right, Role, User
+from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.clients.insider import NotDone
 from kvnode.runtime.clients.part_guard import PartAccess
 from kvnode.runtime.clients.validation import Refused

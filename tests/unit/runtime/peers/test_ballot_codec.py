@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
-from kvnode.core.ring.standings import Standing
+from kvnode.core.ring.member_status import MemberStatus
 from kvnode.runtime.peers.ballot_codec import (
     decode_ballot,
     decode_standing,
@@ -27,5 +27,5 @@ def test_a_ballot_of_another_kind_is_none() -> None:
 
 
 def test_a_standing_survives_the_wire() -> None:
-    standing = Standing(7, frozenset({3, 1}), 1 << 40, 5, keeps=True)
+    standing = MemberStatus(7, frozenset({3, 1}), 1 << 40, 5, keeps=True)
     assert decode_standing(encode_standing(standing)) == standing

@@ -24,7 +24,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
-from kvnode.core.ring.topology import Stage, Transfer
+from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded, encode
@@ -157,7 +157,7 @@ def test_when_copies_begin_to_move_old_owners_alone_are_not_enough() -> None:
         assert desk.hear(node, FIRST, 2) == [], "the last one is not acknowledged"
     before = desk.replica.topology
     moved, *_ = [partition_of_key(key, before.partition_bits) for key in KEYS]
-    moves = Transfer(moved, (4, 5, 6), Stage.FILLING, 2)
+    moves = Transfer(moved, (4, 5, 6), TransferStage.FILLING, 2)
     after = replace(topology(6), epoch=2, owner_numbers=before.owner_numbers, transfers=(moves,))
     desk.replica.follow(after)
     told = desk.turn(lambda at_desk: at_desk.follow())

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.keys import Partition
 from kvnode.core.ring.keyspaces.comparisons import Comparisons
-from kvnode.core.ring.topology import Keyspace, Numbers, Stage, Topology
+from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
 from tests.support.sides import three_owners
 
 P = Partition(0)
@@ -16,10 +16,10 @@ DEFAULT = Keyspace(name="default")
 ONE = Keyspace(name="one", n=1, r=1, w=1)
 
 
-def filling(now: Numbers, *, since: int = 5, one: Keyspace = DEFAULT) -> Topology:
+def filling(now: ReplicationSettings, *, since: int = 5, one: Keyspace = DEFAULT) -> Topology:
     """Return three owners of each partition, one of whose keyspaces is to have these numbers."""
     before = three_owners(*dict.fromkeys((DEFAULT, one)))
-    changing = replace(one, other=now, stage=Stage.FILLING, since=since)
+    changing = replace(one, other=now, stage=TransferStage.FILLING, since=since)
     keyspaces = tuple(changing if each == one else each for each in before.keyspaces)
     return replace(before, keyspaces=keyspaces, epoch=since)
 
@@ -41,7 +41,7 @@ def test_there_is_nothing_to_compare_where_no_numbers_change() -> None:
 
 @pytest.mark.parametrize("at", [0, 1, 2])
 def test_each_owner_hears_as_many_as_hold_every_write(at: int) -> None:
-    topology = filling(Numbers(3, 1, 3))
+    topology = filling(ReplicationSettings(3, 1, 3))
     me, *others = (place(topology, (at + step) % 3) for step in range(3))
     each = Comparisons(me, topology)
     assert not heard(each, others[0])
@@ -49,7 +49,7 @@ def test_each_owner_hears_as_many_as_hold_every_write(at: int) -> None:
 
 
 def test_who_is_new_to_a_keyspace_hears_those_who_have_it() -> None:
-    topology = filling(Numbers(2, 2, 2), one=ONE)
+    topology = filling(ReplicationSettings(2, 2, 2), one=ONE)
     first, second, third = topology.owner_numbers[P]
     each = Comparisons(second, topology)
     assert each.is_new_to(P)
@@ -61,19 +61,19 @@ def test_who_is_new_to_a_keyspace_hears_those_who_have_it() -> None:
 
 
 def test_what_began_before_the_stage_does_not_count() -> None:
-    topology = filling(Numbers(3, 1, 3))
+    topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
     assert not heard(each, place(topology, 1), place(topology, 2), since=0)
     assert heard(each, place(topology, 1), place(topology, 2))
 
 
 def test_another_change_has_all_compared_anew_and_a_settled_one_nothing() -> None:
-    topology = filling(Numbers(3, 1, 3))
+    topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
     assert heard(each, place(topology, 1), place(topology, 2))
     each.follow(replace(topology, epoch=6))
     assert each.is_done(P), "another epoch of the same stage"
-    each.follow(filling(Numbers(3, 1, 3), since=9))
+    each.follow(filling(ReplicationSettings(3, 1, 3), since=9))
     assert (each.since, each.is_done(P)) == (9, False)
     each.follow(three_owners())
     assert each.left == ()

@@ -1,0 +1,236 @@
+"""Dealing copies evenly: a table of rows and columns, filled cell by cell under both sums.
+
+A row is a partition, a column a rack or a node that may hold one copy of it. `AllocationTable.fill` keeps the
+old cells that the sums allow, releases the others, deals the gaps by turns, and where the deal is
+stuck makes room along a shortest augmenting path (as in Ford and Fulkerson's maximum flow): so it
+meets every demand that can be met.
+
+Laws: a row never holds a column twice, nor one that is not among its options; after `fill`, no row
+holds more columns than its demand and no column more rows than its quota; the same arguments give
+the same table. Tests: tests/unit/core/ring/assignment/test_allocation.py. Leaves out: what the sums
+should be (kvnode.core.ring.assignment.ownership).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import heapify, heappop, heappush
+from typing import Generic, TypeVar
+
+K = TypeVar("K", str, int)
+
+
+class AllocationTable(Generic[K]):
+    """Which columns (racks or nodes) each row (a partition) holds; filled step by step.
+
+    Law: no row holds more columns than its demand when `fill` has run, no column more rows than
+    its quota, and no row a column twice or one that is not among its options.
+    """
+
+    def __init__(
+        self,
+        demand: Mapping[int, int],
+        quota: Mapping[K, int],
+        *,
+        options: Mapping[int, Sequence[K]] | None = None,
+        salt: int = 0,
+    ) -> None:
+        self.demand = demand
+        self._salt = salt
+        self.rows: dict[int, dict[K, None]] = {row: {} for row in demand}
+        self._options: Mapping[int, Sequence[K]] | None = options
+        self._room: dict[K, int] = dict(quota)
+        self._dealt: list[tuple[int, K]] = []
+        self._columns: dict[K, dict[int, bool]] = {}
+        """Who holds each column, and whether since before: made when the deal is stuck, not sooner,
+        since most never are."""
+        self._moved: set[tuple[int, K]] = set()  # cells from before that an exchange has taken
+        self._dead: set[K] = set()  # asked for membership only: no chain through these ends in room
+
+    def widen(self, more: Mapping[K, int]) -> None:
+        """Let columns take so many more: what is held stays, and is old to the next `fill`."""
+        for column, count in more.items():
+            self._room[column] += count
+        self._dealt.clear()
+        self._columns.clear()
+        self._moved.clear()
+        self._dead.clear()
+
+    def fill(self, old: Mapping[int, Sequence[K]]) -> None:
+        """Meet all demands, holding on to as much of `old` as the quotas allow.
+
+        Rows that hold something already keep that, and nothing else of `old`.
+        """
+        room = self._room
+        for row, held in self.rows.items():
+            if held:
+                continue
+            for column in old[row]:
+                held[column] = None
+                room[column] -= 1
+        self._release()
+        if self._options is None:
+            self._deal()
+        else:
+            self._deal_among(self._options)
+        for row, held in self.rows.items():
+            while len(held) < self.demand[row] and self._make_room(row):
+                pass
+
+    def _put(self, row: int, column: K) -> None:
+        self.rows[row][column] = None
+        self._room[column] -= 1
+        self._dealt.append((row, column))
+
+    def _take(self, row: int, column: K) -> None:
+        del self.rows[row][column]
+        self._room[column] += 1
+
+    def _release(self) -> None:
+        """Take back what is over a demand or a quota, where the fewest gaps are.
+
+        So the gaps are spread: two gaps of one row cannot go to the same newcomer.
+        """
+        for row, held in self.rows.items():
+            while len(held) > self.demand[row]:
+                self._take(row, min(held, key=self._room.__getitem__))
+        over = -sum(room for room in self._room.values() if room < 0)
+        gaps = 0
+        while over:
+            for row, held in self.rows.items():
+                if self.demand[row] - len(held) > gaps:
+                    continue
+                fullest = min(held, key=self._room.__getitem__, default=None)
+                if fullest is not None and self._room[fullest] < 0:
+                    self._take(row, fullest)
+                    over -= 1
+                    if not over:
+                        return
+            gaps += 1
+
+    def _deal(self) -> None:
+        """Fill the gaps by turns: a column's turns are spread evenly over the deal."""
+        need = {column: room for column, room in self._room.items() if room > 0}
+        ids = {column: at for at, column in enumerate(self._room, self._salt)}
+        turns = [(_jitter(ids[column], 0) / room, 0, column) for column, room in need.items()]
+        heapify(turns)
+        for row, held in self.rows.items():
+            later = []
+            while turns and len(held) < self.demand[row]:
+                turn = _, count, column = heappop(turns)
+                if column in held:
+                    later.append(turn)
+                    continue
+                self._put(row, column)
+                if (count := count + 1) < need[column]:
+                    when = (count + _jitter(ids[column], count)) / need[column]
+                    later.append((when, count, column))
+            for turn in later:
+                heappush(turns, turn)
+
+    def _deal_among(self, options: Mapping[int, Sequence[K]]) -> None:
+        for row, held in self.rows.items():
+            if len(held) < self.demand[row]:
+                best = max(options[row], key=self._room.__getitem__)
+                if self._room[best] > 0:
+                    self._put(row, best)
+
+    def _make_room(self, row: int) -> bool:
+        """Fill one gap of `row` by moving others; say whether that could be done."""
+        if max(self._room.values()) <= 0:
+            return False
+        if not self._columns:
+            self._index()
+        return self._augment(row, sparing=True) or self._augment(row, sparing=False)
+
+    def _index(self) -> None:
+        """Note who holds each column: first those from before, then in the order of the deal."""
+        self._columns = {column: {} for column in self._room}
+        dealt = set(self._dealt)
+        for row, held in self.rows.items():
+            for column in held:
+                if (row, column) not in dealt:
+                    self._columns[column][row] = True
+        for row, column in self._dealt:
+            self._columns[column][row] = False
+
+    def _augment(self, start: int, *, sparing: bool) -> bool:
+        """Search the shortest chain of exchanges; `sparing` leaves old owners where they are."""
+        found_in: dict[K, int] = {}
+        freed: dict[int, K] = {}
+        full: deque[K] = deque()
+        for row in self._reached(start, full, freed, sparing=sparing):
+            for column in self._columns if self._options is None else self._options[row]:
+                if column in found_in or column in self._dead or column in self.rows[row]:
+                    continue
+                found_in[column] = row
+                if self._room[column] > 0:
+                    self._exchange(start, column, found_in, freed)
+                    return True
+                full.append(column)
+            if len(found_in) + len(self._dead) == len(self._columns):
+                break  # there is no other column to find
+        if not sparing:
+            self._dead.update(found_in)
+        return False
+
+    def _reached(
+        self, start: int, full: deque[K], freed: dict[int, K], *, sparing: bool
+    ) -> Iterator[int]:
+        """Yield `start`, then who could give up one of the `full` columns, to which more are added.
+
+        One by one, since most chains are short and a column may be held by thousands.
+        """
+        yield start
+        while full:
+            column = full.popleft()
+            for row, was_before in self._columns[column].items():
+                if row not in freed and row != start and not (sparing and was_before):
+                    freed[row] = column
+                    yield row
+
+    def _exchange(
+        self, start: int, column: K, found_in: Mapping[K, int], freed: Mapping[int, K]
+    ) -> None:
+        row = found_in[column]
+        while row != start:
+            given = freed[row]
+            self._take(row, given)
+            if self._columns[given].pop(row):
+                self._moved.add((row, given))
+            self._hold(row, column)
+            column, row = given, found_in[given]
+        self._hold(row, column)
+
+    def _hold(self, row: int, column: K) -> None:
+        self.rows[row][column] = None
+        self._room[column] -= 1
+        self._columns[column][row] = (row, column) in self._moved
+
+
+def mixed_order(partitions: int, *, seed: int) -> list[int]:
+    """Return all partitions in an order in which neighbours lie far apart.
+
+    It begins elsewhere for other members: else every newcomer would land in the same partitions.
+    """
+    start = _scramble(seed)
+    # The golden section; an odd stride visits every place of a ring of a power of two.
+    stride = partitions * 618 // 1000 | 1
+    return [(start + at * stride) % partitions for at in range(partitions)]
+
+
+def _jitter(column: int, turn: int) -> float:
+    """Return 0 to 1: where in its stretch of the deal a column takes its turn.
+
+    With it, who shares partitions with whom varies: a dead node's load goes to many, not to two.
+    """
+    return _scramble(column << 20 ^ turn) / 2**32
+
+
+def _scramble(x: int) -> int:
+    """Return 32 bits that look random: the finaliser of MurmurHash3."""
+    x &= 0xFFFFFFFF
+    x = (x ^ x >> 16) * 0x85EBCA6B & 0xFFFFFFFF
+    x = (x ^ x >> 13) * 0xC2B2AE35 & 0xFFFFFFFF
+    return x ^ x >> 16

@@ -1,0 +1,68 @@
+"""Rows that are as long as the keyspaces ask for.
+
+Law: whoever had a place keeps it, if it is still there, but for open places that are closed.
+Tests: tests/unit/core/ring/keyspaces/test_list_length.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+from kvnode.core.ring.assignment.ownership import Owners, widen
+from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.types import NOBODY, Keyspace, Row
+
+
+def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topology:
+    """Return the topology with these keyspaces, and rows as long as they need: also those of what
+    moves and is to move."""
+    kept = tuple(keyspaces)
+    length, wanted = len(topology.owner_numbers[0]), max(each.copies for each in kept)
+    if wanted == length:
+        return replace(topology, keyspaces=kept)
+    if wanted < length:
+        shorter = tuple(row[:wanted] for row in topology.owner_numbers)
+        return _with_rows(topology, kept, shorter, lambda row, _: row[:wanted])
+    owning = [member for member in topology.members if member.owns]
+    owners = widen(topology.owner_numbers, owning, replicas=wanted)
+    heirs = [member.number for member in owning]
+    return _with_rows(
+        topology, kept, owners, lambda row, partition: _longer(row, owners[partition], heirs)
+    )
+
+
+def closed_up(topology: Topology) -> Topology:
+    """Return the topology with open places behind all owners, wherever each keyspace has the same
+    owners then: fewer copies are to be those that there are."""
+    ns = {each.n for each in topology.keyspaces}
+
+    def closed(row: Row) -> Row:
+        last = tuple(sorted(row, key=lambda number: number == NOBODY))
+        return last if all({*last[:n]} - {NOBODY} == {*row[:n]} - {NOBODY} for n in ns) else row
+
+    return replace(topology, owner_numbers=tuple(map(closed, topology.owner_numbers)))
+
+
+def _longer(row: Row, read: Row, owning: Sequence[int]) -> Row:
+    """Return a row that is as long as the one that is read, with the same further owners if it can
+    have them."""
+    more = dict.fromkeys(each for each in (*read[len(row) :], *owning) if each not in row)
+    return row + tuple(more)[: len(read) - len(row)]
+
+
+def _with_rows(
+    topology: Topology,
+    keyspaces: tuple[Keyspace, ...],
+    owners: Owners,
+    fitted: Callable[[Row, int], Row],
+) -> Topology:
+    return replace(
+        topology,
+        keyspaces=keyspaces,
+        owner_numbers=owners,
+        transfers=tuple(
+            each._replace(row=fitted(each.row, each.partition)) for each in topology.transfers
+        ),
+        goals=tuple(each._replace(row=fitted(each.row, each.partition)) for each in topology.goals),
+    )

@@ -1,0 +1,210 @@
+"""Keyspaces that get another n, r or w: stage by stage, and what holds up each."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pytest
+
+from kvnode.core.rebalance.blockers import waiting
+from kvnode.core.rebalance.steps import due, is_moving
+from kvnode.core.ring.changes import (
+    AddNode,
+    AlterKeyspace,
+    CreateKeyspace,
+    DropKeyspace,
+    RemoveNode,
+    SteerTransfers,
+    TransferAction,
+    changed,
+)
+from kvnode.core.ring.errors import InvalidChange
+from kvnode.core.ring.keyspaces import replication_change
+from kvnode.core.ring.member_status import ClusterView, MemberStatus
+from kvnode.core.ring.topology import Keyspace, ReplicationSettings, Topology, TransferStage
+from tests.support.movers import born
+
+EVERYWHERE = frozenset(range(256))
+
+
+def view(
+    topology: Topology, *, lacks: Collection[int] = (), away: Collection[int] = ()
+) -> ClusterView:
+    """Return how things stand: all have compared all, but for some, and who is away."""
+    here = [member.number for member in topology.members if member.number not in away]
+    told = {
+        number: MemberStatus(topology.epoch, frozenset() if number in lacks else EVERYWHERE)
+        for number in here
+    }
+    return ClusterView(told, here)
+
+
+def step(topology: Topology, seen: ClusterView | None = None) -> Topology:
+    following = due(topology, seen or view(topology))
+    assert following is not None
+    assert following.epoch == topology.epoch + 1
+    return following
+
+
+def alter(topology: Topology, name: str = "default", **settings: int) -> Topology:
+    return changed(topology, [AlterKeyspace(name, settings)], b"")
+
+
+def keyspace(topology: Topology, name: str = "default") -> Keyspace:
+    found = topology.keyspace(name)
+    assert found is not None
+    return found
+
+
+def test_n_rises_in_three_epochs_and_reads_go_by_the_old_one_until_all_is_there() -> None:
+    filling = alter(born(), n=5)
+    one = keyspace(filling)
+    assert (one.numbers, one.other, one.stage) == ((3, 2, 2), (5, 3, 3), TransferStage.FILLING)
+    assert {len(row) for row in filling.owner_numbers} == {5}
+    assert is_moving(filling)
+    newcomers = {each.owner for each in filling.terms}
+    assert newcomers == {1, 2, 3, 4, 5}
+    assert due(filling, view(filling, lacks=[4])) is None
+    handed = step(filling)
+    one = keyspace(handed)
+    assert (one.numbers, one.other, one.stage) == ((5, 3, 3), (3, 2, 2), TransferStage.HANDING_OVER)
+    settled = step(handed)
+    assert (keyspace(settled).numbers, keyspace(settled).other) == ((5, 3, 3), None)
+    assert not is_moving(settled)
+
+
+def test_n_falls_and_rows_are_shorter_only_once_all_who_stay_have_everything() -> None:
+    before = born()
+    filling = alter(before, n=1)
+    assert keyspace(filling).other == (1, 1, 1)
+    stays, goes = before.owner_numbers[0][0], before.owner_numbers[0][2]
+    assert due(filling, view(filling, lacks=[stays])) is None
+    handed = step(filling)
+    assert handed.owner_numbers == before.owner_numbers
+    assert due(handed, view(handed, lacks=[stays])) is None, "it may have lost its disk"
+    settled = step(handed)
+    assert settled.owner_numbers == tuple(row[:1] for row in before.owner_numbers)
+    assert goes not in settled.owner_numbers[0]
+
+
+def test_the_old_numbers_are_forgotten_once_no_read_by_them_can_succeed() -> None:
+    handed = step(alter(born(), n=5))
+    behind = view(handed).standings | {1: MemberStatus(handed.epoch - 1, EVERYWHERE)}
+    assert due(handed, ClusterView(behind, range(1, 6))) is not None, "one of three is no r = 2"
+    behind |= {2: MemberStatus(handed.epoch - 1, EVERYWHERE)}
+    assert due(handed, ClusterView(behind, range(1, 6))) is None
+    (line,) = waiting(handed, ClusterView(behind, range(1, 6)))
+    assert line.startswith("n1 and n2 may not know yet how keyspace default is read")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_staged"),
+    [
+        ((3, 2, 2), (3, 2, 3), True),  # a doubt would end after too few comparisons
+        ((3, 2, 3), (3, 2, 2), False),
+        ((3, 1, 3), (3, 2, 2), True),  # who has not heard of it reads one
+        ((3, 2, 2), (3, 3, 1), True),
+        ((3, 2, 2), (3, 1, 3), True),
+        ((3, 2, 2), (3, 3, 2), False),
+        ((3, 1, 1), (3, 2, 1), False),  # neither promises that reads see writes
+        ((3, 2, 2), (3, 1, 1), True),
+    ],
+)
+def test_numbers_change_at_once_where_all_reads_see_all_writes_by_either(
+    before: ReplicationSettings, after: ReplicationSettings, is_staged: bool
+) -> None:
+    n, r, w = before
+    topology = born(5, Keyspace(name="default", n=n, r=r, w=w))
+    now = keyspace(alter(topology, r=after[1], w=after[2]))
+    assert (now.other is not None) is is_staged
+    assert (now.other or now.numbers) == after
+
+
+def test_owners_that_stay_are_waited_for_only_where_they_may_lack_too_much() -> None:
+    more = alter(born(6), n=5)
+    row = more.owner_numbers[0]
+    assert row[0] not in {
+        number for at, number in replication_change.awaited(more, keyspace(more)) if not at
+    }
+    stricter = alter(born(), r=1, w=3)
+    assert due(stricter, view(stricter, lacks=[1])) is None
+
+
+def test_a_cancelled_change_leaves_all_as_it_was() -> None:
+    before = born()
+    back = changed(alter(before, n=5), [SteerTransfers(TransferAction.CANCEL)], b"")
+    assert back.owner_numbers == before.owner_numbers
+    assert (keyspace(back).numbers, keyspace(back).other, back.terms) == ((3, 2, 2), None, ())
+    assert not is_moving(back)
+    handed = step(alter(before, n=5))
+    on = changed(handed, [SteerTransfers(TransferAction.CANCEL)], b"")
+    assert keyspace(on).other is not None, "reads go by the new numbers already"
+
+
+def test_a_paused_change_waits_with_the_old_numbers() -> None:
+    paused = changed(alter(born(), n=5), [SteerTransfers(TransferAction.PAUSE)], b"")
+    assert due(paused, view(paused)) is None
+    assert waiting(paused, view(paused))[0].startswith("paused: keyspace default keeps its n")
+    resumed = changed(paused, [SteerTransfers(TransferAction.RESUME)], b"")
+    assert keyspace(step(resumed)).n == 5
+    assert not resumed.goals
+
+
+def test_one_kind_of_change_at_a_time() -> None:
+    filling = alter(born(), n=5)
+    told = r"default is being altered \(n = 3 becomes 5, r = 2 becomes 3 and w = 2 becomes 3\)"
+    for change in (AddNode("n6", "a:6"), RemoveNode("n1"), AlterKeyspace("default", {"n": 4})):
+        with pytest.raises(InvalidChange, match=told):
+            changed(filling, [change], b"")
+    assert keyspace(alter(filling, n=5)) == keyspace(filling), "asked for again"
+    growing = changed(born(), [AddNode("n6", "a:6")], b"")
+    with pytest.raises(InvalidChange, match="copies move to other nodes"):
+        changed(born(), [AddNode("n6", "a:6"), AlterKeyspace("default", {"n": 5})], b"")
+    with pytest.raises(InvalidChange, match="copies move to other nodes"):
+        alter(growing, n=5)
+
+
+def test_other_settings_change_meanwhile_and_other_keyspaces_come_and_go() -> None:
+    filling = changed(alter(born(), n=5), [AlterKeyspace("default", {"ttl_s": 60})], b"")
+    assert (keyspace(filling).ttl_s, keyspace(filling).stage) == (60, TransferStage.FILLING)
+    more = changed(filling, [CreateKeyspace("carts", {})], b"")
+    assert keyspace(step(more)).n == 5
+
+
+def test_who_is_lost_is_not_waited_for() -> None:
+    lost = RemoveNode("n5", lost=True)
+    filling = alter(born(6), n=4)
+    back = changed(filling, [lost], b"")
+    assert (keyspace(back).n, keyspace(back).other) == (3, None)
+    handed = step(filling)
+    on = changed(handed, [lost], b"")
+    assert keyspace(on).n == 4
+    ended = step(on, view(on))
+    assert keyspace(ended).other is None
+
+
+def test_a_majority_stays_one_and_what_would_miss_writes_is_to_be_named() -> None:
+    assert keyspace(alter(born(), n=5)).other == (5, 3, 3)
+    all_written = born(5, Keyspace(name="default", r=1, w=3))
+    with pytest.raises(InvalidChange, match="reads of 1 would miss writes to 3: name r and w, too"):
+        alter(all_written, n=4)
+    assert keyspace(alter(all_written, n=4, r=1, w=4)).other == (4, 1, 4)
+
+
+def test_who_owns_a_keyspace_beside_others_is_new_to_it_alone() -> None:
+    one = Keyspace(name="one", n=1, r=1, w=1)
+    filling = alter(born(5, Keyspace(name="default"), one), "one", n=2)
+    second = filling.owner_numbers[7][1]
+    assert (7, 2) in [*replication_change.new_to(filling, second)]
+    assert filling.terms == (), "it counts in the others as before"
+    assert {*replication_change.new_to(filling, filling.owner_numbers[7][0])}.isdisjoint({(7, 2)})
+    assert [*replication_change.new_to(step(filling), second)] == []
+
+
+def test_a_keyspace_that_is_dropped_meanwhile_is_gone() -> None:
+    filling = alter(
+        born(5, Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1)), "one", n=5
+    )
+    gone = changed(filling, [DropKeyspace("one")], b"")
+    assert (gone.dropped[0].n, len(gone.owner_numbers[0])) == (5, 3)
+    assert not is_moving(gone)

@@ -1,0 +1,165 @@
+"""Which rows are aimed at: the figures of changes, and what becomes of what moves already."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.rebalance.steps import due
+from kvnode.core.ring.changes import (
+    AddNode,
+    Change,
+    InvalidChange,
+    Recover,
+    RemoveNode,
+    ReplaceNode,
+    SetNode,
+    changed,
+)
+from kvnode.core.ring.membership import MembershipEditor
+from kvnode.core.ring.targets import aimed
+from kvnode.core.ring.topology import Keyspace, TargetReplicas, Topology, Transfer, TransferStage
+from tests.support.movers import born, copies, moved, seen, settled
+
+
+def add(number: int) -> AddNode:
+    return AddNode(f"n{number}", f"a:{number}")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "changes", "copies_moved"),
+    [
+        (5, [add(6)], 128),
+        (6, [RemoveNode("n6")], 128),
+        (5, [add(6), add(7), add(8)], 288),
+        (5, [RemoveNode("n5")], 153),
+        (5, [ReplaceNode("n4", "n6", "a:6")], 153),
+        (5, [RemoveNode("n4"), add(6)], 153),
+        (5, [ReplaceNode("n4", "n6", "a:6", lost=True)], 153),
+        (5, [SetNode("n1", weight=2)], 146),
+    ],
+    ids=["5-6", "6-5", "5-8", "5-4", "replaced", "one for one", "lost", "weighed"],
+)
+def test_little_moves(nodes: int, changes: list[Change], copies_moved: int) -> None:
+    # Of 768 copies; the least possible but for the last, which is 102.
+    before = born(nodes)
+    assert moved(before, settled(before, *changes)) == copies_moved
+
+
+def test_a_new_node_takes_the_old_ones_place_in_each_row_and_nothing_else_moves() -> None:
+    before = born()
+    after = settled(before, ReplaceNode("n2", "n6", "a:6"))
+    renamed = [tuple(6 if n == 2 else n for n in row) for row in before.owner_numbers]
+    assert list(after.owner_numbers) == renamed
+
+
+def test_what_changes_no_share_aims_at_nothing_new() -> None:
+    before = changed(born(), [add(6)], b"")
+    membership = MembershipEditor(before)
+    membership.make(SetNode("n6", address="b:6"))
+    assert aimed(before, membership, 3).goals == before.goals
+
+
+def test_a_drained_member_owns_nothing_and_stays() -> None:
+    assert copies(settled(born(), SetNode("n3", weight=0))) == [192, 192, 0, 192, 192]
+
+
+def test_with_several_n_newcomers_have_a_fair_part_of_the_smaller_keyspaces_too() -> None:
+    one = Keyspace(name="one", n=1, r=1, w=1)
+    after = settled(born(5, Keyspace(name="default"), one), add(6))
+    assert copies(after) == [128] * 6
+    first = Counter(row[0] for row in after.owner_numbers)
+    assert max(first.values()) <= 1.3 * 256 / 6
+
+
+# --- what moves already ---------------------------------------------------------------------------
+
+
+def moving(*, row: tuple[int, ...], stage: TransferStage) -> Topology:
+    """Return a cluster in which partition 0, of 1, 2 and 3, has another row."""
+    still = born(6, partitions=64)
+    rows = ((1, 2, 3), *still.owner_numbers[1:])
+    return replace(still, epoch=8, owner_numbers=rows, transfers=(Transfer(0, row, stage, 8),))
+
+
+def test_what_fills_goes_on_if_its_newcomers_are_wanted_still() -> None:
+    filling = changed(born(5), [add(6)], b"")
+    filling = due(filling, seen(filling)) or filling
+    assert len(filling.transfers) == 128
+    after = changed(filling, [add(7)], b"")
+    kept = [transfer.partition for transfer in after.transfers]
+    assert len(kept) >= 105
+    assert all(each in filling.transfers for each in after.transfers)
+    # What n6 would have had to give to n7 goes back, and to n7 then.
+    others = {each.partition for each in filling.transfers} - {*kept}
+    goals = {goal.partition: goal.row for goal in after.goals}
+    assert all(7 in goals[partition] and 6 not in goals[partition] for partition in others)
+    assert moved(born(5), settled(after)) <= 1.1 * 220
+
+
+def test_what_fills_somebody_who_is_to_leave_goes_back() -> None:
+    filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
+    after = changed(filling, [RemoveNode("n6")], b"")
+    assert after.transfer(0) is None
+    assert (0, 6) not in {(term.partition, term.owner) for term in after.terms}
+
+
+def test_what_is_handed_over_goes_on() -> None:
+    after = changed(
+        moving(row=(1, 2, 6), stage=TransferStage.HANDING_OVER), [RemoveNode("n3")], b""
+    )
+    assert after.transfer(0) == Transfer(0, (1, 2, 6), TransferStage.HANDING_OVER, 8)
+    assert any(goal.partition == 0 and 3 not in goal.row for goal in after.goals)
+
+
+# --- lost copies ----------------------------------------------------------------------------------
+
+
+def test_others_take_the_places_of_a_lost_one_at_once_and_are_in_doubt() -> None:
+    before = born()
+    after = changed(before, [RemoveNode("n2", lost=True)], b"")
+    for partition, row in enumerate(before.owner_numbers):
+        now, transfer = after.owner_numbers[partition], after.transfer(partition)
+        if 2 not in row:
+            assert (now, transfer) == (row, None)
+            continue
+        (heir,) = {*now} - {*row}
+        assert now == tuple(heir if n == 2 else n for n in row)
+        assert transfer == Transfer(partition, now, TransferStage.FILLING, 2)
+        assert after.newcomers(partition) == (heir,)
+
+
+def test_who_fills_a_partition_begins_anew_where_it_takes_a_lost_ones_place() -> None:
+    filling = moving(row=(1, 2, 6), stage=TransferStage.FILLING)
+    filling = replace(filling, goals=(TargetReplicas(0, (1, 2, 6)),))
+    after = changed(filling, [ReplaceNode("n3", "n7", "a:7", lost=True)], b"")
+    (heir,) = {*after.owner_numbers[0]} - {1, 2}
+    assert after.term(0, heir) == after.epoch
+    assert after.newcomers(0) == (heir,)
+
+
+def test_what_only_lost_ones_may_have_held_must_be_given_up_by_name() -> None:
+    both = [RemoveNode("n1", lost=True), RemoveNode("n2", lost=True)]
+    with pytest.raises(
+        InvalidChange, match=r"^n1 and n2 may have held the only copies of some writes"
+    ):
+        changed(born(), both, b"")
+    first = changed(born(), both[:1], b"")
+    with pytest.raises(
+        InvalidChange, match=r"in partitions \d+, .* and [\d,]+ more: .* --accept-loss"
+    ):
+        changed(first, both[1:], b"")  # whoever took the first one's places is in doubt
+    healed = settled(first)
+    assert "n2" not in {member.id for member in changed(healed, both[1:], b"").members}
+    accepted = changed(born(), [both[0], both[1]._replace(accepts_loss=True)], b"")
+    assert copies(settled(accepted)) == [256, 256, 256]
+
+
+def test_with_too_few_nodes_left_places_stay_open_until_others_come() -> None:
+    alone = changed(born(), [Recover(("n1", "n2", "n3"))], b"")
+    assert {frozenset(alone.row(partition, 3)) for partition in range(256)} == {frozenset({4, 5})}
+    assert all(row[0] != 0 for row in alone.owner_numbers)
+    grown = settled(alone, AddNode("n6", "a:6"), AddNode("n7", "a:7"))
+    assert copies(grown) == [192] * 4
