@@ -19,8 +19,6 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import TypeVar, assert_never
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.moving import Moving
 from kvnode.core.background import Background
 from kvnode.core.background_messages import AnyAsk, AnyTell, PeerAsks, PeerTells
 from kvnode.core.batch import WriteBatch
@@ -62,10 +60,12 @@ from kvnode.core.messages import (
     SyncedUpTo,
     TopologyChanged,
 )
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.ranges.pages import Pages, is_list
 from kvnode.core.ranges.slices import is_slice
+from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.common_writes.runs import take_common
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.floors import Floors
@@ -114,7 +114,7 @@ class Node:
         trees: Trees | None = None,
         proving: Proving | None = None,
         conflicts: ConflictLog | None = None,
-        agreement: Agreement | None = None,
+        agreement: Proposer | None = None,
         job_failures: JobFailures | None = None,
     ) -> None:
         self.limits = limits
@@ -137,9 +137,9 @@ class Node:
         self.pages = Pages(self.replica, self.coordinator, cluster_key=cluster_key)
         self.background = behind = Background(self.replica, limits, self.coordinator.is_healthy)
         behind.schedule.hints_for, behind.answers.keeps_for = hints.pending_for, self._keeps_for
-        self.agreement = agreement or Agreement(number, actor, topology)
+        self.agreement = agreement or Proposer(number, actor, topology)
         is_proven = self.replica.proving.has_all
-        self.moving = Moving(
+        self.moving = Rebalancer(
             number, topology, self.agreement, is_proven=is_proven, keeps=self._keeps
         )
         jobs = all_jobs(self.replica, self.integrity, self.moving, handoff, behind)

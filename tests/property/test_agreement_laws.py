@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.messages import Instant
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace
 from tests.support.council import Council
 from tests.support.seeds import derive, run_seed
@@ -51,9 +51,9 @@ def test_one_topology_an_epoch_in_any_history(history: int) -> None:
     council.settle(8)
     last = council.wish(1, b"last", CreateKeyspace("last", {}))
     council.settle(8)
-    assert [one.fate for one in last] == [Fate.MADE]
+    assert [one.fate for one in last] == [ProposalResult.MADE]
     newest = max((seat.topology for seat in council.seats.values()), key=lambda each: each.epoch)
     made = {one.id for one in newest.made}
     told = [each for box in outcomes for each in box]
     assert all(len(box) <= 1 for box in outcomes)
-    assert sum(each.fate is Fate.MADE for each in told) <= len(made)
+    assert sum(each.fate is ProposalResult.MADE for each in told) <= len(made)

@@ -19,7 +19,6 @@ import struct
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NoReturn
 
-from kvnode.core.agreement.wish import Outcome, Wish
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import Change
@@ -36,6 +35,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.node import Node
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
 from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
@@ -271,13 +271,15 @@ class Cluster:
             host.start()
         return [*added.values()]
 
-    def change(self, node: NodeNumber, change_id: bytes, *changes: TopologyChange) -> list[Outcome]:
+    def change(
+        self, node: NodeNumber, change_id: bytes, *changes: TopologyChange
+    ) -> list[ProposalOutcome]:
         """Ask one node for a change of the topology; returns where its outcome will be."""
-        host, outcomes = self.hosts[node], list[Outcome]()
+        host, outcomes = self.hosts[node], list[ProposalOutcome]()
         self.tell("change", node, *(type(change).__name__ for change in changes))
         if host.life is not None:
             ends_at = Instant(self.now_us + 10_000_000)
-            host.life.agreement.wish(Wish(change_id, changes, ends_at, outcomes.append))
+            host.life.agreement.wish(Proposal(change_id, changes, ends_at, outcomes.append))
             host.wake()
         return outcomes
 

@@ -15,8 +15,8 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.messages import NodeNumber
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import AlterKeyspace, Change
 from kvnode.core.ring.membership import (
     AddNode,
@@ -40,7 +40,7 @@ _PATIENCE_US = 11_000_000
 """For an answer: whoever is asked gives up before."""
 _TRIES = 3
 """Where it does not matter what comes of it."""
-_UNSETTLED = (Fate.UNAVAILABLE, Fate.UNCERTAIN)
+_UNSETTLED = (ProposalResult.UNAVAILABLE, ProposalResult.UNCERTAIN)
 
 
 class Operator:
@@ -145,7 +145,7 @@ class Operator:
         self._world.hosts[node].down()
         self._world.watch.on_gone(node)
 
-        def done(_: Fate) -> None:
+        def done(_: ProposalResult) -> None:
             self.lost.discard(node)
             self._start()
             self._have_enough(chance)
@@ -207,7 +207,7 @@ class _Asked:
         chance: random.Random,
         *,
         tries: int,
-        done: Callable[[Fate], None] = lambda _: None,
+        done: Callable[[ProposalResult], None] = lambda _: None,
         way_out: Recover | None = None,
     ) -> None:
         """Args: `tries`: how often to ask at most; 0: until it is known what came of it. `way_out`:

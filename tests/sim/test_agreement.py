@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.batch import WriteBatch
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
 from kvnode.runtime.peers.following import TOPOLOGY
 from kvnode.storage.port import Position
@@ -23,7 +23,7 @@ def test_a_change_that_one_node_is_asked_for_reaches_all(seed: int) -> None:
     cluster = cluster_of(seed)
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(2 * S)
-    assert [(each.fate, each.epoch) for each in outcomes] == [(Fate.MADE, 2)]
+    assert [(each.fate, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
     assert epochs(cluster) == {2}
 
 
@@ -35,7 +35,7 @@ def test_it_is_made_while_a_minority_is_dead_and_they_hear_of_it_when_they_retur
         cluster.hosts[number].kill()
     outcomes = cluster.change(1, b"id", CARTS)
     cluster.run(2 * S)
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     for number in (4, 5):
         cluster.hosts[number].start()
     cluster.run(2 * S)
@@ -51,7 +51,7 @@ def test_who_asked_may_be_killed_at_any_moment_and_asks_again(seed: int, after_m
     cluster.hosts[1].kill()
     outcomes = cluster.change(2, b"id", CARTS)
     cluster.run(5 * S)
-    assert [(each.fate, each.epoch) for each in outcomes] == [(Fate.MADE, 2)]
+    assert [(each.fate, each.epoch) for each in outcomes] == [(ProposalResult.MADE, 2)]
     cluster.hosts[1].start()
     cluster.run(2 * S)
     assert epochs(cluster) == {2}
@@ -66,8 +66,8 @@ def test_a_minority_that_is_cut_off_changes_nothing(seed: int) -> None:
     cut_off = cluster.change(1, b"one", CARTS)
     others = cluster.change(4, b"two", CreateKeyspace("visits", {}))
     cluster.run(12 * S)
-    assert [each.fate for each in cut_off] == [Fate.UNAVAILABLE]
-    assert [each.fate for each in others] == [Fate.MADE]
+    assert [each.fate for each in cut_off] == [ProposalResult.UNAVAILABLE]
+    assert [each.fate for each in others] == [ProposalResult.MADE]
 
 
 def test_a_node_that_cannot_keep_what_was_decided_ends(
@@ -102,7 +102,7 @@ def test_a_node_that_lost_its_disk_votes_again_soon(seed: int) -> None:
         cluster.hosts[number].kill()
     outcomes = cluster.change(3, b"id", CARTS)
     cluster.run(5 * S)
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
 
 
 def test_a_keyspace_that_is_dropped_and_made_again_is_empty(seed: int) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import AlterKeyspace, Change
 from kvnode.core.ring.membership import RemoveNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Keyspace, TransferStage
@@ -41,7 +41,7 @@ def change(cluster: Cluster, *changes: Change) -> None:
     asked = next(number for number, host in cluster.hosts.items() if host.life is not None)
     outcomes = cluster.change(asked, b"%d" % cluster.now_us, *changes)
     assert cluster.run(10 * S, until=lambda: bool(outcomes)), cluster.seed
-    assert outcomes[0].fate is Fate.MADE, outcomes
+    assert outcomes[0].fate is ProposalResult.MADE, outcomes
 
 
 def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.batch import WriteBatch
 from kvnode.core.messages import NodeNumber, Outbox
+from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import CreateKeyspace, RemoveNode
 from tests.sim.cluster import Cluster
@@ -28,7 +28,7 @@ CARTS, VISITS = (CreateKeyspace(name, {}) for name in ("carts", "visits"))
 
 def promises_unsynced() -> Sequence[Place]:
     """A voter answers before its promise is durable."""
-    on_ballots = Agreement.on_ballots
+    on_ballots = Proposer.on_ballots
 
     class Early:
         def __init__(self, out: Outbox) -> None:
@@ -38,21 +38,21 @@ def promises_unsynced() -> Sequence[Place]:
             self.out.send(target, message)
 
     def broken(
-        self: Agreement, sender: NodeNumber, ballots: list[Ballot], batch: WriteBatch, out: Outbox
+        self: Proposer, sender: NodeNumber, ballots: list[Ballot], batch: WriteBatch, out: Outbox
     ) -> None:
         on_ballots(self, sender, ballots, batch, Early(out))  # type: ignore[arg-type]
 
-    return [(Agreement, "on_ballots", broken)]
+    return [(Proposer, "on_ballots", broken)]
 
 
 def accepted_ignored() -> Sequence[Place]:
     """Who proposes does not heed what others have accepted already."""
-    on_promise = Agreement._on_promise
+    on_promise = Proposer._on_promise
 
-    def broken(self: Agreement, sender: NodeNumber, ballot: Ballot, *more: Any) -> None:
+    def broken(self: Proposer, sender: NodeNumber, ballot: Ballot, *more: Any) -> None:
         on_promise(self, sender, ballot._replace(accepted=NO_ROUND, topology=b""), *more)
 
-    return [(Agreement, "_on_promise", broken)]
+    return [(Proposer, "_on_promise", broken)]
 
 
 def removed_ends_at_once() -> Sequence[Place]:
@@ -81,7 +81,7 @@ def who_decided_is_cut_off_before_anybody_hears_of_it(cluster: Cluster) -> None:
     cluster.isolate(1)
     outcomes = cluster.change(4, b"two", VISITS)
     cluster.run(5 * S)
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
 
 
 def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> None:
@@ -102,7 +102,7 @@ def who_decided_is_lost_and_only_the_removed_one_has_heard(cluster: Cluster) -> 
     cluster.run(5 * S)
     outcomes = cluster.change(others[0], b"two", CARTS)
     cluster.run(12 * S)
-    assert [each.fate for each in outcomes] == [Fate.MADE], "stuck for good"
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE], "stuck for good"
 
 
 def is_ahead(cluster: Cluster, host: Host) -> bool:

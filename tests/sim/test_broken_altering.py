@@ -10,9 +10,9 @@ from typing import NamedTuple
 import pytest
 
 from kvnode.core import node as core
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Event, PeerRequests
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.replica.proofs import Proving
 from kvnode.core.ring.changes import AlterKeyspace
@@ -79,7 +79,7 @@ def what_waited_is_stored() -> Sequence[Place]:
 def alter(cluster: Cluster, name: str = "default", **numbers: int) -> None:
     outcomes = cluster.change(1, b"%d" % cluster.now_us, AlterKeyspace(name, numbers))
     assert cluster.run(10 * S, until=lambda: bool(outcomes))
-    assert outcomes[0].fate is Fate.MADE, outcomes
+    assert outcomes[0].fate is ProposalResult.MADE, outcomes
 
 
 def until(cluster: Cluster, stage: TransferStage | None, name: str = "default") -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import AlterKeyspace, Change, CreateKeyspace, DropKeyspace
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
@@ -37,7 +37,7 @@ def cluster_of(seed: int) -> Cluster:
 def change(cluster: Cluster, node: int, what: Change) -> None:
     outcomes = cluster.change(node, b"%d" % cluster.now_us, what)
     assert cluster.run(5 * S, until=lambda: bool(outcomes))
-    assert outcomes[0].fate is Fate.MADE
+    assert outcomes[0].fate is ProposalResult.MADE
     cluster.run(S // 2)  # until others have heard of it, too
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.topology import Keyspace
 from kvproto import kv_pb2
@@ -100,7 +100,7 @@ def test_the_availability_table_matches_a_simulated_cluster(row):
     alive = next((node for node, host in cluster.hosts.items() if host.life is not None), 1)
     outcomes = cluster.change(alive, b"change", CreateKeyspace("other", {}))
     cluster.run(SECOND_US, until=lambda: bool(outcomes))
-    is_changed = bool(outcomes) and outcomes[0].fate is Fate.MADE
+    is_changed = bool(outcomes) and outcomes[0].fate is ProposalResult.MADE
 
     answers = {True: "yes", False: "no"}
     found = [share(puts), share(gets), share(fresh), answers[is_listed], answers[is_changed]]

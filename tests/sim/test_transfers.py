@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.agreement.wish import Fate
 from kvnode.core.keys import Partition
 from kvnode.core.messages import NodeNumber
+from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.membership import AddNode, RemoveNode, ReplaceNode, SetNode
 from kvnode.core.ring.topology import Topology
 from tests.sim.client import Client
@@ -65,7 +65,7 @@ def test_a_drained_node_owns_nothing_and_no_operation_fails(seed: int) -> None:
     client = write(cluster, range(60))
     outcomes = cluster.change(1, b"id", SetNode("n3", weight=0))
     topology = run_until_still(cluster, client)
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     assert topology.partitions_of(3) == ()
     assert_owners_hold(cluster, topology)
     for number in range(60):
@@ -95,7 +95,7 @@ def test_a_node_that_is_gone_for_good_is_replaced(seed: int) -> None:
     cluster.run(S)
     outcomes = cluster.change(1, b"id", ReplaceNode("n2", "n6", "sim:6", lost=True))
     topology = run_until_still(cluster, client)
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     assert topology.member("n2") is None
     assert_owners_hold(cluster, topology)
 

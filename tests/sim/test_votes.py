@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.agreement.voter import Voter
+from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import CreateKeyspace
 from kvnode.core.ring.member_status import MemberStatus
@@ -70,7 +70,7 @@ def test_a_voter_that_lost_its_disk_is_found_if_it_votes_on(
     cluster = cluster_of(seed)
     cluster.change(1, b"zero", CreateKeyspace("first", {}))
     cluster.run(2 * S)
-    monkeypatch.setattr(Voter, "begin_anew", lambda self, life, batch: None)
+    monkeypatch.setattr(Acceptor, "begin_anew", lambda self, life, batch: None)
     for number in (3, 4, 5):
         cluster.hosts[number].kill()
     cluster.inject(1, 2, Ballot(BallotKind.PREPARE, cluster.topology.epoch, Round(1_000, 1), 0))

@@ -12,7 +12,6 @@ import sys
 from pathlib import Path
 
 from kvnode.cli.main import main
-from kvnode.core.agreement.moving import Moving
 from kvnode.core.antientropy.cleanup import Cleanup
 from kvnode.core.antientropy.exchanges import Exchanges
 from kvnode.core.antientropy.key_repair import MEND_ID
@@ -24,6 +23,7 @@ from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.node import Node
+from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import prefix_of
 
@@ -31,7 +31,7 @@ PROGRAM = (sys.executable, "-m", "tests.support.buggy_node")
 
 COMPONENTS = {
     JobName.SCRUBBING: Scrub,
-    JobName.REBALANCING: Moving,
+    JobName.REBALANCING: Rebalancer,
     JobName.HANDOFF: Handoff,
     JobName.ANTI_ENTROPY: Schedule,
     JobName.REAPING: Reaping,

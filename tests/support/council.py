@@ -9,12 +9,12 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.recovery import RECOVERY
-from kvnode.core.agreement.voter import BALLOT, VOTER, Voter
-from kvnode.core.agreement.wish import Outcome, Wish
 from kvnode.core.batch import WriteBatch
 from kvnode.core.messages import Instant, NodeNumber, Outbox
+from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome
+from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.paxos.recovery import RECOVERY
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
@@ -43,7 +43,7 @@ class Seat:
         self.topology = topology
         self.rows: dict[bytes, bytes] = {}
         self.lives = 0
-        self.agreement: Agreement | None = None
+        self.agreement: Proposer | None = None
 
 
 class Council:
@@ -63,9 +63,9 @@ class Council:
         """Begin a process on what the store has."""
         seat = self.seats[number]
         seat.lives += 1
-        voter = Voter()
+        voter = Acceptor()
         voter.load(seat.rows.get(VOTER), seat.rows.get(BALLOT))
-        seat.agreement = Agreement(
+        seat.agreement = Proposer(
             number,
             1_000 * number + seat.lives,
             seat.topology,
@@ -98,7 +98,7 @@ class Council:
         self.stop(number)
         seat = self.seats[number]
         seat.rows, batch = {}, WriteBatch()
-        Voter().begin_anew(1_000 * number + seat.lives + 1, batch)
+        Acceptor().begin_anew(1_000 * number + seat.lives + 1, batch)
         self._keep(seat, batch)
         self.start(number)
 
@@ -106,7 +106,7 @@ class Council:
     def all_vote(self) -> bool:
         """Whether every store has its vote: one that was lost has none until an epoch says so."""
         newest = max((seat.topology for seat in self.seats.values()), key=lambda each: each.epoch)
-        voter = Voter()
+        voter = Acceptor()
         for seat in self.seats.values():
             voter.load(seat.rows.get(VOTER, bytes(8)), None)
             member = newest.by_number(seat.number)
@@ -116,13 +116,13 @@ class Council:
 
     def wish(
         self, number: NodeNumber, change_id: bytes, *changes: Change, epoch: int = 0, s: float = 5.0
-    ) -> list[Outcome]:
+    ) -> list[ProposalOutcome]:
         """Ask one member for a change; returns where its outcome will be."""
-        outcomes: list[Outcome] = []
+        outcomes: list[ProposalOutcome] = []
         agreement = self.seats[number].agreement
         assert agreement is not None
         ends_at = Instant(self.now + int(1e6 * s))
-        agreement.wish(Wish(change_id, changes, ends_at, outcomes.append, epoch))
+        agreement.wish(Proposal(change_id, changes, ends_at, outcomes.append, epoch))
         return outcomes
 
     def turn(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
-from kvnode.core.agreement.moving import Moving
 from kvnode.core.antientropy.cleanup import CLEAN_ID, Cleanup
 from kvnode.core.antientropy.exchanges import EXCHANGE_ID
 from kvnode.core.antientropy.key_repair import MEND_ID, Mender
@@ -38,6 +37,7 @@ from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Job, Tick
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, ReplicaWriteReply, Scanned
+from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import prefix_of
 from kvnode.core.timer_wheel import earliest
@@ -46,7 +46,7 @@ from kvnode.core.timer_wheel import earliest
 def all_jobs(
     replica: Replica,
     integrity: Integrity,
-    moving: Moving,
+    moving: Rebalancer,
     handoff: Handoff,
     background: Background,
 ) -> list[Job]:
@@ -91,7 +91,7 @@ class _RebalancingJob(Job):
     name = JobName.REBALANCING
 
     replica: Replica
-    moving: Moving
+    moving: Rebalancer
 
     def on_time(self, tick: Tick, conditions: Conditions) -> Instant | None:
         self.moving.on_time(tick.now, tick.out)

@@ -1,7 +1,7 @@
 """Who takes the steps that are due: the first in line of the voters that are up.
 
 So nobody has to be chosen. Where that one does not, the next does after a while; two who do are
-harmless, since the epoch is the lock (kvnode.core.agreement).
+harmless, since the epoch is the lock (kvnode.core.paxos).
 
 Laws: at most two epochs a second; a step that nobody takes is taken by another member, each later
 than the one before it in line; nobody waits for who does not answer.

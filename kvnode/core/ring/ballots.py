@@ -1,7 +1,7 @@
 """What members say to one another to agree on the topology that comes next.
 
 None is answered as such: what one calls for comes as another, or not at all. Test:
-tests/unit/core/agreement/test_voter.py. Left out: columns of the wire (kvnode.runtime.peers.codec).
+tests/unit/core/paxos/test_acceptor.py. Left out: columns of the wire (kvnode.runtime.peers.codec).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Ballot(NamedTuple):
     topology: bytes = b""
     """Encoded."""
     recovers: bool = False
-    """It is of a recovery (kvnode.core.agreement.recovery), and `epoch` is a generation."""
+    """It is of a recovery (kvnode.core.paxos.recovery), and `epoch` is a generation."""
     base: bytes = b""
     """Of a recovery's PROMISED: the newest topology that its sender knows."""
 

@@ -63,7 +63,7 @@ class Member:
     """Its share of partitions, relative to the others'. 0: it owns nothing, and stands in."""
     state: MemberState = MemberState.JOINED
     voter: int = 0
-    """Which life of its store has its vote on the next topology (kvnode.core.agreement); 0: that
+    """Which life of its store has its vote on the next topology (kvnode.core.paxos); 0: that
     with which the cluster was founded."""
 
     @property

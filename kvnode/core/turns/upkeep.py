@@ -10,12 +10,12 @@ when a timer is due.
 
 from __future__ import annotations
 
-from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.bounds import UPKEEP_US
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.messages import Instant
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.timer_wheel import earliest
 
@@ -30,7 +30,7 @@ class Upkeep:
 
     __slots__ = ("_agreement", "_is_wanted", "_jobs", "_latest", "_replica", "_wakes_at")
 
-    def __init__(self, replica: Replica, agreement: Agreement, jobs: Supervisor) -> None:
+    def __init__(self, replica: Replica, agreement: Proposer, jobs: Supervisor) -> None:
         self._replica = replica
         self._agreement = agreement
         self._jobs = jobs

@@ -2,7 +2,7 @@
 
 Laws: whoever asks is told what became of it, by its deadline at the latest; nothing is done that he
 was told is not possible. Tests: tests/unit/runtime/admin/test_changes.py. Left out: how members
-agree (kvnode.core.agreement), which changes there are (kvnode.core.ring.changes).
+agree (kvnode.core.paxos), which changes there are (kvnode.core.ring.changes).
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.antientropy.copies import RECORD_S
 from kvnode.core.messages import Instant
 from kvnode.core.node import Node
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.rebalance.blockers import waiting
 from kvnode.core.ring.changes import Change
 from kvnode.core.ring.errors import InvalidChange
@@ -42,11 +42,11 @@ _USUAL_S = 10.0
 _SPARE_S = 0.2
 """Of the caller's time, for the answer to reach him."""
 _CODES = {
-    Fate.IMPOSSIBLE: grpc.StatusCode.INVALID_ARGUMENT,
-    Fate.UNKNOWN: grpc.StatusCode.NOT_FOUND,
-    Fate.STALE: grpc.StatusCode.ABORTED,
-    Fate.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
-    Fate.UNCERTAIN: grpc.StatusCode.DEADLINE_EXCEEDED,
+    ProposalResult.IMPOSSIBLE: grpc.StatusCode.INVALID_ARGUMENT,
+    ProposalResult.UNKNOWN: grpc.StatusCode.NOT_FOUND,
+    ProposalResult.STALE: grpc.StatusCode.ABORTED,
+    ProposalResult.UNAVAILABLE: grpc.StatusCode.UNAVAILABLE,
+    ProposalResult.UNCERTAIN: grpc.StatusCode.DEADLINE_EXCEEDED,
 }
 
 
@@ -91,23 +91,23 @@ class ChangeCalls:
         changes = await self._read(request, context)
         outcome = await self._carry_out(request, changes, context)
         note("change", outcome.why or f"made, epoch {outcome.epoch}", request)
-        if outcome.fate is not Fate.MADE:
+        if outcome.fate is not ProposalResult.MADE:
             await context.abort(_CODES[outcome.fate], outcome.why)
         return kv_pb2.ChangeTopologyResponse(epoch=outcome.epoch).SerializeToString()
 
     async def _carry_out(
         self, request: kv_pb2.ChangeTopologyRequest, changes: tuple[Change, ...], context: Context
-    ) -> Outcome:
+    ) -> ProposalOutcome:
         left_s = context.time_remaining()
         left_s = _USUAL_S if left_s is None else max(0.0, left_s - _SPARE_S)
-        told: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        told: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
 
-        def done(outcome: Outcome) -> None:
+        def done(outcome: ProposalOutcome) -> None:
             if not told.done():  # else the caller has gone
                 told.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
-        self._node.agreement.wish(Wish(request.id, changes, ends_at, done, request.epoch))
+        self._node.agreement.wish(Proposal(request.id, changes, ends_at, done, request.epoch))
         self._wake()
         return await told
 
@@ -136,7 +136,7 @@ class ChangeCalls:
             self._node.agreement.check(changes)
             planned = plan(topology, changes, view)
         except InvalidChange as exc:
-            await context.abort(_CODES[Fate.IMPOSSIBLE], str(exc))
+            await context.abort(_CODES[ProposalResult.IMPOSSIBLE], str(exc))
             raise
         store = Tuning(block_cache=self._node.limits.block_cache_bytes)
         answer = kv_pb2.TopologyPlan(

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import grpc
 
-from kvnode.core.agreement.moving import Room
 from kvnode.core.background_messages import ASKS, SETTLE_ASKS
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
@@ -30,6 +29,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
+from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.spans.messages import ListResult
@@ -228,7 +228,7 @@ class Server:
         self.identity.attach(pump)
         self.node.background.schedule.on_proven = self._on_proven
         engine = self._engine
-        self.node.moving.room = lambda: Room(engine.size_bytes(), engine.free_bytes)
+        self.node.moving.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
 
     # ---- the pump's post -----------------------------------------------------------------
 

@@ -16,9 +16,6 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.recovery import RECOVERY
-from kvnode.core.agreement.voter import BALLOT, VOTER, Voter
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
@@ -26,6 +23,9 @@ from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
+from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
+from kvnode.core.paxos.proposer import Proposer
+from kvnode.core.paxos.recovery import RECOVERY
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import trees_of
@@ -154,10 +154,10 @@ def _known_node(engine: Engine, topology: Topology, start: Start) -> tuple[Node,
 
 def _known_agreement(
     engine: Engine, topology: Topology, number: NodeNumber, incarnation: int
-) -> Agreement:
+) -> Proposer:
     """Return a member's part in agreeing on topologies, with what its store has promised."""
     found = engine.multi_get(Family.META, [VOTER, BALLOT, RECOVERY])
-    agreement = Agreement(
+    agreement = Proposer(
         number,
         incarnation,
         topology,
@@ -172,9 +172,9 @@ def _known_agreement(
 
 def _known_voter(
     engine: Engine, found: Sequence[bytes | ReadFailure | None], incarnation: int
-) -> Voter:
+) -> Acceptor:
     """Return what the store has promised; one that may have forgotten some of it begins anew."""
-    voter = Voter()
+    voter = Acceptor()
     life, ballot = found
     if engine.damage or isinstance(life, ReadFailure) or isinstance(ballot, ReadFailure):
         batch = WriteBatch()

@@ -6,7 +6,7 @@ or with other partitions, it begins anew by that, as one that was removed and ad
 node must forget when it comes to own a partition, it finds by the topology, also after a crash
 (kvnode.core.replica). Tests: tests/unit/runtime/peers/test_following.py,
 tests/unit/runtime/peers/test_identity.py. Left out: whether this node is of a cluster at all
-(kvnode.runtime.peers.membership), how the next topology is agreed on (kvnode.core.agreement).
+(kvnode.runtime.peers.membership), how the next topology is agreed on (kvnode.core.paxos).
 """
 
 from __future__ import annotations

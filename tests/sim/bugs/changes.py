@@ -8,14 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.voter import Voter
 from kvnode.core.antientropy.former import Former
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
 )
+from kvnode.core.paxos.acceptor import Acceptor
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum import write
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.write import Rows
@@ -97,16 +97,16 @@ def _present_votes_alone() -> Sequence[Place]:
 @mutant("a voter forgets what it accepted", breaks="10-a-vote-is-remembered", seed=13)
 def _accepted_forgotten() -> Sequence[Place]:
     """Each promise is given as if it were the first."""
-    on_ballot = Voter.on_ballot
+    on_ballot = Acceptor.on_ballot
 
-    def broken(self: Voter, *args: Any) -> Ballot | None:
+    def broken(self: Acceptor, *args: Any) -> Ballot | None:
         self._accepted, self._topology = NO_ROUND, b""
         return on_ballot(self, *args)
 
-    return [(Voter, "on_ballot", broken)]
+    return [(Acceptor, "on_ballot", broken)]
 
 
 @mutant("a minority decides", breaks="10-one-topology-an-epoch", seed=34)
 def _minority_decides() -> Sequence[Place]:
     """Who proposes goes by the first voter that answers."""
-    return [(Agreement, "_are_most", lambda self, nodes: bool(nodes))]
+    return [(Proposer, "_are_most", lambda self, nodes: bool(nodes))]

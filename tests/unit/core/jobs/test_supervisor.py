@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.agreement.moving import Moving
 from kvnode.core.antientropy.key_repair import MEND_ID
 from kvnode.core.antientropy.reaping import REAP_ID, Reaping
 from kvnode.core.antientropy.responder import Answers
@@ -28,6 +27,7 @@ from kvnode.core.messages import (
     Status,
     TopologyChanged,
 )
+from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.member_status import MemberStatus
 from tests.support.buggy_node import COMPONENTS, PlantedBug
@@ -47,7 +47,7 @@ BUGS = [
     *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
     (JobName.ANTI_ENTROPY, Schedule, "on_up", PeerUp(PEER)),
     (JobName.SETTLING, Settling, "on_down", PeerDown(PEER)),
-    (JobName.REBALANCING, Moving, "follow", TopologyChanged(NEXT_TOPOLOGY)),
+    (JobName.REBALANCING, Rebalancer, "follow", TopologyChanged(NEXT_TOPOLOGY)),
     (JobName.REAPING, Reaping, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
     (JobName.REAPING, Reaping, "on_scanned", Scanned(REAP_ID | 1, [])),
     (JobName.ANTI_ENTROPY, Answers, "on_ask", PeerAsks(PEER, [AskRoots(1, ())])),

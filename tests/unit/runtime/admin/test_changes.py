@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.node import Node
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.changes import AlterKeyspace, CreateKeyspace, DropKeyspace
 from kvnode.core.ring.membership import RemoveNode, SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.topology import Durability, Resolve
@@ -24,15 +24,15 @@ from tests.unit.runtime.builders import node
 ID = bytes(16)
 
 
-class Members(Agreement):
+class Members(Proposer):
     """Decide at once, as the test says."""
 
-    def __init__(self, outcome: Outcome) -> None:
+    def __init__(self, outcome: ProposalOutcome) -> None:
         super().__init__(1, 1, topology())
         self.outcome = outcome
-        self.wishes: list[Wish] = []
+        self.wishes: list[Proposal] = []
 
-    def wish(self, wish: Wish) -> None:
+    def wish(self, wish: Proposal) -> None:
         self.wishes.append(wish)
         asyncio.get_running_loop().call_soon(wish.done, self.outcome)
 
@@ -47,9 +47,9 @@ class Call(Ended):
 class Desk:
     """A node that is asked for changes."""
 
-    def __init__(self, fate: Fate = Fate.MADE, *, apart: str = "") -> None:
+    def __init__(self, fate: ProposalResult = ProposalResult.MADE, *, apart: str = "") -> None:
         served = node()
-        self.members = served.agreement = Members(Outcome(fate, 2, "since it is so"))
+        self.members = served.agreement = Members(ProposalOutcome(fate, 2, "since it is so"))
         self.calls = ChangeCalls(served, why_apart=lambda: apart, wake=lambda: None)
 
     def change(
@@ -95,14 +95,14 @@ def test_changes_are_handed_on_with_what_is_named_alone() -> None:
 @pytest.mark.parametrize(
     ("fate", "code"),
     [
-        (Fate.IMPOSSIBLE, grpc.StatusCode.INVALID_ARGUMENT),
-        (Fate.UNKNOWN, grpc.StatusCode.NOT_FOUND),
-        (Fate.STALE, grpc.StatusCode.ABORTED),
-        (Fate.UNAVAILABLE, grpc.StatusCode.UNAVAILABLE),
-        (Fate.UNCERTAIN, grpc.StatusCode.DEADLINE_EXCEEDED),
+        (ProposalResult.IMPOSSIBLE, grpc.StatusCode.INVALID_ARGUMENT),
+        (ProposalResult.UNKNOWN, grpc.StatusCode.NOT_FOUND),
+        (ProposalResult.STALE, grpc.StatusCode.ABORTED),
+        (ProposalResult.UNAVAILABLE, grpc.StatusCode.UNAVAILABLE),
+        (ProposalResult.UNCERTAIN, grpc.StatusCode.DEADLINE_EXCEEDED),
     ],
 )
-def test_who_asked_is_told_why_not(fate: Fate, code: grpc.StatusCode) -> None:
+def test_who_asked_is_told_why_not(fate: ProposalResult, code: grpc.StatusCode) -> None:
     with pytest.raises(Aborted) as caught:
         Desk(fate).change(creates())
     assert caught.value.args == (code, "since it is so")

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvnode.core.agreement.patience import Patience
+from kvnode.core.paxos.backoff import ProposerBackoff
 
 
 def test_waits_double_up_to_a_bound_and_halve_with_each_success() -> None:
-    patience, waits = Patience(), []
+    patience, waits = ProposerBackoff(), []
     for _ in range(5):
         waits.append(patience.us)
         patience.on_late()

@@ -10,7 +10,7 @@ cluster that give each other up never share a number.
 
 Laws: all who are not named must agree, and of who is named nobody may answer; what some of them
 have accepted already goes first; nothing is recovered while a majority can still decide, since that
-might be undone. Tests: tests/unit/core/agreement/test_recovery.py. Left out: what
+might be undone. Tests: tests/unit/core/paxos/test_recovery.py. Left out: what
 is lost with them (kvnode.core.ring.plans says it before).
 """
 
@@ -19,11 +19,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from kvnode.core.agreement.patience import Patience
-from kvnode.core.agreement.voter import Voter
-from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.messages import Instant, NodeNumber, Outbox
+from kvnode.core.paxos.acceptor import Acceptor
+from kvnode.core.paxos.backoff import ProposerBackoff
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, changed
 from kvnode.core.ring.membership import Recover, check_recovery
@@ -41,7 +41,7 @@ def generation_of(topology: Topology) -> int:
     return topology.epoch >> _HALF
 
 
-class Recovery:
+class QuorumRecovery:
     """One member's part in a recovery."""
 
     __slots__ = (
@@ -54,12 +54,12 @@ class Recovery:
         self,
         number: NodeNumber,
         actor: int,
-        voter: Voter,
+        voter: Acceptor,
         *,
         encode: Callable[[Topology], bytes],
         decode: Callable[[bytes], Topology],
     ) -> None:
-        """Begin without one; the arguments are as kvnode.core.agreement.agreement says."""
+        """Begin without one; the arguments are as kvnode.core.paxos.proposer says."""
         self._number = number
         self._actor = actor
         self._voter = voter
@@ -68,13 +68,13 @@ class Recovery:
         self._generation = 0
         self._promised = self._accepted = NO_ROUND
         self._value = b""
-        self._wish: Wish | None = None
+        self._wish: Proposal | None = None
         self._round = NO_ROUND
         self._tries = 0
         self._answers: dict[NodeNumber, Ballot] = {}
         self._awaited = BallotKind.PROMISED
         self._again_at = Instant(0)
-        self._patience = Patience()
+        self._patience = ProposerBackoff()
         self.decided: bytes | None = None
 
     # ---- voting --------------------------------------------------------------------------
@@ -110,15 +110,15 @@ class Recovery:
 
     # ---- asking --------------------------------------------------------------------------
 
-    def wish(self, wish: Wish, topology: Topology, near: Collection[NodeNumber]) -> None:
+    def wish(self, wish: Proposal, topology: Topology, near: Collection[NodeNumber]) -> None:
         """Go on without the members that a wish names; `near` are those that answer."""
-        self._end(Outcome(Fate.UNAVAILABLE, why="another recovery was asked for"))
-        self._wish, self._again_at, self._patience = wish, Instant(0), Patience()
+        self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was asked for"))
+        self._wish, self._again_at, self._patience = wish, Instant(0), ProposerBackoff()
         self.follow(topology)  # it may be made already
         try:
             check_names(wish.changes, topology, self._number, near)
         except InvalidChange as exc:
-            self._end(Outcome(Fate.IMPOSSIBLE, why=str(exc)))
+            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
 
     def follow(self, topology: Topology) -> None:
         """Another topology is in force."""
@@ -126,7 +126,7 @@ class Recovery:
         if wish is not None:
             for made in topology.made:
                 if made.id == wish.id:
-                    self._end(Outcome(Fate.MADE, made.epoch))
+                    self._end(ProposalOutcome(ProposalResult.MADE, made.epoch))
 
     def on_time(self, now: Instant, topology: Topology, out: Outbox) -> None:
         """Ask all who are left, time and again, until they have agreed or the time is up."""
@@ -136,8 +136,10 @@ class Recovery:
             left = self._left(self._wish, topology)
             silent = [member.id for member in left if member.number not in self._answers]
             text = f"{', '.join(silent) or 'somebody'} does not answer: all who are not lost must"
-            fate = Fate.UNCERTAIN if self._wish.is_proposed else Fate.UNAVAILABLE
-            self._end(Outcome(fate, why=text))
+            fate = (
+                ProposalResult.UNCERTAIN if self._wish.is_proposed else ProposalResult.UNAVAILABLE
+            )
+            self._end(ProposalOutcome(fate, why=text))
         elif now >= self._again_at:
             self._again_at, self._awaited = Instant(now + self._patience.us), BallotKind.PROMISED
             self._patience.on_late()
@@ -170,7 +172,7 @@ class Recovery:
         try:
             value = self._choose(answers, self._wish, topology)
         except InvalidChange as exc:
-            self._end(Outcome(Fate.IMPOSSIBLE, why=str(exc)))
+            self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
             return
         self._awaited = BallotKind.ACCEPTED
         self._wish.is_proposed = True
@@ -178,7 +180,7 @@ class Recovery:
         self._ask(accept._replace(topology=value), topology, out)
 
     def _choose(
-        self, answers: Mapping[NodeNumber, Ballot], wish: Wish, topology: Topology
+        self, answers: Mapping[NodeNumber, Ballot], wish: Proposal, topology: Topology
     ) -> bytes:
         """Return what some have accepted in the latest round, or else what is wished for, on top of
         the newest topology that any of them knows. Raises: Impossible."""
@@ -203,11 +205,11 @@ class Recovery:
             out.send(member.number, ballot._replace(recovers=True))
 
     @staticmethod
-    def _left(wish: Wish, topology: Topology) -> list[Member]:
+    def _left(wish: Proposal, topology: Topology) -> list[Member]:
         lost = lost_in(wish.changes)
         return [member for member in topology.members if member.id not in lost]
 
-    def _end(self, outcome: Outcome) -> None:
+    def _end(self, outcome: ProposalOutcome) -> None:
         wish, self._wish = self._wish, None
         if wish is not None:
             wish.done(outcome)

@@ -4,7 +4,7 @@ An acceptor of Paxos, one decision for each epoch. Laws: what is promised or acc
 batch of the turn that says so, and is said only once that is durable; a store that may have
 forgotten a promise has no vote until an epoch names its new life. That it is an
 older copy a store hears only from its peers, so a process first gives them time to say so.
-Tests: tests/unit/core/agreement/test_voter.py; as whole clusters: tests/sim/test_agreement.py.
+Tests: tests/unit/core/paxos/test_acceptor.py; as whole clusters: tests/sim/test_agreement.py.
 Source: Lamport, "Paxos Made Simple" (2001).
 """
 
@@ -26,7 +26,7 @@ _MEETING_US = 2_000_000
 """How long after its start a member waits to meet all others before it votes without that."""
 
 
-class Voter:
+class Acceptor:
     """The vote of one member."""
 
     __slots__ = (

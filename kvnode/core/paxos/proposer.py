@@ -10,7 +10,7 @@ next who proposes, and the epoch is the lock.
 Laws: no two topologies are ever decided under one epoch; a wish is made once, however often it is
 asked for by its id; it is answered once, by its time at the latest; nothing is proposed to members
 that may not know how (those of an older version), since they would drop what they do not know.
-Tests: tests/unit/core/agreement/test_agreement.py; as whole clusters: tests/sim/test_agreement.py.
+Tests: tests/unit/core/paxos/test_proposer.py; as whole clusters: tests/sim/test_agreement.py.
 Source: Lamport, "Paxos Made Simple" (2001). Left out: installing what is decided
 (kvnode.runtime.peers.identity), which changes there are (kvnode.core.ring.changes).
 """
@@ -20,12 +20,12 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Collection, Sequence
 
-from kvnode.core.agreement.patience import Patience
-from kvnode.core.agreement.recovery import Recovery, check_names, is_recovery, lost_in
-from kvnode.core.agreement.voter import Voter
-from kvnode.core.agreement.wish import Fate, Outcome, Wish
 from kvnode.core.batch import WriteBatch
 from kvnode.core.messages import Instant, NodeNumber, Outbox
+from kvnode.core.paxos.acceptor import Acceptor
+from kvnode.core.paxos.backoff import ProposerBackoff
+from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult
+from kvnode.core.paxos.recovery import QuorumRecovery, check_names, is_recovery, lost_in
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.changes import Change, InvalidChange, NameVoter, UnknownName, changed
 from kvnode.core.ring.membership import can_decide, check_recovery
@@ -59,7 +59,7 @@ class _Attempt:
         self.is_own = False
 
 
-class Agreement:
+class Proposer:
     """One member's part in deciding topologies."""
 
     __slots__ = (
@@ -74,7 +74,7 @@ class Agreement:
         actor: int,
         topology: Topology,
         *,
-        voter: Voter | None = None,
+        voter: Acceptor | None = None,
         encode: Callable[[Topology], bytes] = lambda _: b"",
         decode: Callable[[bytes], Topology] | None = None,
     ) -> None:
@@ -88,21 +88,21 @@ class Agreement:
             encode: a topology as others take it.
             decode: the reverse.
         """
-        self.voter = voter or Voter()
+        self.voter = voter or Acceptor()
         self._number = number
         self._actor = actor
         self._topology = topology
         self._encode = encode
-        self.recovery = Recovery(
+        self.recovery = QuorumRecovery(
             number, actor, self.voter, encode=encode, decode=decode or (lambda _: topology)
         )
-        self._wishes: list[Wish] = []
+        self._wishes: list[Proposal] = []
         self._attempt: _Attempt | None = None
         self._round = 0
         """The highest that was heard of."""
         self._overtaken = 0
         self._again_at = Instant(0)
-        self._patience = Patience()
+        self._patience = ProposerBackoff()
         self._decided: bytes | None = None
         self._able: set[NodeNumber] = {number}
         """Members that have said that they know how to vote."""
@@ -114,7 +114,7 @@ class Agreement:
         self._now = Instant(0)
         self._plan_naming()
 
-    def wish(self, wish: Wish) -> None:
+    def wish(self, wish: Proposal) -> None:
         """Have changes made; `wish.done` hears what became of them."""
         if is_recovery(wish.changes):
             self.recovery.wish(wish, self._topology, self._near)
@@ -127,7 +127,7 @@ class Agreement:
         ends_at = Instant(self._now + _STEP_US)
         epoch = following.epoch - 1
         if not any(wish.following for wish in self._wishes):
-            self.wish(Wish(b"", (), ends_at, lambda _: None, epoch, following))
+            self.wish(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
         """See that changes may be agreed on, whatever they would make. Raises: Impossible."""
@@ -228,7 +228,7 @@ class Agreement:
 
     # ---- proposing -----------------------------------------------------------------------
 
-    def _begin(self, wish: Wish, out: Outbox) -> None:
+    def _begin(self, wish: Proposal, out: Outbox) -> None:
         """Ask all members for their promise, unless it is known already what becomes of a wish."""
         self._again_at = Instant(self._now + _AGAIN_US)
         if self._topology.is_planned or self._obstacle(wish.lost):
@@ -245,33 +245,35 @@ class Agreement:
         self._attempt = attempt = _Attempt(Round(self._round, self._actor))
         self._ask(Ballot(BallotKind.PREPARE, self._epoch, attempt.round, self.voter.life), out)
 
-    def _known(self, wish: Wish) -> Outcome | None:
+    def _known(self, wish: Proposal) -> ProposalOutcome | None:
         topology = self._topology
         for made in topology.made:
             if made.id == wish.id and not wish.following:
-                return Outcome(Fate.MADE, made.epoch)
+                return ProposalOutcome(ProposalResult.MADE, made.epoch)
         if wish.epoch > topology.epoch:
             text = f"this member knows epoch {topology.epoch}, and not {wish.epoch} yet"
-            return Outcome(Fate.UNAVAILABLE, why=text)
+            return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
         # Copies that move make an epoch with each step: only a change makes another cluster of it.
         changes = [topology.epoch] if wish.following else [made.epoch for made in topology.made]
         if wish.epoch and (latest := max(changes, default=0)) > wish.epoch:
             text = f"epoch {latest}, not {wish.epoch}"
-            return Outcome(Fate.STALE, why=f"the cluster has changed since ({text}): look again")
+            return ProposalOutcome(
+                ProposalResult.STALE, why=f"the cluster has changed since ({text}): look again"
+            )
         return None
 
-    def _refusal(self, wish: Wish) -> Outcome | None:
+    def _refusal(self, wish: Proposal) -> ProposalOutcome | None:
         """Say why a wish cannot be, if it cannot. True only once most have promised: until then
         this member may have been cut off, and not know what the others go by."""
         try:
             self._wanted(wish)
         except UnknownName as exc:
-            return Outcome(Fate.UNKNOWN, why=str(exc))
+            return ProposalOutcome(ProposalResult.UNKNOWN, why=str(exc))
         except InvalidChange as exc:
-            return Outcome(Fate.IMPOSSIBLE, why=str(exc))
+            return ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc))
         return None
 
-    def _wanted(self, wish: Wish) -> Topology:
+    def _wanted(self, wish: Proposal) -> Topology:
         """Return the topology that a wish is for. Raises: Impossible."""
         return wish.following or changed(self._topology, wish.changes, wish.id)
 
@@ -321,16 +323,18 @@ class Agreement:
         for member in self._voters:
             out.send(member.number, ballot)
 
-    def _end(self, wish: Wish, outcome: Outcome) -> None:
+    def _end(self, wish: Proposal, outcome: ProposalOutcome) -> None:
         self._wishes.remove(wish)
         self._attempt = None
         wish.done(outcome)
 
-    def _too_late(self, wish: Wish) -> Outcome:
+    def _too_late(self, wish: Proposal) -> ProposalOutcome:
         if wish.is_proposed:
-            return Outcome(Fate.UNCERTAIN, why="it was not heard in time whether it is made")
+            return ProposalOutcome(
+                ProposalResult.UNCERTAIN, why="it was not heard in time whether it is made"
+            )
         if obstacle := self._obstacle(wish.lost):
-            return Outcome(Fate.UNAVAILABLE, why=obstacle)
+            return ProposalOutcome(ProposalResult.UNAVAILABLE, why=obstacle)
         voters = self._voters
         reached = sum(self._is_near(member) for member in voters)
         need = len(voters) // 2 + 1
@@ -340,7 +344,7 @@ class Agreement:
             text = "members did not agree"
         else:
             text = "too many have lost their disks and votes: `kvnode recover` has them vote again"
-        return Outcome(Fate.UNAVAILABLE, why=text)
+        return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
 
     # ---- members -------------------------------------------------------------------------
 
@@ -390,4 +394,4 @@ class Agreement:
             return
         self._naming_at = ends_at = Instant(self._now + _NAMING_US)
         change = NameVoter(self._number, self.voter.life)
-        self.wish(Wish(_NAMING_ID.pack(*change), (change,), ends_at, lambda _: None))
+        self.wish(Proposal(_NAMING_ID.pack(*change), (change,), ends_at, lambda _: None))

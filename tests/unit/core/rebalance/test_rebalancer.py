@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.agreement.moving import Moving, Room
-from kvnode.core.agreement.voter import Voter
 from kvnode.core.messages import Instant, Outbox
+from kvnode.core.paxos.acceptor import Acceptor
+from kvnode.core.rebalance.rebalancer import DiskUsage, Rebalancer
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.membership import AddNode
@@ -21,24 +21,24 @@ class Members:
 
     def __init__(self) -> None:
         self.proposed: list[Topology] = []
-        self.voter = Voter()
+        self.voter = Acceptor()
         self.on_life = lambda _node, _life: None
         self.propose = self.proposed.append
 
 
 def mover(
     topology: Topology, number: int = 1, is_proven: Callable[[int], bool] = lambda _: True
-) -> tuple[Moving, Members]:
+) -> tuple[Rebalancer, Members]:
     members = Members()
-    moving = Moving(number, topology, members, is_proven=is_proven, keeps=lambda: False)  # type: ignore[arg-type]
-    moving.room = lambda: Room(7, 10**12)
+    moving = Rebalancer(number, topology, members, is_proven=is_proven, keeps=lambda: False)  # type: ignore[arg-type]
+    moving.room = lambda: DiskUsage(7, 10**12)
     for peer in range(1, len(topology.members) + 1):
         if peer != number:
             moving.on_up(peer)
     return moving, members
 
 
-def told(moving: Moving, ms: int) -> list[MemberStatus]:
+def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
     """Have time pass, and return what the first other member is told, once it is durable."""
     out = Outbox()
     moving.on_time(Instant(1_000 * ms), out)

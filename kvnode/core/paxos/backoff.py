@@ -3,7 +3,7 @@
 A new round voids the answers to the last one, and voters answer once their logs are synced. So on
 slow disks, or with many who propose at once, waits that never grow would have no round ever end.
 Law: each wait in vain doubles the next one, up to a bound; each success halves it.
-Tests: tests/unit/core/agreement/test_patience.py.
+Tests: tests/unit/core/paxos/test_backoff.py.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 _LEAST_US, _MOST_US = 500_000, 4_000_000
 
 
-class Patience:
+class ProposerBackoff:
     """One proposer's."""
 
     __slots__ = ("us",)

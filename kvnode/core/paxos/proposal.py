@@ -1,6 +1,6 @@
 """A change that somebody wishes for, and what became of it.
 
-Tests: tests/unit/core/agreement/test_agreement.py.
+Tests: tests/unit/core/paxos/test_proposer.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvnode.core.ring.changes import Change, RemoveNode, ReplaceNode
 from kvnode.core.ring.topology import Topology
 
 
-class Fate(Enum):
+class ProposalResult(Enum):
     """What became of a change."""
 
     MADE = auto()
@@ -31,24 +31,24 @@ class Fate(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ProposalOutcome:
     """What became of a change, in words for who asked."""
 
-    fate: Fate
+    fate: ProposalResult
     epoch: int = 0
     """Of MADE: the one that has it."""
     why: str = ""
 
 
 @dataclass(slots=True)
-class Wish:
+class Proposal:
     """Changes to be made together."""
 
     id: bytes
     changes: tuple[Change, ...]
     ends_at: Instant
     """Until when members are asked."""
-    done: Callable[[Outcome], None]
+    done: Callable[[ProposalOutcome], None]
     """Called once, within a turn."""
     epoch: int = 0
     """That it is for; 0: whatever is in force."""

@@ -3,7 +3,7 @@ do, and has the steps that are due decided when it is the first in line.
 
 Laws: what is told is durable here first; nothing is told more often than once in 200 ms; while
 nothing moves a member tells of itself now and then, so that plans know of room.
-Tests: tests/unit/core/agreement/test_moving.py; as whole clusters: tests/sim/test_transfers.py.
+Tests: tests/unit/core/rebalance/test_rebalancer.py; as whole clusters: tests/sim/test_transfers.py.
 Left out: which steps are due (kvnode.core.rebalance.steps), copying (kvnode.core.antientropy).
 """
 
@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvnode.core.agreement.agreement import Agreement
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber, Outbox
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.rebalance.driver import RebalanceDriver
 from kvnode.core.rebalance.steps import is_moving
 from kvnode.core.ring.member_status import ClusterView, MemberStatus, to_prove
@@ -29,18 +29,18 @@ _QUIET_US = 10_000_000
 """And so often while nothing does."""
 
 
-class Room(NamedTuple):
+class DiskUsage(NamedTuple):
     """What a node has on its disk, and what is free there."""
 
     bytes: int = 0
     free_bytes: int = 0
 
 
-_ROOM = Room()._asdict()
+_ROOM = DiskUsage()._asdict()
 """Which is no news."""
 
 
-class Moving:
+class Rebalancer:
     """One member's part in moving copies."""
 
     __slots__ = (
@@ -52,7 +52,7 @@ class Moving:
         self,
         number: NodeNumber,
         topology: Topology,
-        agreement: Agreement,
+        agreement: Proposer,
         *,
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
@@ -76,7 +76,7 @@ class Moving:
         self._standings: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
         """Members that can be reached, this one among them."""
-        self.room: Callable[[], Room] = Room
+        self.room: Callable[[], DiskUsage] = DiskUsage
         """Says how full the disk is. Asked a few times a second at most."""
         self._told: MemberStatus | None = None
         self._look_at = self._tell_at = Instant(0)

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.agreement.agreement import Agreement
-from kvnode.core.agreement.wish import Fate
+from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import (
     AddNode,
@@ -30,7 +30,7 @@ def test_a_change_is_made_by_whoever_is_asked_and_all_hear_of_it() -> None:
     council = Council(3)
     outcomes = council.wish(2, b"id", CARTS)
     council.settle()
-    assert [(one.fate, one.epoch) for one in outcomes] == [(Fate.MADE, 2)]
+    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 2)]
     council.tell(2, 1)
     council.tell(2, 3)
     assert names(council) == [["default", "carts"]] * 3
@@ -41,7 +41,7 @@ def test_two_at_once_are_made_one_after_the_other() -> None:
     one = council.wish(1, b"one", CARTS)
     other = council.wish(4, b"two", CreateKeyspace("visits", {}))
     council.settle()
-    assert {each.fate for each in (*one, *other)} == {Fate.MADE}
+    assert {each.fate for each in (*one, *other)} == {ProposalResult.MADE}
     assert sorted(each.epoch for each in (*one, *other)) == [2, 3]
     assert len(council.decided) == 3
 
@@ -53,7 +53,7 @@ def test_asked_for_again_by_its_id_it_is_made_once() -> None:
     council.tell(1, 3)
     again = council.wish(3, b"id", CARTS)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in again] == [(Fate.MADE, 2)]
+    assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
     assert len(council.decided) == 2
 
 
@@ -66,7 +66,7 @@ def test_what_was_accepted_is_finished_by_the_next_who_proposes() -> None:
     council.letters.clear()
     outcomes = council.wish(2, b"other", CreateKeyspace("visits", {}))
     council.settle()
-    assert [(one.fate, one.epoch) for one in outcomes] == [(Fate.MADE, 3)]
+    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
     assert [one.name for one in council.seats[2].topology.keyspaces] == [
         "default",
         "carts",
@@ -83,7 +83,7 @@ def test_voters_whose_disks_are_slow_agree_all_the_same(change: Change) -> None:
         council.wipe(3)
     outcomes = council.wish(1, b"id", change, s=20)
     council.settle(20, late_s=0.4)
-    assert [one.fate for one in outcomes] == [Fate.MADE]
+    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
@@ -92,7 +92,7 @@ def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
         council.stop(number)
     outcomes = council.wish(1, b"id", CARTS)
     council.settle(6)
-    assert [one.fate for one in outcomes] == [Fate.UNAVAILABLE]
+    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why == "2 of 5 members reached, 3 are needed"
     assert len(council.decided) == 1
 
@@ -109,28 +109,30 @@ def test_who_has_just_started_gives_those_it_has_not_met_time_to_say_that_it_is_
     council.settle(1.9)
     assert outcomes == []
     council.settle(4)
-    assert [one.fate for one in outcomes] == [Fate.MADE]
+    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_whoever_was_asked_to_accept_may_yet_do_it() -> None:
     council = Council(3)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    assert [one.fate for one in outcomes] == [Fate.UNCERTAIN]
+    assert [one.fate for one in outcomes] == [ProposalResult.UNCERTAIN]
     again = council.wish(2, b"id", CARTS)
     council.settle()
-    assert [(one.fate, one.epoch) for one in again] == [(Fate.MADE, 2)]
+    assert [(one.fate, one.epoch) for one in again] == [(ProposalResult.MADE, 2)]
 
 
 @pytest.mark.parametrize(
     ("change", "epoch", "fate"),
     [
-        (CreateKeyspace("default", {}), 0, Fate.IMPOSSIBLE),
-        (DropKeyspace("carts"), 0, Fate.UNKNOWN),
-        (CARTS, 7, Fate.UNAVAILABLE),
+        (CreateKeyspace("default", {}), 0, ProposalResult.IMPOSSIBLE),
+        (DropKeyspace("carts"), 0, ProposalResult.UNKNOWN),
+        (CARTS, 7, ProposalResult.UNAVAILABLE),
     ],
 )
-def test_what_cannot_be_is_told_soon(change: CreateKeyspace, epoch: int, fate: Fate) -> None:
+def test_what_cannot_be_is_told_soon(
+    change: CreateKeyspace, epoch: int, fate: ProposalResult
+) -> None:
     council = Council(3)
     outcomes = council.wish(1, b"id", change, epoch=epoch)
     council.settle(0.4)
@@ -148,7 +150,7 @@ def test_who_was_away_refuses_nothing_for_what_he_has_not_heard() -> None:
     council.turn(3)
     assert (council.seats[3].topology.epoch, outcomes) == (1, [])
     council.settle(2)
-    assert [(one.fate, one.epoch) for one in outcomes] == [(Fate.MADE, 3)]
+    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
 def test_a_plan_outlives_the_steps_of_what_moves_and_no_other_change() -> None:
@@ -162,10 +164,10 @@ def test_a_plan_outlives_the_steps_of_what_moves_and_no_other_change() -> None:
     assert seat.topology.epoch == 3
     planned = council.wish(1, b"one", CARTS, epoch=2)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in planned] == [(Fate.MADE, 4)]
+    assert [(one.fate, one.epoch) for one in planned] == [(ProposalResult.MADE, 4)]
     late = council.wish(1, b"two", DropKeyspace("carts"), epoch=3)
     council.settle(1)
-    assert [one.fate for one in late] == [Fate.STALE]
+    assert [one.fate for one in late] == [ProposalResult.STALE]
     assert "(epoch 4, not 3)" in late[0].why
 
 
@@ -182,7 +184,7 @@ def test_a_store_that_was_lost_votes_again_once_the_others_name_its_new_life() -
     council.stop(1)
     outcomes = council.wish(2, b"id", CARTS)
     council.settle()
-    assert [one.fate for one in outcomes] == [Fate.MADE]
+    assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
 def test_newcomers_that_die_stop_nobody() -> None:
@@ -191,18 +193,18 @@ def test_newcomers_that_die_stop_nobody() -> None:
     council.settle(1)
     outcomes = council.wish(1, b"id", CARTS)
     council.settle(1)
-    assert [(one.fate, one.epoch) for one in outcomes] == [(Fate.MADE, 3)]
+    assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
 def test_nothing_is_proposed_to_members_that_may_not_know_how() -> None:
     council = Council(3)
     for seat in council.seats.values():
-        seat.agreement = Agreement(seat.number, seat.number, seat.topology)
+        seat.agreement = Proposer(seat.number, seat.number, seat.topology)
     for here in (1, 2):
         council.meet(council.seats[here], council.seats[3 - here])
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [one.fate for one in outcomes] == [Fate.UNAVAILABLE]
+    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n3 may run an older version")
 
 
@@ -216,7 +218,10 @@ def test_the_first_change_may_be_that_a_node_is_gone_which_nobody_has_heard() ->
     council.settle(2)
     outcomes = council.wish(1, b"id", RemoveNode("n2", lost=True, accepts_loss=True))
     council.settle(2)
-    assert [one.fate for one in (*others, *outcomes)] == [Fate.UNAVAILABLE, Fate.MADE]
+    assert [one.fate for one in (*others, *outcomes)] == [
+        ProposalResult.UNAVAILABLE,
+        ProposalResult.MADE,
+    ]
 
 
 def test_nothing_is_proposed_to_a_member_that_went_back_to_an_older_version() -> None:
@@ -224,4 +229,4 @@ def test_nothing_is_proposed_to_a_member_that_went_back_to_an_older_version() ->
     council.seats[1].agreement.on_able(3, is_able=False)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [one.fate for one in outcomes] == [Fate.UNAVAILABLE]
+    assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]

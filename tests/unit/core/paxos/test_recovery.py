@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.agreement.recovery import generation_of
-from kvnode.core.agreement.wish import Fate
+from kvnode.core.paxos.proposal import ProposalResult
+from kvnode.core.paxos.recovery import generation_of
 from kvnode.core.ring.ballots import BallotKind
 from kvnode.core.ring.changes import CreateKeyspace, InvalidChange
 from kvnode.core.ring.membership import Recover
@@ -27,17 +27,17 @@ def test_two_of_five_go_on_and_agree_on_further_changes() -> None:
     council = broken()
     alone = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in alone] == [Fate.UNAVAILABLE]
+    assert [each.fate for each in alone] == [ProposalResult.UNAVAILABLE]
     outcomes = council.wish(1, b"recover", LOST)
     council.settle()
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     topology = council.seats[1].topology
     assert [member.id for member in topology.members] == ["n1", "n2"]
     assert generation_of(topology) == 1
     council.tell(1, 2)
     later = council.wish(2, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [Fate.MADE]
+    assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
 def test_what_one_of_them_had_accepted_is_not_undone() -> None:
@@ -57,7 +57,7 @@ def test_all_who_are_not_lost_must_answer() -> None:
     council.stop(2)
     outcomes = council.wish(1, b"recover", LOST)
     council.settle(6)
-    assert [each.fate for each in outcomes] == [Fate.UNAVAILABLE]
+    assert [each.fate for each in outcomes] == [ProposalResult.UNAVAILABLE]
     assert outcomes[0].why.startswith("n2 does not answer")
 
 
@@ -65,10 +65,10 @@ def test_asked_for_again_by_its_id_it_is_done_once() -> None:
     council = broken()
     first = council.wish(1, b"recover", LOST, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
-    assert [each.fate for each in first] == [Fate.UNCERTAIN]
+    assert [each.fate for each in first] == [ProposalResult.UNCERTAIN]
     again = council.wish(2, b"recover", LOST)
     council.settle()
-    assert [each.fate for each in again] == [Fate.MADE]
+    assert [each.fate for each in again] == [ProposalResult.MADE]
     assert len(council.decided) == 2
 
 
@@ -81,13 +81,13 @@ def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None
         council.wipe(4)
     stuck = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in stuck] == [Fate.UNAVAILABLE]
+    assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
     outcomes = council.wish(2, b"recover", Recover(lost))
     council.settle()
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     later = council.wish(3, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [Fate.MADE]
+    assert [each.fate for each in later] == [ProposalResult.MADE]
     assert len(council.seats[3].topology.members) == 4 - len(lost)
 
 
@@ -100,13 +100,13 @@ def test_a_vote_that_was_about_to_come_back_does_not_count_yet() -> None:
     council.wipe(2)
     stuck = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
-    assert [each.fate for each in stuck] == [Fate.UNAVAILABLE]
+    assert [each.fate for each in stuck] == [ProposalResult.UNAVAILABLE]
     outcomes = council.wish(4, b"recover", Recover(()))
     council.settle()
-    assert [each.fate for each in outcomes] == [Fate.MADE]
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE]
     later = council.wish(2, b"later", CARTS)
     council.settle()
-    assert [each.fate for each in later] == [Fate.MADE]
+    assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
 def test_the_same_member_recovers_time_and_again() -> None:
@@ -116,10 +116,10 @@ def test_the_same_member_recovers_time_and_again() -> None:
     council.wipe(2)
     second = council.wish(1, b"two", Recover(()))
     council.settle()
-    assert [each.fate for each in (*first, *second)] == [Fate.MADE] * 2
+    assert [each.fate for each in (*first, *second)] == [ProposalResult.MADE] * 2
     assert generation_of(council.seats[2].topology) == 2
     outcomes = council.wish(1, b"two", Recover(()))
-    assert [each.fate for each in outcomes] == [Fate.MADE], "it is made already"
+    assert [each.fate for each in outcomes] == [ProposalResult.MADE], "it is made already"
 
 
 @pytest.mark.parametrize(
@@ -141,5 +141,5 @@ def test_what_is_no_recovery_is_refused(lost: tuple[str, ...], words: str) -> No
         agreement.check([Recover(lost)])
     outcomes = council.wish(1, b"recover", Recover(lost))
     council.settle()
-    assert [each.fate for each in outcomes] == [Fate.IMPOSSIBLE]
+    assert [each.fate for each in outcomes] == [ProposalResult.IMPOSSIBLE]
     assert words in outcomes[0].why

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 
-from kvnode.core.agreement.voter import BALLOT, VOTER, Voter
 from kvnode.core.batch import WriteBatch
+from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from tests.support.council import founded
 
 TOPOLOGY = founded(3)
 
 
-def ask(voter: Voter, kind: BallotKind, number: int, topology: bytes = b"", epoch: int = 1):
+def ask(voter: Acceptor, kind: BallotKind, number: int, topology: bytes = b"", epoch: int = 1):
     batch = WriteBatch()
     ballot = Ballot(kind, epoch, Round(number, 7), 0, topology=topology)
     return voter.on_ballot(ballot, TOPOLOGY, 2, batch), batch
 
 
 def test_a_promise_tells_what_was_accepted_last() -> None:
-    voter = Voter()
+    voter = Acceptor()
     answer, batch = ask(voter, BallotKind.PREPARE, 1)
     assert answer == Ballot(BallotKind.PROMISED, 1, Round(1, 7), 0)
     assert batch
@@ -30,7 +30,7 @@ def test_a_promise_tells_what_was_accepted_last() -> None:
 
 
 def test_what_is_older_than_a_promise_is_declined_with_that() -> None:
-    voter = Voter()
+    voter = Acceptor()
     ask(voter, BallotKind.PREPARE, 5)
     for kind in (BallotKind.PREPARE, BallotKind.ACCEPT):
         answer, batch = ask(voter, kind, 4, b"late")
@@ -39,7 +39,7 @@ def test_what_is_older_than_a_promise_is_declined_with_that() -> None:
 
 
 def test_a_process_keeps_what_an_earlier_one_promised() -> None:
-    before, after = Voter(), Voter()
+    before, after = Acceptor(), Acceptor()
     ask(before, BallotKind.PREPARE, 5)
     _, batch = ask(before, BallotKind.ACCEPT, 5, b"one")
     rows = {key: value for _, key, value in batch.changes}
@@ -50,7 +50,7 @@ def test_a_process_keeps_what_an_earlier_one_promised() -> None:
 
 
 def test_each_epoch_is_decided_by_itself() -> None:
-    voter = Voter()
+    voter = Acceptor()
     ask(voter, BallotKind.ACCEPT, 5, b"one")
     answer, batch = ask(voter, BallotKind.PREPARE, 9, epoch=2)
     assert answer is None
@@ -61,10 +61,10 @@ def test_each_epoch_is_decided_by_itself() -> None:
 
 
 def test_a_store_that_began_anew_has_no_vote() -> None:
-    voter, batch = Voter(), WriteBatch()
+    voter, batch = Acceptor(), WriteBatch()
     voter.begin_anew(77, batch)
     assert ask(voter, BallotKind.PREPARE, 1)[0] is None
-    again = Voter()
+    again = Acceptor()
     rows = {key: value for _, key, value in batch.changes}
     again.load(rows[VOTER], rows[BALLOT])
     assert again.life == 77
