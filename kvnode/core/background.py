@@ -10,29 +10,29 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from functools import partial
 
-from kvnode.core.antientropy.cleanup import Cleanup
-from kvnode.core.antientropy.exchange import Shared
-from kvnode.core.antientropy.key_repair import Mender
-from kvnode.core.antientropy.reaping import Reaping
-from kvnode.core.antientropy.responder import Answers, Holdings, PeerFloors
-from kvnode.core.antientropy.schedule import Schedule
-from kvnode.core.antientropy.tree_rebuild import Rebuilding
+from kvnode.core.antientropy.exchange import SharedRanges
+from kvnode.core.antientropy.key_repair import KeyRepairer
+from kvnode.core.antientropy.responder import ExchangeResponder, Holdings, PeerClocks
+from kvnode.core.antientropy.schedule import ExchangeSchedule
+from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.background_messages import (
-    AskState,
+    BackgroundRequests,
+    BackgroundResponses,
+    KeysResponse,
     LogLosers,
-    PeerAsks,
-    PeerTells,
     Prune,
-    TellKeys,
+    StateRequest,
 )
 from kvnode.core.conflicts.log_handoff import LogHandoff
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settling import Settling
 from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     NodeNumber,
 )
+from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.replica.copied import take_copy
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
@@ -81,26 +81,26 @@ class Background:
             replica.proving,
             lambda: replica.topology,
         )
-        self.mender = Mender(
+        self.mender = KeyRepairer(
             replica.number,
             replica.questions,
             window=limits.exchange_window,
             per_s=limits.exchange_keys_per_s,
         )
-        self.reaping = Reaping(replica, self.holdings, limits)
-        self.answers = Answers(self.holdings, self._on_peer_floors)
-        self.schedule = Schedule(
+        self.reaping = Reaper(replica, self.holdings, limits)
+        self.answers = ExchangeResponder(self.holdings, self._on_peer_floors)
+        self.schedule = ExchangeSchedule(
             self.holdings, self.mender, limits, self._on_peer_floors, replica.questions
         )
         self.pruner = Pruner(replica, limits)
         self.settling = Settling(replica, limits, is_healthy)
         self.log_handoff = LogHandoff(replica, is_healthy)
-        self.cleanup = Cleanup(replica)
+        self.cleanup = KeyspaceCleanup(replica)
         self.schedule.former.give_up = self._give_up
         self.schedule.exchanges.copies.store = partial(take_copy, replica)
         self._rows = OwnershipEpochs(replica.topology)
         self.schedule.changed_after = self._rows.changed_after
-        self.rebuilding = Rebuilding(replica)
+        self.rebuilding = TreeRebuilder(replica)
 
     def note_topology(self) -> Set[Partition]:
         """Record the replica's new topology. Return the partitions whose replicas have changed."""
@@ -108,13 +108,13 @@ class Background:
         self._rows.follow(self._replica.topology)
         return self._rows.changed_after(before)
 
-    def asked_for(self, event: PeerAsks) -> list[StorageKey]:
+    def asked_for(self, event: BackgroundRequests) -> list[StorageKey]:
         """Return the records that the turn which answers must see."""
-        return [ask.key for ask in event.asks if isinstance(ask, AskState | LogLosers | Prune)]
+        return [ask.key for ask in event.asks if isinstance(ask, StateRequest | LogLosers | Prune)]
 
-    def told_of(self, event: PeerTells) -> list[StorageKey]:
+    def told_of(self, event: BackgroundResponses) -> list[StorageKey]:
         """Return the records that the turn which hears it must see."""
-        copies = (tell for tell in event.tells if isinstance(tell, TellKeys) and tell.records)
+        copies = (tell for tell in event.tells if isinstance(tell, KeysResponse) and tell.records)
         return [key for tell in copies for key in tell.keys]
 
     # ---- for people ----------------------------------------------------------------------
@@ -137,7 +137,7 @@ class Background:
 
     # ---- within --------------------------------------------------------------------------
 
-    def _on_peer_floors(self, peer: NodeNumber, view: Shared, heard: PeerFloors) -> None:
+    def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
         self.reaping.on_peer_floors(peer, view, heard)
 
     def _give_up(self, partition: Partition) -> None:

@@ -3,7 +3,7 @@ conflict. Asks, and what is told in answer.
 
 The asker keeps all state; who is asked answers from what it holds. Partitions are of the epoch that
 the frame names. Hashes and roots are of the view that both see
-(kvnode.core.antientropy.exchange.Shared). Test: tests/unit/core/test_background_messages.py. Left
+(kvnode.core.antientropy.exchange.SharedRanges). Test: tests/unit/core/test_background_messages.py. Left
 out: columns of the wire (kvnode.runtime).
 """
 
@@ -21,7 +21,7 @@ from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 
 
-class Verdict(IntEnum):
+class RootComparison(IntEnum):
     """What comparing one partition's summaries showed. Numbers of the wire."""
 
     SAME = 0
@@ -33,7 +33,7 @@ class Verdict(IntEnum):
     """Not comparable: not an owner (any more), or the trees are being rebuilt."""
 
 
-class RootLine(NamedTuple):
+class PartitionRoot(NamedTuple):
     """A partition, summed up."""
 
     partition: Partition
@@ -43,35 +43,35 @@ class RootLine(NamedTuple):
     is_proven: bool
 
 
-class AskRoots(NamedTuple):
+class RootsRequest(NamedTuple):
     """Compare these partitions with yours."""
 
     id: int
-    lines: tuple[RootLine, ...]
+    lines: tuple[PartitionRoot, ...]
 
 
-class RootAnswer(NamedTuple):
+class RootResult(NamedTuple):
     """What comparing a partition showed."""
 
     partition: Partition
-    verdict: Verdict
+    verdict: RootComparison
     is_proven: bool
     report: bytes
     """The answerer's floors, where they differ (FLOORS, DIFFER)."""
 
 
-class TellRoots(NamedTuple):
-    """The answer to AskRoots: one for each line, in order."""
+class RootsResponse(NamedTuple):
+    """The answer to RootsRequest: one for each line, in order."""
 
     id: int
-    answers: tuple[RootAnswer, ...]
+    answers: tuple[RootResult, ...]
     keeps_nothing: bool = False
     """Nothing is kept here that the asker may lack: no hint, and no copy of what it owns."""
     epoch: int = 0
     """By which topology it was compared; 0: a node of 0.1, where nothing changes."""
 
 
-class AskHashes(NamedTuple):
+class HashesRequest(NamedTuple):
     """Tell the 32 groups of a partition (`groups` is empty), or the leaves of these groups."""
 
     id: int
@@ -79,7 +79,7 @@ class AskHashes(NamedTuple):
     groups: tuple[int, ...]
 
 
-class TellHashes(NamedTuple):
+class HashesResponse(NamedTuple):
     """Groups, or leaves of the groups asked for, in order."""
 
     id: int
@@ -87,7 +87,7 @@ class TellHashes(NamedTuple):
     hashes: tuple[int, ...]
 
 
-class AskKeys(NamedTuple):
+class KeysRequest(NamedTuple):
     """List keys and fingerprints from `start` up to but not `end` (empty: the partition's).
 
     With a limit of 0: tell the sums of the collection that is stored under `start`. None, and
@@ -105,7 +105,7 @@ class AskKeys(NamedTuple):
     """The sender runs release 0.2.0 or older: see kvnode.core.antientropy.legacy_guard."""
 
 
-class TellKeys(NamedTuple):
+class KeysResponse(NamedTuple):
     """A listing, in order."""
 
     id: int
@@ -126,7 +126,7 @@ class TakeOver(NamedTuple):
     """An exchange that this side asked for is complete: what it had seen when that began."""
 
     question: int
-    """The id of the AskRoots that began it. Whoever answered that in an earlier life, or has
+    """The id of the RootsRequest that began it. Whoever answered that in an earlier life, or has
     dropped floors since, heeds this no more."""
     partition: Partition
     report: bytes
@@ -152,7 +152,7 @@ class Fence(NamedTuple):
     """Of the whole record with its votes: see kvnode.core.conflicts.pruning.digest."""
 
 
-class AskState(NamedTuple):
+class StateRequest(NamedTuple):
     """Tell what you hold of a key, votes included."""
 
     id: int
@@ -162,8 +162,8 @@ class AskState(NamedTuple):
     """Of what the asker holds: the same need not be sent. Empty: send it in any case."""
 
 
-class TellState(NamedTuple):
-    """The answer to AskState; durable."""
+class StateResponse(NamedTuple):
+    """The answer to StateRequest; durable."""
 
     id: int
     is_known: bool
@@ -195,7 +195,7 @@ class KeepLosers(NamedTuple):
     """Names and values as they are stored, in order."""
 
 
-class TellLogged(NamedTuple):
+class LoggedResponse(NamedTuple):
     """The losers are in the log, durably; or nothing was done."""
 
     id: int
@@ -211,42 +211,42 @@ class Prune(NamedTuple):
     losers: tuple[Dot, ...]
 
 
-class TellPruned(NamedTuple):
+class PrunedResponse(NamedTuple):
     """They are out; or nothing was done."""
 
     id: int
     is_done: bool
 
 
-Ask = AskRoots | AskHashes | AskKeys | TakeOver
-Tell = TellRoots | TellHashes | TellKeys
-ASKS = (AskRoots, AskHashes, AskKeys, TakeOver, AskSlice)
-TELLS = (TellRoots, TellHashes, TellKeys, TellSlice)
-SettleAsk = AskState | LogLosers | Prune | KeepLosers
-SettleTell = TellState | TellLogged | TellPruned
-AnyAsk = Ask | SettleAsk | AskSlice
-AnyTell = Tell | SettleTell | TellSlice
-SETTLE_ASKS = (AskState, LogLosers, Prune, KeepLosers)
-SETTLE_TELLS = (TellState, TellLogged, TellPruned)
+Ask = RootsRequest | HashesRequest | KeysRequest | TakeOver
+Tell = RootsResponse | HashesResponse | KeysResponse
+ASKS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, AskSlice)
+TELLS = (RootsResponse, HashesResponse, KeysResponse, TellSlice)
+SettleAsk = StateRequest | LogLosers | Prune | KeepLosers
+SettleTell = StateResponse | LoggedResponse | PrunedResponse
+BackgroundRequest = Ask | SettleAsk | AskSlice
+BackgroundResponse = Tell | SettleTell | TellSlice
+SETTLE_REQUESTS = (StateRequest, LogLosers, Prune, KeepLosers)
+SETTLE_TELLS = (StateResponse, LoggedResponse, PrunedResponse)
 
 
-def refuse(ask: AnyAsk) -> AnyTell | None:
+def refuse(ask: BackgroundRequest) -> BackgroundResponse | None:
     """Return the answer that tells nothing; None for what is not answered."""
     match ask:
-        case AskRoots(number, _):
-            return TellRoots(number, ())
-        case AskHashes():
-            return TellHashes(ask.id, is_known=False, hashes=())
-        case AskKeys():
-            return TellKeys(ask.id, False, (), (), is_last=False, covered=b"")
+        case RootsRequest(number, _):
+            return RootsResponse(number, ())
+        case HashesRequest():
+            return HashesResponse(ask.id, is_known=False, hashes=())
+        case KeysRequest():
+            return KeysResponse(ask.id, False, (), (), is_last=False, covered=b"")
         case TakeOver():
             return None
-        case AskState():
-            return TellState(ask.id, is_known=False, actor=0, is_same=False, record=b"")
+        case StateRequest():
+            return StateResponse(ask.id, is_known=False, actor=0, is_same=False, record=b"")
         case LogLosers() | KeepLosers():
-            return TellLogged(ask.id, is_done=False)
+            return LoggedResponse(ask.id, is_done=False)
         case Prune():
-            return TellPruned(ask.id, is_done=False)
+            return PrunedResponse(ask.id, is_done=False)
         case AskSlice():
             return refuse_slice(ask, Status.REFUSED_EPOCH)
         case _:
@@ -254,16 +254,16 @@ def refuse(ask: AnyAsk) -> AnyTell | None:
 
 
 @dataclass(slots=True)
-class PeerAsks:
+class BackgroundRequests:
     """An event: a peer compares its records with ours, settles a conflict, or lists keys."""
 
     sender: int
-    asks: Sequence[AnyAsk]
+    asks: Sequence[BackgroundRequest]
 
 
 @dataclass(slots=True)
-class PeerTells:
+class BackgroundResponses:
     """An event: answers to what we asked."""
 
     sender: int
-    tells: Sequence[AnyTell]
+    tells: Sequence[BackgroundResponse]

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvnode.core.background_messages import PeerAsks
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.messages import ClientOps, Event, PeerReplies, PeerRequests, Scanned
 
 
@@ -61,8 +61,8 @@ def pieces(event: Event) -> list[Event]:
             ones = [PeerReplies(sender, writes=(write,)) for write in writes]
             ones += [PeerReplies(sender, reads=(read,)) for read in reads]
             ones += [PeerReplies(sender, forwards=(result,)) for result in forwards]
-        case PeerAsks(sender, asks):
-            ones = [PeerAsks(sender, (ask,)) for ask in asks]
+        case BackgroundRequests(sender, asks):
+            ones = [BackgroundRequests(sender, (ask,)) for ask in asks]
         case Scanned(number, pairs) if pairs:
             ones = [Scanned(number, [pair], is_cut=True) for pair in pairs]
         case _:

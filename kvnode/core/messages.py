@@ -12,7 +12,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, NewType
 
-from kvnode.core.background_messages import Ask, PeerAsks, PeerTells, SettleAsk, SettleTell, Tell
+from kvnode.core.background_messages import (
+    Ask,
+    BackgroundRequests,
+    BackgroundResponses,
+    SettleAsk,
+    SettleTell,
+    Tell,
+)
 from kvnode.core.batch import Family
 from kvnode.core.clients.results import Detail as Detail
 from kvnode.core.clients.results import DigestResult as DigestResult
@@ -321,8 +328,8 @@ Event = (
     | PeerHeard
     | PeerClock
     | SyncedUpTo
-    | PeerAsks
-    | PeerTells
+    | BackgroundRequests
+    | BackgroundResponses
     | Scanned
     | PeerBallots
     | PeerStanding

@@ -20,7 +20,12 @@ from dataclasses import dataclass
 from typing import TypeVar, assert_never
 
 from kvnode.core.background import Background
-from kvnode.core.background_messages import AnyAsk, AnyTell, PeerAsks, PeerTells
+from kvnode.core.background_messages import (
+    BackgroundRequest,
+    BackgroundRequests,
+    BackgroundResponse,
+    BackgroundResponses,
+)
 from kvnode.core.batch import WriteBatch
 from kvnode.core.bounds import SERVED_US
 from kvnode.core.conflicts.restoring import restore
@@ -82,7 +87,7 @@ from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import Encoded
 
 _News = (
-    PeerUp | PeerDown | PeerSilent | PeerHeard | PeerClock | PeerAsks | PeerTells | Scanned
+    PeerUp | PeerDown | PeerSilent | PeerHeard | PeerClock | BackgroundRequests | BackgroundResponses | Scanned
     | PeerBallots | PeerStanding | TopologyChanged | ConflictsRestored
 )  # fmt: skip
 _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
@@ -275,9 +280,9 @@ class Node:
             case PeerClock():
                 self._skews.on_clock(event)
                 self.coordinator.clock_is_off = self._skews.is_off
-            case PeerAsks(sender, asks):
+            case BackgroundRequests(sender, asks):
                 self._on_asks(sender, asks, tick)
-            case PeerTells(sender, tells):
+            case BackgroundResponses(sender, tells):
                 self._on_tells(sender, tells, tick)
             case Scanned(number) if is_slice(number):
                 self.pages.slices.on_scanned(event, out)
@@ -322,14 +327,16 @@ class Node:
                 assert_never(event)
         self.coordinator.clock_is_off = self._skews.is_off
 
-    def _on_asks(self, sender: NodeNumber, asks: Sequence[AnyAsk], tick: Tick) -> None:
+    def _on_asks(self, sender: NodeNumber, asks: Sequence[BackgroundRequest], tick: Tick) -> None:
         for ask in asks:
             if isinstance(ask, AskSlice):
                 self.pages.slices.on_ask(sender, ask, tick.out)
             else:
                 self.jobs.on_request(sender, ask, tick)
 
-    def _on_tells(self, sender: NodeNumber, tells: Sequence[AnyTell], tick: Tick) -> None:
+    def _on_tells(
+        self, sender: NodeNumber, tells: Sequence[BackgroundResponse], tick: Tick
+    ) -> None:
         for tell in tells:
             if is_list(tell.id) or isinstance(tell, TellSlice):
                 self.pages.on_tell(sender, tell)

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvnode.core.background_messages import (
-    SETTLE_ASKS,
+    SETTLE_REQUESTS,
     SETTLE_TELLS,
-    PeerAsks,
-    PeerTells,
-    TellKeys,
+    BackgroundRequests,
+    BackgroundResponses,
+    KeysResponse,
 )
 from kvnode.core.bounds import TURN_OPERATIONS
 from kvnode.core.messages import (
@@ -52,8 +52,8 @@ def size_of(event: Any) -> int:  # any Event: of so many kinds mypy takes its ti
         return len(event.gets) + len(event.puts) + len(event.digests)
     if kind is PeerRequests or kind is PeerReplies:
         return len(event.writes) + len(event.reads) + len(event.forwards)
-    if isinstance(event, PeerTells):
-        slices = (len(one.records) for one in event.tells if isinstance(one, TellKeys))
+    if isinstance(event, BackgroundResponses):
+        slices = (len(one.records) for one in event.tells if isinstance(one, KeysResponse))
         return max(1, sum(slices))
     return 1
 
@@ -89,10 +89,10 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
                 results,
             )
         )
-    if asks := [one for kind in (*SETTLE_ASKS, AskSlice) for one in boxes.get(kind, ())]:
-        events.append(PeerAsks(sender, asks))
+    if asks := [one for kind in (*SETTLE_REQUESTS, AskSlice) for one in boxes.get(kind, ())]:
+        events.append(BackgroundRequests(sender, asks))
     if tells := [one for kind in (*SETTLE_TELLS, TellSlice) for one in boxes.get(kind, ())]:
-        events.append(PeerTells(sender, tells))
+        events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))
     events += [PeerStanding(sender, standing) for standing in boxes.get(MemberStatus, ())]

@@ -33,9 +33,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from kvnode.core.antientropy.cleanup import CLEANED
 from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.keys import StorageKey
+from kvnode.core.keyspace_cleanup import CLEANED
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.core.versions.resolve import is_open
 from kvnode.storage.chunks import ChunkedStore

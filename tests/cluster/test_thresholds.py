@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.way import FEW
+from kvnode.core.antientropy.range_cursor import FEW
 from tests.support import figures
 from tests.support.outages import PATIENT, Recovery, rig_for
 from tests.support.scale import scaled

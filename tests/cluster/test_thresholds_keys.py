@@ -14,14 +14,15 @@ import pytest
 
 from kvclient import collection
 from kvclient.bounds import BOUNDS
-from kvnode.core import bounds
-from kvnode.core.antientropy import cleanup, copies, exchange, exchanges, reaping, tree_rebuild, way
+from kvnode.core import bounds, keyspace_cleanup
+from kvnode.core.antientropy import exchange, exchange_runner, range_cursor, streaming, tree_rebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import GONE_MAX, decode_hint
 from kvnode.core.integrity import recovery as damage_recovery
 from kvnode.core.integrity import scrub
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
+from kvnode.core.reaping import reaper
 from kvnode.core.replica import leaves
 from kvnode.core.spans import run_sums
 from kvnode.storage.engine import open_engine
@@ -75,9 +76,9 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
     tmp_path: Path, recovery: Recovery
 ) -> None:
     spread = max(bounds.PAGE_KEYS, LIMITS.frame_operations, BOUNDS.batch_in_flight) + 100
-    crowded = max(copies.SLICE, exchange._SUSPECTS, 2 * leaves._SPARSE_BELOW) + 100
-    deleted = max(collection.AT_ONCE, reaping._SLICE) + 100
-    dropped = cleanup._SLICE + 100
+    crowded = max(streaming.SLICE, exchange._SUSPECTS, 2 * leaves._SPARSE_BELOW) + 100
+    deleted = max(collection.AT_ONCE, reaper._SLICE) + 100
+    dropped = keyspace_cleanup._SLICE + 100
     with rig_for(tmp_path, recovery, limits=QUICK_REAPING) as rig:
         [room] = rig.names("room ", 1)
         rig.put(entries(range(deleted + bounds.PAGE_KEYS + 1)), collection=room)
@@ -85,17 +86,17 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
         [doomed] = rig.names("doomed ", 1, "doomed")
         rig.db.keyspace("doomed").collection(doomed).put_many(entries(range(dropped)), w=3)
         keys = rig.names("spread ", spread) + rig.names_in_one_partition("crowded ", crowded)
-        assert len({rig.partition(key) for key in keys}) > exchanges._OPEN_MAX
+        assert len({rig.partition(key) for key in keys}) > exchange_runner._OPEN_MAX
 
         with rig.outage():
             rig.put({key: b"value of " + key for key in keys})
             delete_entries(rig, room, range(deleted))
-            for key in keys[: 2 * reaping._LINES]:
+            for key in keys[: 2 * reaper._LINES]:
                 rig.db.delete(key)
                 rig.expect(key)
             rig.db.drop_keyspace("doomed")
             check_listings(rig, room, r=2)
-        rig.check_recovered_by_its_mechanism(len(keys) - 2 * reaping._LINES)
+        rig.check_recovered_by_its_mechanism(len(keys) - 2 * reaper._LINES)
         check_listings(rig, room, r=3)
 
         # No store keeps a tombstone or a record of the dropped keyspace.
@@ -128,7 +129,7 @@ def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: 
 def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_changing(
     tmp_path: Path,
 ) -> None:
-    size = way.FEW * exchange.PAGE + 4 * run_sums.RUN
+    size = range_cursor.FEW * exchange.PAGE + 4 * run_sums.RUN
     numbers = range(size, 2 * size)
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY) as rig:
         rig.put(entries(numbers), collection=b"room")
@@ -175,7 +176,7 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
         "kvnode.core.bounds.SUMMED_MAX": kept,
         "kvnode.core.bounds.RUNS_MAX": chunks,
         "kvnode.core.spans.run_sums.RUN": chunk_entries,
-        "kvnode.core.antientropy.way.FEW": pages,
+        "kvnode.core.antientropy.range_cursor.FEW": pages,
     }
     size = 2 * tree_rebuild.SLICE + 1
     assert size > max(4 * chunks * chunk_entries, pages * exchange.PAGE)

@@ -18,7 +18,12 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import AskKeys, PeerAsks, PeerTells, TellKeys
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    BackgroundResponses,
+    KeysRequest,
+    KeysResponse,
+)
 from kvnode.core.bounds import FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
@@ -106,9 +111,9 @@ def _messages_in(event: Event) -> list[Any]:
     match event:
         case PeerRequests() | PeerReplies():
             return [*event.writes, *event.reads]
-        case PeerAsks():
+        case BackgroundRequests():
             return [*event.asks]
-        case PeerTells():
+        case BackgroundResponses():
             return [*event.tells]
     return []
 
@@ -230,8 +235,8 @@ def read_reply(number: int, size: int = 1) -> ReplicaReadReply:
     return ReplicaReadReply(FIRST_ID + number, Status.DONE, Encoded(bytes(size)), covers=True)
 
 
-def ask_keys(limit: int) -> AskKeys:
-    return AskKeys(FIRST_ID, Partition(1), KEY, b"", limit)
+def ask_keys(limit: int) -> KeysRequest:
+    return KeysRequest(FIRST_ID, Partition(1), KEY, b"", limit)
 
 
 def ids(messages: list[Any]) -> list[int]:
@@ -239,7 +244,7 @@ def ids(messages: list[Any]) -> list[int]:
 
 
 def test_requests_and_replies_arrive_unchanged_and_name_their_sender(network: Network) -> None:
-    listing = TellKeys(FIRST_ID + 1, True, (KEY,), (2**64 - 1,), is_last=False, covered=KEY)
+    listing = KeysResponse(FIRST_ID + 1, True, (KEY,), (2**64 - 1,), is_last=False, covered=KEY)
     messages = [ask_keys(2**32 - 1), listing, read_reply(2)]
     assert sorted(network.deliver(messages), key=lambda one: one.id) == messages
     assert network.senders == {SENDER}

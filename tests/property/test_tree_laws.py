@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.antientropy.tree_rebuild import Regrowth
+from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
 from kvnode.core.replica.hash_trees import LEAVES, Trees
@@ -98,7 +98,7 @@ def test_what_is_rebuilt_under_writes_is_what_a_walk_gives(
     for change in history.pop() if history else []:
         apply(trees, records, change)
     trees.doubt(Partition(0))
-    regrowth = Regrowth(trees, Partition(0))
+    regrowth = TreeRebuild(trees, Partition(0))
     is_last = False
     while not is_last:
         start, end = regrowth.ask()

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvnode.core.background_messages import LogLosers, PeerAsks
+from kvnode.core.background_messages import BackgroundRequests, LogLosers
 from kvnode.core.liveness.clock_skew import ClockNews
 from kvnode.core.liveness.detector import Change, Detector
 from kvnode.core.liveness.peer import PeerState
@@ -474,7 +474,7 @@ class Links:
         for letter in codec.letters(number, frame):
             self.host.hear(letter)
 
-    def _take_asks(self, number: NodeNumber, asks: PeerAsks) -> None:
+    def _take_asks(self, number: NodeNumber, asks: BackgroundRequests) -> None:
         self._world.note_messages(number, self._identity.number, asks.asks)
         for ask in asks.asks:
             if type(ask) is LogLosers:

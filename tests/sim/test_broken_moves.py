@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import pytest
 
-from kvnode.core.antientropy.former import Former
-from kvnode.core.antientropy.witnesses import Obstacle, Witnesses
-from kvnode.core.background_messages import TellKeys
+from kvnode.core.antientropy.former_replica import FormerReplica
+from kvnode.core.background_messages import KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
+from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
@@ -39,7 +39,7 @@ S = 1_000_000
 KEY = b"k"
 NAME = encode_key("default", KEY)
 ONE = Keyspace(name="one", n=1, r=1, w=1, sloppy=False)
-BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, TellKeys)
+BRING_RECORDS = (ReplicaWrite, ReplicaReadReply, KeysResponse)
 
 
 # ---- bugs ----------------------------------------------------------------------------------------
@@ -76,28 +76,28 @@ def who_moves_forward_is_believed() -> Sequence[Place]:
 
 def reaped_by_the_row_that_is_read() -> Sequence[Place]:
     """While copies move, a tombstone goes whatever the owners of the other row have seen."""
-    obstacle, is_proven = Witnesses._obstacle, Witnesses._is_proven
+    obstacle, is_proven = ReapProof._obstacle, ReapProof._is_proven
 
-    def is_read(self: Witnesses, node: NodeNumber, partition: Partition) -> bool:
+    def is_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
         return node in self._replica.topology.owner_numbers[partition]
 
     def obstacle_of_read(
-        self: Witnesses, node: NodeNumber, partition: Partition, held: Record
-    ) -> Obstacle | None:
+        self: ReapProof, node: NodeNumber, partition: Partition, held: Record
+    ) -> ReapBlocker | None:
         return obstacle(self, node, partition, held) if is_read(self, node, partition) else None
 
-    def is_proven_if_read(self: Witnesses, node: NodeNumber, partition: Partition) -> bool:
+    def is_proven_if_read(self: ReapProof, node: NodeNumber, partition: Partition) -> bool:
         return is_proven(self, node, partition) or not is_read(self, node, partition)
 
     return [
-        (Witnesses, "_obstacle", obstacle_of_read),
-        (Witnesses, "_is_proven", is_proven_if_read),
+        (ReapProof, "_obstacle", obstacle_of_read),
+        (ReapProof, "_is_proven", is_proven_if_read),
     ]
 
 
 def former_owner_deletes_at_once() -> Sequence[Place]:
     """A copy goes as soon as others own its partition, whatever they lack of it."""
-    return [(Former, "_is_empty", lambda self, partition: True)]
+    return [(FormerReplica, "_is_empty", lambda self, partition: True)]
 
 
 def copied_from_anybody() -> Sequence[Place]:

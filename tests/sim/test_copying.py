@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy import copies as slices
-from kvnode.core.antientropy.copies import Copies
+from kvnode.core.antientropy import streaming as slices
+from kvnode.core.antientropy.streaming import StreamReceiver
 from kvnode.core.ring.membership import AddNode
 from kvnode.core.ring.topology import TransferStage
 from tests.sim import cluster as world
@@ -49,13 +49,13 @@ def test_who_copies_from_those_that_serve_clients_takes_its_time(
 ) -> None:
     """Though nobody asks it anything, and nobody writes: a node joins while others are read."""
     paced: list[bool] = []
-    limit = Copies.limit
+    limit = StreamReceiver.limit
 
-    def noted(copies: Copies, *, is_busy: bool) -> int:
+    def noted(copies: StreamReceiver, *, is_busy: bool) -> int:
         paced.append(is_busy)
         return limit(copies, is_busy=is_busy)
 
-    monkeypatch.setattr(Copies, "limit", noted)
+    monkeypatch.setattr(StreamReceiver, "limit", noted)
     monkeypatch.setattr(slices, "SLICE", 4)
     cluster = Cluster(seed)
     cluster.run(10_000)

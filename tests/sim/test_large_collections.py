@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy import way
+from kvnode.core.antientropy import range_cursor
 from kvnode.core.antientropy.exchange import PAGE
 from tests.sim.checks import OK
 from tests.sim.client import Client
@@ -17,7 +17,9 @@ from tests.sim.test_cluster import cluster_of
 def test_a_replica_that_missed_entries_of_a_large_collection_is_repaired(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(way, "FEW", 1)  # digests are requested after one page instead of sixteen
+    monkeypatch.setattr(
+        range_cursor, "FEW", 1
+    )  # digests are requested after one page instead of sixteen
     cluster = cluster_of(seed, keyspace=STRICT)
     client = Client(cluster, 0)
     keys = [b"room/%04d" % number for number in range(PAGE + 30)]

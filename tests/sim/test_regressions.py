@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.antientropy.reaping import Reaping
-from kvnode.core.antientropy.responder import Answers
+from kvnode.core.antientropy.responder import ExchangeResponder
 from kvnode.core.background_messages import TakeOver
 from kvnode.core.conflicts.settling import Settling
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
+from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
@@ -57,12 +57,12 @@ def test_each_plan_says_what_it_found_and_is_short(path: Path) -> None:
 
 
 def _any_report_is_taken_over() -> list[Place]:
-    def before(self: Answers, peer: NodeNumber, ask: TakeOver) -> None:
+    def before(self: ExchangeResponder, peer: NodeNumber, ask: TakeOver) -> None:
         view = self._holdings.shared(peer, ask.partition)
         if view is not None:
             self._holdings.take_over(view, ask.report)
 
-    return [(Answers, "_take_over", before)]
+    return [(ExchangeResponder, "_take_over", before)]
 
 
 def _late_owners_wake_reads_for_good() -> list[Place]:
@@ -122,7 +122,7 @@ def _two_lives_wait_for_one_another() -> list[Place]:
 
 
 def _what_a_lost_owner_had_said_counts() -> list[Place]:
-    return [(Reaping, "on_down", lambda self, peer: None)]
+    return [(Reaper, "on_down", lambda self, peer: None)]
 
 
 def _absence_hides_nothing_among_siblings() -> list[Place]:

@@ -12,12 +12,12 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.core.background_messages import (
-    AskState,
+    LoggedResponse,
     LogLosers,
     Prune,
-    TellLogged,
-    TellPruned,
-    TellState,
+    PrunedResponse,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.conflicts.settling import Settling
 from kvnode.core.limits import Limits
@@ -181,7 +181,7 @@ def late_write(cluster: Cluster, state: Record, kind: WriteKind) -> ReplicaWrite
 # --- kills --------------------------------------------------------------------------------------
 
 
-KINDS = (AskState, TellState, LogLosers, TellLogged, Prune, TellPruned)
+KINDS = (StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedResponse)
 
 
 @pytest.mark.slow

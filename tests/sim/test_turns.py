@@ -6,7 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import Fence, LogLosers, PeerAsks, PeerTells, TellKeys
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    BackgroundResponses,
+    Fence,
+    KeysResponse,
+    LogLosers,
+)
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
@@ -71,10 +77,10 @@ def test_each_loser_that_is_to_be_logged_is_worth_an_entry() -> None:
     ask = LogLosers(1, KEY, Fence(1, 7, b"digest"), 0, Dot(7, 128), dots, "votes")
     logged = turn_of(entries=len(dots))
 
-    check(logged, items=items_of([PeerAsks(2, [ask])]))
+    check(logged, items=items_of([BackgroundRequests(2, [ask])]))
 
     with pytest.raises(Broken, match="127 entries written"):
-        check(logged, items=items_of([PeerAsks(2, [ask._replace(losers=dots[:1])])]))
+        check(logged, items=items_of([BackgroundRequests(2, [ask._replace(losers=dots[:1])])]))
 
 
 def test_each_entry_that_an_operator_brings_back_is_worth_one() -> None:
@@ -82,9 +88,9 @@ def test_each_entry_that_an_operator_brings_back_is_worth_one() -> None:
 
 
 def test_each_record_that_is_sent_whole_is_worth_an_entry() -> None:
-    copies = TellKeys(1, True, (KEY,) * 127, (), True, b"", (Encoded(b"record"),) * 127)
-    assert items_of([PeerTells(2, [copies])]) == 128
-    assert items_of([PeerTells(2, [copies._replace(records=())])]) == 1
+    copies = KeysResponse(1, True, (KEY,) * 127, (), True, b"", (Encoded(b"record"),) * 127)
+    assert items_of([BackgroundResponses(2, [copies])]) == 128
+    assert items_of([BackgroundResponses(2, [copies._replace(records=())])]) == 1
 
 
 def test_a_doubt_may_drop_the_floors_of_all_partitions_and_lives() -> None:

@@ -15,7 +15,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvnode.core.background_messages import LogLosers, PeerAsks, PeerTells, TellKeys
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    BackgroundResponses,
+    KeysResponse,
+    LogLosers,
+)
 from kvnode.core.batch import Family
 from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
 from kvnode.core.conflicts.log_handoff import is_log_handoff
@@ -55,13 +60,15 @@ def items_of(events: Iterable[Event]) -> int:
                 count += len(event.writes) + len(event.reads) + len(event.forwards)
             case ClientOps():
                 count += len(event.gets) + len(event.puts) + len(event.digests)
-            case PeerAsks():
+            case BackgroundRequests():
                 count += len(event.asks)
                 # One conflict may be of as many versions as a record holds: each becomes an entry.
                 count += sum(len(ask.losers) for ask in event.asks if type(ask) is LogLosers)
-            case PeerTells():
+            case BackgroundResponses():
                 count += len(event.tells)
-                count += sum(len(tell.records) for tell in event.tells if type(tell) is TellKeys)
+                count += sum(
+                    len(tell.records) for tell in event.tells if type(tell) is KeysResponse
+                )
             case Scanned(number, pairs):
                 # What was looked for in the conflict log, and is not there, is written.
                 count += 1 + (LOG_HANDOFF_ENTRIES if is_log_handoff(number) else len(pairs or ()))

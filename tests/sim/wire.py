@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.background_messages import ASKS, SETTLE_ASKS
+from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
@@ -22,7 +22,7 @@ from kvnode.runtime.peers.identity import Identity
 from kvproto import peer_pb2
 
 REQUESTS = frozenset(
-    (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_ASKS)
+    (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
 )
 """What goes on its sender's own stream; all else, on its receiver's."""
 

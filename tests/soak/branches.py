@@ -36,7 +36,7 @@ PARTS: dict[str, tuple[str, ...]] = {
         "core/handoff/hints", "core/handoff/delivery", "core/handoff/stand_in",
     ),
     "exchange": (
-        "core/antientropy/exchange", "core/antientropy/exchanges", "core/antientropy/schedule",
+        "core/antientropy/exchange", "core/antientropy/exchange_runner", "core/antientropy/schedule",
         "core/replica/hash_trees", "core/background_messages", "core/antientropy/responder",
         "core/antientropy/key_repair", "core/replica/floors", "core/antientropy/progress",
     ),

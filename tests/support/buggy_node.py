@@ -12,17 +12,17 @@ import sys
 from pathlib import Path
 
 from kvnode.cli.main import main
-from kvnode.core.antientropy.cleanup import Cleanup
-from kvnode.core.antientropy.exchanges import Exchanges
+from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.antientropy.key_repair import MEND_ID
-from kvnode.core.antientropy.reaping import Reaping
-from kvnode.core.antientropy.schedule import Schedule
-from kvnode.core.antientropy.tree_rebuild import Rebuilding
+from kvnode.core.antientropy.schedule import ExchangeSchedule
+from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
 from kvnode.core.conflicts.settling import Settling
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
+from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.node import Node
+from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import prefix_of
@@ -33,11 +33,11 @@ COMPONENTS = {
     JobName.SCRUBBING: Scrub,
     JobName.REBALANCING: Rebalancer,
     JobName.HANDOFF: Handoff,
-    JobName.ANTI_ENTROPY: Schedule,
-    JobName.REAPING: Reaping,
+    JobName.ANTI_ENTROPY: ExchangeSchedule,
+    JobName.REAPING: Reaper,
     JobName.SETTLING: Settling,
-    JobName.CLEANUP: Cleanup,
-    JobName.TREE_REBUILD: Rebuilding,
+    JobName.CLEANUP: KeyspaceCleanup,
+    JobName.TREE_REBUILD: TreeRebuilder,
 }
 """The bug that is named after a job deletes all of the node's data, and then raises an exception.
 If the node used anything from that turn, the data would be gone."""
@@ -80,7 +80,7 @@ def _plant_in_timers(bugs: Path) -> None:
 
 
 def _plant_in_anti_entropy(bugs: Path) -> None:
-    list_keys, on_write = Exchanges._list, Replica.on_write
+    list_keys, on_write = ExchangeRunner._list, Replica.on_write
 
     def buggy_list(self, run, step):
         list_keys(self, run, step._replace(limit=0) if (bugs / INVALID_SCAN).exists() else step)
@@ -91,7 +91,7 @@ def _plant_in_anti_entropy(bugs: Path) -> None:
             raise PlantedBug(BAD_REPAIR)
         return reply
 
-    Exchanges._list, Replica.on_write = buggy_list, buggy_write
+    ExchangeRunner._list, Replica.on_write = buggy_list, buggy_write
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
-from kvnode.core.background_messages import SETTLE_ASKS, SETTLE_TELLS
+from kvnode.core.background_messages import SETTLE_REQUESTS, SETTLE_TELLS
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settling import Settling
@@ -143,12 +143,12 @@ class Settlers:
     def deliver_one(self, frame: Frame) -> None:
         source, target, message = frame
         owner = self.owners[target]
-        if isinstance(message, (*SETTLE_ASKS, *SETTLE_TELLS)):
+        if isinstance(message, (*SETTLE_REQUESTS, *SETTLE_TELLS)):
             self.seen.append(frame)
 
         def act(out: Outbox) -> None:
             settling = owner.settling
-            if isinstance(message, SETTLE_ASKS):
+            if isinstance(message, SETTLE_REQUESTS):
                 owner.pruner.on_ask(source, message, self.wall_ms, out)
             elif isinstance(message, SETTLE_TELLS):
                 settling.on_tell(source, message, self.now, self.wall_ms, out)

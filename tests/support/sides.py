@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 
-from kvnode.core.antientropy.exchange import Shared
-from kvnode.core.antientropy.exchanges import EXCHANGE_ID
-from kvnode.core.antientropy.key_repair import MEND_ID, Mender
-from kvnode.core.antientropy.responder import ANSWER_ID, Answers, Holdings, PeerFloors
-from kvnode.core.antientropy.schedule import Schedule
+from kvnode.core.antientropy.exchange import SharedRanges
+from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID
+from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
+from kvnode.core.antientropy.responder import ANSWER_ID, ExchangeResponder, Holdings, PeerClocks
+from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.background_messages import ASKS, TELLS
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
@@ -79,7 +79,7 @@ class Side:
         n_of = {keyspace.name: keyspace.n for keyspace in topology.keyspaces}
         self.trees = Trees(BITS, n_of)
         self.proving = Proving(number, topology)
-        self.heard: dict[tuple[NodeNumber, Partition], PeerFloors] = {}
+        self.heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self.topology = topology
         self.holdings = Holdings(
             number,
@@ -90,11 +90,13 @@ class Side:
             lambda: self.topology,
         )
         questions = Questions(1_000 + number)
-        self.mender = Mender(
+        self.mender = KeyRepairer(
             number, questions, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
         )
-        self.answers = Answers(self.holdings, self.on_peer_floors)
-        self.schedule = Schedule(self.holdings, self.mender, limits, self.on_peer_floors, questions)
+        self.answers = ExchangeResponder(self.holdings, self.on_peer_floors)
+        self.schedule = ExchangeSchedule(
+            self.holdings, self.mender, limits, self.on_peer_floors, questions
+        )
         self.schedule.former.give_up = self.give_up
         self.schedule.exchanges.copies.store = self.copy
         self.answers.keeps_for = self.schedule.former.keeps_for
@@ -192,7 +194,7 @@ class Side:
             sums.next().on_slice(prints, covered=None)
             sums.finish()
 
-    def on_peer_floors(self, peer: NodeNumber, view: Shared, heard: PeerFloors) -> None:
+    def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
         self.heard[peer, view.partition] = heard
 
     def _merge(self, message: ReplicaWrite) -> ReplicaWriteReply:

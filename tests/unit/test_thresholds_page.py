@@ -99,7 +99,7 @@ def declared_no_threshold() -> set[str]:
 
 def test_the_page_states_the_real_value_of_each_constant() -> None:
     stated = listed()
-    assert stated["kvnode.core.antientropy.way.FEW"]
+    assert stated["kvnode.core.antientropy.range_cursor.FEW"]
     assert {name: value_of(name) for name in stated} == stated
 
 

@@ -2,7 +2,7 @@
 
 Decides how the answers of a key's owners are put together. Laws: every owner that answers is shown;
 one that does not is named, and the exit status is 1. Held by tests/unit/cli/repair/test_reaped.py.
-Leaves out when a marker may go: kvnode.core.antientropy.reaping.
+Leaves out when a marker may go: kvnode.core.reaping.reaper.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from kvnode.core.antientropy.way import Range, Way
+from kvnode.core.antientropy.range_cursor import Range, RangeCursor
 from kvnode.core.keys import Partition, StorageKey, is_entry
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, Trees
 from kvnode.core.ring.topology import Topology
@@ -57,7 +57,7 @@ _SUSPECTS = 512
 leaves would make a node that was away for long wait a second for every few keys."""
 
 
-class Shared(NamedTuple):
+class SharedRanges(NamedTuple):
     """What two owners of a partition have in common."""
 
     partition: Partition
@@ -71,13 +71,13 @@ class Shared(NamedTuple):
     """Which of the two owns it no more, and only gives what it has; 0: both are owners."""
 
 
-def shared(topology: Topology, here: int, there: int, partition: Partition) -> Shared | None:
+def shared(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
     """Return what two nodes share of a partition; None if they do not both own it."""
     mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
     if here == there or mine is None or theirs is None:
         return None
     ns = [keyspace.copies for keyspace in topology.keyspaces]
-    return Shared(
+    return SharedRanges(
         partition,
         max(mine, theirs) + 1,
         may_take=not any(mine < n <= theirs for n in ns),
@@ -85,14 +85,14 @@ def shared(topology: Topology, here: int, there: int, partition: Partition) -> S
     )
 
 
-def visited(topology: Topology, here: int, there: int, partition: Partition) -> Shared | None:
+def visited(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
     """Return what a guest compares with an owner; None unless one is this, the other that."""
     mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
     if (mine is None) is (theirs is None):
         return None
     place, guest = (theirs, here) if mine is None else (mine, there)
     assert place is not None
-    return Shared(partition, place + 1, may_take=False, may_give=False, guest=guest)
+    return SharedRanges(partition, place + 1, may_take=False, may_give=False, guest=guest)
 
 
 def _place(topology: Topology, node: int, partition: Partition) -> int | None:
@@ -103,13 +103,13 @@ def _place(topology: Topology, node: int, partition: Partition) -> int | None:
     return min((row.index(node) for row in rows if node in row), default=None)
 
 
-class Hashes(NamedTuple):
+class FetchHashes(NamedTuple):
     """Needs the other's groups (none named), or the leaves of these. Sent: a sequence of ints."""
 
     groups: tuple[int, ...]
 
 
-class Listing(NamedTuple):
+class FetchKeys(NamedTuple):
     """Needs both sides' keys of a range. Sent: (ours, theirs), two Pages."""
 
     start: bytes
@@ -117,7 +117,7 @@ class Listing(NamedTuple):
     limit: int
 
 
-class Digests(NamedTuple):
+class FetchDigests(NamedTuple):
     """Requests the peer's chunk digests of one collection. Receives them as a Page.
 
     Each side keeps its own digests in memory, so this step reads nothing from the local store.
@@ -126,7 +126,7 @@ class Digests(NamedTuple):
     collection: StorageKey
 
 
-class Page(NamedTuple):
+class KeyPage(NamedTuple):
     """A slice of one side's listing."""
 
     hashes: Mapping[StorageKey, int]
@@ -134,7 +134,7 @@ class Page(NamedTuple):
     """The last key that was looked at; None: all of the range was."""
 
 
-class Copy(NamedTuple):
+class StreamRecords(NamedTuple):
     """Needs the records that the other holds in a range, stored here. Sent: the last key of the
     slice that was; None: no more are to be had."""
 
@@ -146,19 +146,19 @@ class Pause(NamedTuple):
     """Needs a while to pass. Sent: nothing."""
 
 
-class Mend(NamedTuple):
+class RepairKeys(NamedTuple):
     """Needs these keys mended. Sent: how many were."""
 
     keys: tuple[tuple[StorageKey, bool], ...]
     """(key, whether this side holds it)."""
 
 
-Step = Hashes | Listing | Digests | Copy | Pause | Mend
+Step = FetchHashes | FetchKeys | FetchDigests | StreamRecords | Pause | RepairKeys
 Conversation = Generator[Step, Any, bool]
 
 
 @dataclass(slots=True)
-class Tally:
+class ExchangeStats:
     """How far an exchange has come."""
 
     differing: int = 0
@@ -173,7 +173,12 @@ class Tally:
 
 
 def exchange(
-    trees: Trees, view: Shared, tally: Tally, *, is_patient: bool, is_in_doubt: bool = False
+    trees: Trees,
+    view: SharedRanges,
+    tally: ExchangeStats,
+    *,
+    is_patient: bool,
+    is_in_doubt: bool = False,
 ) -> Conversation:
     """Compare a partition and mend what differs.
 
@@ -198,11 +203,11 @@ def exchange(
         if tally.copied:
             tally.has_copied_all = True
             return False
-    way = Way(ranges)
+    way = RangeCursor(ranges)
     streamed: StorageKey | None = None
     while way.next is not None:
         at, end = way.next
-        ours, theirs = yield Listing(at, end, PAGE)
+        ours, theirs = yield FetchKeys(at, end, PAGE)
         missing = _missing_collection(ours, theirs) if is_in_doubt else None
         if missing is not None and missing != streamed:
             # Streaming was interrupted inside this collection. The page is compared afterwards.
@@ -228,7 +233,7 @@ def exchange(
 
 
 def _narrow(
-    trees: Trees, way: Way, room: StorageKey, tally: Tally, *, is_patient: bool
+    trees: Trees, way: RangeCursor, room: StorageKey, tally: ExchangeStats, *, is_patient: bool
 ) -> Generator[Step, Any, None]:
     """Skip the chunks of a large collection whose digests are equal on both sides.
 
@@ -238,7 +243,7 @@ def _narrow(
     a few collections, so they could be evicted before every later exchange, too.
     """
     for may_wait in (is_patient, False):
-        theirs: Page = yield Digests(room)
+        theirs: KeyPage = yield FetchDigests(room)
         ours = trees.sums.told(room)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
             way.keep_to(room, [(room, end_of(room))])  # a node of 0.1 has no digests
@@ -257,7 +262,7 @@ def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
     for start, end in ranges:
         at: bytes | None = start
         while at is not None:
-            covered: bytes | None = yield Copy(at, end)
+            covered: bytes | None = yield StreamRecords(at, end)
             at = None if covered is None else covered + b"\x00"
 
 
@@ -265,12 +270,12 @@ def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
     """Say whether most keys of the widest range are missing here. One page of it stands for all:
     keys are spread by their hash."""
     start, end = max(ranges, key=lambda each: _token(each[1]) - _token(each[0]))
-    ours, theirs = yield Listing(start, end, PAGE)
+    ours, theirs = yield FetchKeys(start, end, PAGE)
     listed = [key for key in theirs.hashes if ours.covered is None or key <= ours.covered]
     return 2 * sum(key not in ours.hashes for key in listed) > len(listed)
 
 
-def _missing_collection(ours: Page, theirs: Page) -> StorageKey | None:
+def _missing_collection(ours: KeyPage, theirs: KeyPage) -> StorageKey | None:
     """Return the collection that fills the peer's page, if this side has no key of that page.
 
     `_is_lacking` cannot find this case. It samples the start of a range, and all entries of a
@@ -289,17 +294,17 @@ def _token(edge: bytes | None) -> int:
     return 1 << 64 if edge is None else int.from_bytes(edge[:8], "big")
 
 
-def _ranges(trees: Trees, view: Shared) -> Generator[Step, Any, list[Range]]:
+def _ranges(trees: Trees, view: SharedRanges) -> Generator[Step, Any, list[Range]]:
     """Return the ranges of keys in which the two sides differ."""
     partition, least_n = view.partition, view.least_n
-    theirs: Sequence[int] = yield Hashes(())
+    theirs: Sequence[int] = yield FetchHashes(())
     ours = trees.groups(partition, least_n)
     groups = tuple(
         at for at, pair in enumerate(zip(ours, theirs, strict=True)) if pair[0] != pair[1]
     )
     if not groups:
         return []
-    told: Sequence[int] = yield Hashes(groups)
+    told: Sequence[int] = yield FetchHashes(groups)
     mine = trees.leaves(partition, least_n, 0, LEAVES)
     other = list(mine)
     for at, group in enumerate(groups):
@@ -334,14 +339,14 @@ class _Spot(NamedTuple):
     suspects: _Differing
 
 
-def _look_again(spots: Sequence[_Spot], tally: Tally) -> Generator[Step, Any, bool]:
+def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
     """Mend those suspects that differ as they did before. Returns whether all were settled."""
     is_mended = True
     for _ in range(_LOOKS):
         yield Pause()
         restless: list[_Spot] = []
         for spot in spots:
-            now, covered = _differences(*(yield Listing(spot.start, spot.end, _WIDE * PAGE)))
+            now, covered = _differences(*(yield FetchKeys(spot.start, spot.end, _WIDE * PAGE)))
             steady = {key: pair for key, pair in spot.suspects.items() if now.get(key) == pair}
             if steady:
                 is_mended &= yield from _mend(steady, tally)
@@ -359,14 +364,16 @@ def _look_again(spots: Sequence[_Spot], tally: Tally) -> Generator[Step, Any, bo
     return False
 
 
-def _mend(differing: _Differing, tally: Tally) -> Generator[Step, Any, bool]:
+def _mend(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, bool]:
     tally.differing += len(differing)
-    mended: int = yield Mend(tuple((key, pair[0] != 0) for key, pair in sorted(differing.items())))
+    mended: int = yield RepairKeys(
+        tuple((key, pair[0] != 0) for key, pair in sorted(differing.items()))
+    )
     tally.mended += mended
     return mended == len(differing)
 
 
-def _differences(ours: Page, theirs: Page) -> tuple[_Differing, bytes | None]:
+def _differences(ours: KeyPage, theirs: KeyPage) -> tuple[_Differing, bytes | None]:
     """Return the keys that differ, as far as both listings go, and how far that is."""
     covered = _least(ours.covered, theirs.covered)
     keys = [key for key in {**ours.hashes, **theirs.hashes} if covered is None or key <= covered]

@@ -68,7 +68,7 @@ class _Waiting(NamedTuple):
     only_gives: bool
 
 
-class Mender:
+class KeyRepairer:
     """All keys that this node is mending."""
 
     __slots__ = (

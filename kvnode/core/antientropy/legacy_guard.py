@@ -12,7 +12,7 @@ each other.
 
 from __future__ import annotations
 
-from kvnode.core.background_messages import AskKeys
+from kvnode.core.background_messages import KeysRequest
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber
 from kvnode.core.spans.run_sums import room_of
@@ -32,7 +32,7 @@ class LegacyGuard:
         """The collection that is being listed, and the number of the latest page."""
         self._reported: set[NodeNumber] = set()
 
-    def must_refuse(self, peer: NodeNumber, ask: AskKeys) -> bool:
+    def must_refuse(self, peer: NodeNumber, ask: KeysRequest) -> bool:
         """Count a request for keys, and return whether answering it could crash the peer."""
         if not ask.is_legacy or ask.wants_records or ask.limit != _PAGE_KEYS:
             return False

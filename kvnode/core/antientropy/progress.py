@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
 
-from kvnode.core.antientropy.exchange import Tally
+from kvnode.core.antientropy.exchange import ExchangeStats
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 
 
 @dataclass(slots=True)
-class Line:
+class PairProgress:
     """One partition with one peer."""
 
     is_running: bool = False
@@ -30,13 +30,13 @@ class Line:
     mended: int = 0
 
 
-class Progress:
+class AntiEntropyProgress:
     """All lines of one node, and their sums."""
 
     __slots__ = ("_lines", "differing", "exchanges", "mended", "narrowed")
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[NodeNumber, Partition], Line] = {}
+        self._lines: dict[tuple[NodeNumber, Partition], PairProgress] = {}
         self.exchanges = 0
         """Exchanges that were begun since roots differed."""
         self.differing = 0
@@ -44,11 +44,11 @@ class Progress:
         self.narrowed = 0
         """Large collections that were compared by their chunk digests."""
 
-    def line(self, peer: NodeNumber, partition: Partition) -> Line:
+    def line(self, peer: NodeNumber, partition: Partition) -> PairProgress:
         """Return the line of a partition with a peer."""
-        return self._lines.setdefault((peer, partition), Line())
+        return self._lines.setdefault((peer, partition), PairProgress())
 
-    def __iter__(self) -> Iterator[tuple[NodeNumber, Partition, Line]]:
+    def __iter__(self) -> Iterator[tuple[NodeNumber, Partition, PairProgress]]:
         for (peer, partition), line in sorted(self._lines.items(), key=lambda entry: entry[0]):
             yield peer, partition, line
 
@@ -63,7 +63,7 @@ class Progress:
         self.line(peer, partition).is_running = True
 
     def on_end(
-        self, peer: NodeNumber, partition: Partition, tally: Tally, *, is_complete: bool
+        self, peer: NodeNumber, partition: Partition, tally: ExchangeStats, *, is_complete: bool
     ) -> None:
         """An exchange has ended."""
         line = self.line(peer, partition)

@@ -25,7 +25,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvnode.core.antientropy.responder import Holdings
-from kvnode.core.antientropy.schedule import Schedule
+from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 
@@ -33,7 +33,7 @@ _HURRY_US = 1_000_000
 """Between two sweeps out of time: an exchange that was broken off is tried again so soon."""
 
 
-class State(StrEnum):
+class RepairState(StrEnum):
     """Where a repair stands."""
 
     NONE = "none"
@@ -43,7 +43,7 @@ class State(StrEnum):
     DONE = "done"
 
 
-class PartState(StrEnum):
+class RepairPairState(StrEnum):
     """Where one pair stands."""
 
     WAITING = "waiting"
@@ -51,12 +51,12 @@ class PartState(StrEnum):
     DONE = "done"
 
 
-class Part(NamedTuple):
+class RepairPair(NamedTuple):
     """One partition with one of its other owners."""
 
     partition: Partition
     peer: NodeNumber
-    state: PartState
+    state: RepairPairState
     differing: int
     """Keys, since the repair began."""
     mended: int
@@ -81,12 +81,12 @@ class Repair:
         "_before", "_done", "_holdings", "_hurried_at", "_state", "_sweeps", "began_ms", "ended_ms",
     )  # fmt: skip
 
-    def __init__(self, sweeps: Schedule, holdings: Holdings) -> None:
+    def __init__(self, sweeps: ExchangeSchedule, holdings: Holdings) -> None:
         self._sweeps = sweeps
         self._holdings = holdings
         self._before: dict[_Pair, _Before] = {}
-        self._done: dict[_Pair, Part] = {}
-        self._state = State.NONE
+        self._done: dict[_Pair, RepairPair] = {}
+        self._state = RepairState.NONE
         self._hurried_at = Instant(0)
         self.began_ms = 0
         """Physical time, ms since 1970."""
@@ -94,7 +94,7 @@ class Repair:
         """Likewise; 0: it is not over."""
 
     @property
-    def state(self) -> State:
+    def state(self) -> RepairState:
         """Where the repair stands, as of the last look."""
         return self._state
 
@@ -102,25 +102,25 @@ class Repair:
         """Compare these partitions (none: all that are owned here); go on with a repair of the
         same that was cancelled. Unknown ones and those of others are left out."""
         pairs = self._pairs(partitions)
-        if self._state is not State.CANCELLED or pairs != [*self._before]:
+        if self._state is not RepairState.CANCELLED or pairs != [*self._before]:
             self._before = {pair: self._now_at(pair) for pair in pairs}
             self._done.clear()
             self.began_ms = wall_ms
-        self._state, self.ended_ms = State.RUNNING, 0
+        self._state, self.ended_ms = RepairState.RUNNING, 0
         self._hurry(now)
 
     def cancel(self, wall_ms: int) -> None:
         """Break off what is under way."""
-        if self._state is State.RUNNING:
-            self._state, self.ended_ms = State.CANCELLED, wall_ms
+        if self._state is RepairState.RUNNING:
+            self._state, self.ended_ms = RepairState.CANCELLED, wall_ms
             self._sweeps.stop({partition for partition, _ in self._before})
 
-    def look(self, now: Instant, wall_ms: int) -> list[Part]:
+    def look(self, now: Instant, wall_ms: int) -> list[RepairPair]:
         """Return where each pair stands; while it runs, hurry what is left of it."""
         parts = [self._part(pair, before) for pair, before in self._before.items()]
-        if self._state is State.RUNNING:
+        if self._state is RepairState.RUNNING:
             if len(self._done) == len(self._before):
-                self._state, self.ended_ms = State.DONE, self._finished_ms(now, wall_ms)
+                self._state, self.ended_ms = RepairState.DONE, self._finished_ms(now, wall_ms)
             elif now - self._hurried_at >= _HURRY_US:
                 self._hurry(now)
         return parts
@@ -146,7 +146,7 @@ class Repair:
         line = self._sweeps.progress.line(pair[1], pair[0])
         return _Before(line.completed, line.differing, line.mended)
 
-    def _part(self, pair: _Pair, before: _Before) -> Part:
+    def _part(self, pair: _Pair, before: _Before) -> RepairPair:
         if pair in self._done:
             return self._done[pair]
         partition, peer = pair
@@ -155,9 +155,11 @@ class Repair:
             before = self._before[pair] = _Before()  # owners have changed: counted anew
         differing, mended = line.differing - before.differing, line.mended - before.mended
         is_done = line.completed > before.completed and not line.is_running
-        state = PartState.RUNNING if line.is_running else PartState.WAITING
-        part = Part(partition, peer, PartState.DONE if is_done else state, differing, mended)
-        if is_done and self._state is State.RUNNING:
+        state = RepairPairState.RUNNING if line.is_running else RepairPairState.WAITING
+        part = RepairPair(
+            partition, peer, RepairPairState.DONE if is_done else state, differing, mended
+        )
+        if is_done and self._state is RepairState.RUNNING:
             self._done[pair] = part
         return part
 

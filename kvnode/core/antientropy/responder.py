@@ -1,7 +1,7 @@
 """Answering the asks of exchanges: what this node tells of a partition.
 
-    AskRoots  -> TellRoots, at once         AskHashes -> TellHashes, at once
-    AskKeys   -> a Scan of the store, then TellKeys: fingerprints, or whole records; or at once the
+    RootsRequest  -> RootsResponse, at once         HashesRequest -> HashesResponse, at once
+    KeysRequest   -> a Scan of the store, then KeysResponse: fingerprints, or whole records; or at once the
                  sums of a collection
     TakeOver  -> floors rise
 
@@ -17,20 +17,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from typing import NamedTuple, assert_never
 
-from kvnode.core.antientropy.exchange import PAGE, Page, Shared, shared, visited
+from kvnode.core.antientropy.exchange import PAGE, KeyPage, SharedRanges, shared, visited
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
 from kvnode.core.background_messages import (
     Ask,
-    AskHashes,
-    AskKeys,
-    AskRoots,
-    RootAnswer,
-    RootLine,
+    HashesRequest,
+    HashesResponse,
+    KeysRequest,
+    KeysResponse,
+    PartitionRoot,
+    RootComparison,
+    RootResult,
+    RootsRequest,
+    RootsResponse,
     TakeOver,
-    TellHashes,
-    TellKeys,
-    TellRoots,
-    Verdict,
     refuse,
 )
 from kvnode.core.batch import Family, is_end
@@ -60,13 +60,13 @@ class Holdings(NamedTuple):
     proving: Proving
     topology: Callable[[], Topology]
 
-    def shared(self, peer: NodeNumber, partition: int) -> Shared | None:
+    def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return what this node and a peer, as its owners, share of a partition that can be
         compared."""
         view = self.compared(peer, partition)
         return None if view is None or view.guest else view
 
-    def compared(self, peer: NodeNumber, partition: int) -> Shared | None:
+    def compared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
         """Return as what a partition can be compared with a peer, one of both as a guest or none;
         None: it cannot be."""
         topology = self.topology()
@@ -75,39 +75,39 @@ class Holdings(NamedTuple):
         sides = (topology, self.number, peer, Partition(partition))
         return shared(*sides) or visited(*sides)
 
-    def line(self, view: Shared) -> RootLine:
+    def line(self, view: SharedRanges) -> PartitionRoot:
         """Return a partition, summed up."""
         partition = view.partition
-        return RootLine(
+        return PartitionRoot(
             partition,
             self.trees.root(partition, view.least_n),
             0 if view.guest else self.floors.digest(partition),
             self.proving.is_proven(partition),
         )
 
-    def take_over(self, view: Shared, report: bytes) -> None:
+    def take_over(self, view: SharedRanges, report: bytes) -> None:
         """A complete exchange allows to take over what the peer had seen. Raises: BadReport."""
         if view.may_take:
             own = self.last_own(view.partition)
             self.floors.raise_to(view.partition, Seen.decode(report), own=own)
 
 
-class PeerFloors(NamedTuple):
+class PeerClocks(NamedTuple):
     """What a peer's floors were said to be."""
 
     report: bytes
     is_proven: bool
 
 
-class Begun(NamedTuple):
+class ExchangeStart(NamedTuple):
     """What must be remembered from before a partition was compared."""
 
     peer: NodeNumber
-    view: Shared
+    view: SharedRanges
     report: bytes
     """This node's floors."""
     doubt: int
-    peer_floors: PeerFloors
+    peer_floors: PeerClocks
     """The peer's floors."""
     drops: int = 0
     """How often the partition's floors had been dropped here."""
@@ -126,10 +126,10 @@ class Begun(NamedTuple):
         return bool(self.doubt or self.since)
 
 
-OnHeard = Callable[[NodeNumber, Shared, PeerFloors], None]
+OnHeard = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 
 
-class Answers:
+class ExchangeResponder:
     """The answering side of all exchanges of one node."""
 
     __slots__ = (
@@ -149,7 +149,7 @@ class Answers:
         self._on_peer_floors = on_peer_floors
         self._legacy = LegacyGuard()
         self._next = 0
-        self._scans: dict[int, tuple[NodeNumber, AskKeys, Shared]] = {}
+        self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
         """Which question a partition was last compared for, and how often its floors were
         dropped before: at most one for each peer and partition."""
@@ -172,16 +172,16 @@ class Answers:
     def on_ask(self, peer: NodeNumber, ask: Ask, out: Outbox) -> None:
         """A peer asks."""
         match ask:
-            case AskRoots():
+            case RootsRequest():
                 answers = tuple(self._compare(peer, ask.id, line) for line in ask.lines)
                 epoch = self._holdings.topology().epoch
-                told = TellRoots(ask.id, answers, not self.keeps_for(peer), epoch)
+                told = RootsResponse(ask.id, answers, not self.keeps_for(peer), epoch)
                 out.send(peer, told, durable=True)
-            case AskHashes():
+            case HashesRequest():
                 view = self._holdings.compared(peer, ask.partition)
-                hashes = TellHashes(ask.id, *self._hashes(view, ask))
+                hashes = HashesResponse(ask.id, *self._hashes(view, ask))
                 out.send(peer, hashes, durable=_is_visited(view))
-            case AskKeys():
+            case KeysRequest():
                 self._scan(peer, ask, out)
             case TakeOver():
                 self._take_over(peer, ask)
@@ -203,7 +203,7 @@ class Answers:
             out.send(peer, self._copies(ask, view, pairs), durable=True)
             return
         page = page_of(pairs, self._holdings.trees, view, limit=_limit(ask))
-        told = TellKeys(
+        told = KeysResponse(
             ask.id,
             is_known=True,
             keys=tuple(page.hashes),
@@ -213,11 +213,13 @@ class Answers:
         )
         out.send(peer, told, durable=_is_visited(view))
 
-    def _copies(self, ask: AskKeys, view: Shared, pairs: Sequence[tuple[bytes, bytes]]) -> TellKeys:
+    def _copies(
+        self, ask: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
+    ) -> KeysResponse:
         """Return a slice as it is stored. Whoever gets it checks its checksums."""
         is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(ask))
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
-        return TellKeys(
+        return KeysResponse(
             ask.id,
             is_known=True,
             keys=tuple([StorageKey(key) for key, _ in shown]),
@@ -228,28 +230,30 @@ class Answers:
             is_busy=self.is_busy,
         )
 
-    def _compare(self, peer: NodeNumber, question: int, line: RootLine) -> RootAnswer:
+    def _compare(self, peer: NodeNumber, question: int, line: PartitionRoot) -> RootResult:
         holdings = self._holdings
         view = holdings.compared(peer, line.partition)
         if view is None:
-            return RootAnswer(line.partition, Verdict.NOT_NOW, is_proven=False, report=b"")
+            return RootResult(line.partition, RootComparison.NOT_NOW, is_proven=False, report=b"")
         if view.guest:
             mine = holdings.line(view)
-            verdict = Verdict.SAME if mine.root == line.root else Verdict.DIFFER
-            return RootAnswer(view.partition, verdict, mine.is_proven, b"")
+            verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
+            return RootResult(view.partition, verdict, mine.is_proven, b"")
         if line.digest:  # else nothing is compared: it asks what was seen here
             drops = holdings.floors.drops_of(view.partition)
             self._compared[peer, view.partition] = (question, drops)
         mine = holdings.line(view)
         report = holdings.floors.report(view.partition)
         if mine.digest == line.digest:
-            self._on_peer_floors(peer, view, PeerFloors(report, line.is_proven))
+            self._on_peer_floors(peer, view, PeerClocks(report, line.is_proven))
             if mine.root == line.root:
-                return RootAnswer(view.partition, Verdict.SAME, mine.is_proven, b"")
-        verdict = Verdict.FLOORS if mine.root == line.root else Verdict.DIFFER
-        return RootAnswer(view.partition, verdict, mine.is_proven, report)
+                return RootResult(view.partition, RootComparison.SAME, mine.is_proven, b"")
+        verdict = RootComparison.FLOORS if mine.root == line.root else RootComparison.DIFFER
+        return RootResult(view.partition, verdict, mine.is_proven, report)
 
-    def _hashes(self, view: Shared | None, ask: AskHashes) -> tuple[bool, tuple[int, ...]]:
+    def _hashes(
+        self, view: SharedRanges | None, ask: HashesRequest
+    ) -> tuple[bool, tuple[int, ...]]:
         trees = self._holdings.trees
         if view is None or len(ask.groups) > GROUPS or not all(0 <= g < GROUPS for g in ask.groups):
             return False, ()
@@ -261,7 +265,7 @@ class Answers:
             found += leaves[group * GROUP_LEAVES : (group + 1) * GROUP_LEAVES]
         return True, tuple(found)
 
-    def _scan(self, peer: NodeNumber, ask: AskKeys, out: Outbox) -> None:
+    def _scan(self, peer: NodeNumber, ask: KeysRequest, out: Outbox) -> None:
         view = self._holdings.compared(peer, ask.partition)
         if view is None or len(self._scans) >= _SCANS_MAX:
             self._refuse(peer, ask, out)
@@ -281,13 +285,13 @@ class Answers:
         self._scans[scan_id] = (peer, ask, view)
         out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(ask)))
 
-    def _sums(self, ask: AskKeys) -> TellKeys:
+    def _sums(self, ask: KeysRequest) -> KeysResponse:
         """Return the sums of the runs of a collection, by where these begin."""
         runs = self._holdings.trees.sums.told(StorageKey(ask.start))
         told = () if runs is None else (*runs.values(),)
-        return TellKeys(ask.id, True, (*(runs or ()),), told, is_last=bool(told), covered=b"")
+        return KeysResponse(ask.id, True, (*(runs or ()),), told, is_last=bool(told), covered=b"")
 
-    def _refuse(self, peer: NodeNumber, ask: AskKeys, out: Outbox) -> None:
+    def _refuse(self, peer: NodeNumber, ask: KeysRequest, out: Outbox) -> None:
         tell = refuse(ask)
         assert tell is not None
         out.send(peer, tell)
@@ -306,25 +310,25 @@ class Answers:
         except BadReport as exc:
             self.alarms.append(f"node {peer} sent a report of floors that cannot be: {exc}")
             return
-        self._on_peer_floors(peer, view, PeerFloors(ask.report, ask.is_proven))
+        self._on_peer_floors(peer, view, PeerClocks(ask.report, ask.is_proven))
 
 
 def page_of(
-    pairs: Sequence[tuple[bytes, bytes]], trees: Trees, view: Shared, *, limit: int
-) -> Page:
+    pairs: Sequence[tuple[bytes, bytes]], trees: Trees, view: SharedRanges, *, limit: int
+) -> KeyPage:
     """Return a slice as a listing: the records that both sides own."""
     hashes = {}
     for name, data in pairs:
         key = StorageKey(name)
         if trees.is_shown(key, view.least_n):
             hashes[key] = fingerprint_of_any(key, data)
-    return Page(hashes, None if not pairs or is_end(pairs, limit) else pairs[-1][0])
+    return KeyPage(hashes, None if not pairs or is_end(pairs, limit) else pairs[-1][0])
 
 
-def _is_visited(view: Shared | None) -> bool:
+def _is_visited(view: SharedRanges | None) -> bool:
     """Say whether a former owner asks: by what it is told it gives up its copy."""
     return view is not None and view.guest != 0
 
 
-def _limit(ask: AskKeys) -> int:
+def _limit(ask: KeysRequest) -> int:
     return max(1, min(ask.limit, _PAGE_MAX))

@@ -1,6 +1,6 @@
 """Schedule: when this node compares which partitions with whom.
 
-    every exchange_interval_ms, with each peer that can be reached: AskRoots, a batch at a time
+    every exchange_interval_ms, with each peer that can be reached: RootsRequest, a batch at a time
         SAME -> complete       FLOORS -> both take over       DIFFER -> an exchange, in its turn
 
 Of two owners the one with the lower number asks. For a partition in doubt its owner asks by itself,
@@ -11,7 +11,7 @@ else is compared with it.
 
 Laws: one batch is unanswered with a peer at a time; floors are taken over only from before the
 comparison, and only if it is complete. Tests: tests/unit/core/antientropy/test_schedule.py;
-tests/property/test_exchange_laws.py. Left out: exchanges (kvnode.core.antientropy.exchanges),
+tests/property/test_exchange_laws.py. Left out: exchanges (kvnode.core.antientropy.exchange_runner),
 answers (kvnode.core.antientropy.responder).
 """
 
@@ -22,21 +22,21 @@ from collections.abc import Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, field
 from typing import assert_never
 
-from kvnode.core.antientropy.copies import Sources
-from kvnode.core.antientropy.exchange import Tally
-from kvnode.core.antientropy.exchanges import ANSWER_US, EXCHANGE_ID, Exchanges
-from kvnode.core.antientropy.former import Former
-from kvnode.core.antientropy.key_repair import Mender
-from kvnode.core.antientropy.progress import Progress
-from kvnode.core.antientropy.responder import Begun, Holdings, OnHeard, PeerFloors
+from kvnode.core.antientropy.exchange import ExchangeStats
+from kvnode.core.antientropy.exchange_runner import ANSWER_US, EXCHANGE_ID, ExchangeRunner
+from kvnode.core.antientropy.former_replica import FormerReplica
+from kvnode.core.antientropy.key_repair import KeyRepairer
+from kvnode.core.antientropy.progress import AntiEntropyProgress
+from kvnode.core.antientropy.responder import ExchangeStart, Holdings, OnHeard, PeerClocks
+from kvnode.core.antientropy.streaming import StreamSources
 from kvnode.core.background_messages import (
-    AskRoots,
-    RootAnswer,
-    RootLine,
+    PartitionRoot,
+    RootComparison,
+    RootResult,
+    RootsRequest,
+    RootsResponse,
     TakeOver,
     Tell,
-    TellRoots,
-    Verdict,
 )
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
@@ -67,14 +67,14 @@ class _Peer:
     left: deque[Partition] = field(default_factory=deque)
     """Of the sweep that is under way: what is still to be asked."""
     ask: int = 0
-    """The AskRoots that is unanswered; 0: none."""
+    """The RootsRequest that is unanswered; 0: none."""
     gives_up_at: Instant = _NEVER
-    lines: dict[Partition, Begun] = field(default_factory=dict)
+    lines: dict[Partition, ExchangeStart] = field(default_factory=dict)
     hints: int | None = None
     """How many were kept for it at the last look; None: it was not looked."""
 
 
-class Schedule:
+class ExchangeSchedule:
     """The asking side of all comparisons of one node."""
 
     __slots__ = (
@@ -98,7 +98,7 @@ class Schedule:
     def __init__(
         self,
         holdings: Holdings,
-        mender: Mender,
+        mender: KeyRepairer,
         limits: Limits,
         on_peer_floors: OnHeard,
         questions: Questions,
@@ -108,7 +108,7 @@ class Schedule:
         self._on_peer_floors = on_peer_floors
         self._questions = questions
         self._peers: dict[NodeNumber, _Peer] = {}
-        self._sources = Sources()
+        self._sources = StreamSources()
         self._now = Instant(0)
         self._out = Outbox()
         self._wakes_at: Instant | None = None
@@ -117,9 +117,9 @@ class Schedule:
         """Says which partitions have other owners since a later epoch."""
         self.hints_for: Callable[[NodeNumber], int] = lambda _: 0
         """Says how many hints are kept here for a node."""
-        self.progress = Progress()
-        self.former = Former(holdings)
-        self.exchanges = Exchanges(holdings, mender, limits, self._on_end, questions)
+        self.progress = AntiEntropyProgress()
+        self.former = FormerReplica(holdings)
+        self.exchanges = ExchangeRunner(holdings, mender, limits, self._on_end, questions)
         self.exchanges.on_room = self._wake
 
     # ---- what happens --------------------------------------------------------------------
@@ -166,7 +166,7 @@ class Schedule:
     def on_tell(self, sender: NodeNumber, tell: Tell, now: Instant, out: Outbox) -> None:
         """A peer answers."""
         self._now, self._out = now, out
-        if isinstance(tell, TellRoots):
+        if isinstance(tell, RootsResponse):
             self._on_roots(sender, tell)
         else:
             self.exchanges.on_tell(sender, tell, now, out)
@@ -249,7 +249,7 @@ class Schedule:
 
     def _ask_roots(self, number: NodeNumber, peer: _Peer) -> None:
         holdings = self._holdings
-        lines: list[RootLine] = []
+        lines: list[PartitionRoot] = []
         peer.lines = {}
         while peer.left and len(lines) < _BATCH:
             partition = peer.left.popleft()
@@ -260,21 +260,23 @@ class Schedule:
                 continue
             report = holdings.floors.report(partition)
             doubt = holdings.proving.doubt_of(partition)
-            nothing = PeerFloors(b"", is_proven=False)
+            nothing = PeerClocks(b"", is_proven=False)
             drops = holdings.floors.drops_of(partition)
             root = self.former.root(partition) if view.guest else 0
             comparisons = holdings.proving.comparisons
             is_awaited = not (holdings.topology().is_paused or comparisons.is_done(partition))
             since = comparisons.since if is_awaited else 0
-            begun = Begun(number, view, report, doubt, nothing, drops, root=root, since=since)
+            begun = ExchangeStart(
+                number, view, report, doubt, nothing, drops, root=root, since=since
+            )
             peer.lines[partition] = begun
             lines.append(holdings.line(view))
         if lines:
             peer.ask = self._questions.next(SWEEP_ID)
             peer.gives_up_at = Instant(self._now + ANSWER_US)
-            self._out.send(number, AskRoots(peer.ask, tuple(lines)), durable=True)
+            self._out.send(number, RootsRequest(peer.ask, tuple(lines)), durable=True)
 
-    def _on_roots(self, sender: NodeNumber, tell: TellRoots) -> None:
+    def _on_roots(self, sender: NodeNumber, tell: RootsResponse) -> None:
         peer = self._peers.get(sender)
         if peer is None or not peer.ask or peer.ask != tell.id:
             return
@@ -288,17 +290,17 @@ class Schedule:
             if begun is not None and answer.partition not in void:
                 self._on_answer(begun._replace(question=tell.id), answer)
 
-    def _on_answer(self, begun: Begun, answer: RootAnswer) -> None:
-        report = begun.report if answer.verdict is Verdict.SAME else answer.report
-        begun = begun._replace(peer_floors=PeerFloors(report, answer.is_proven))
+    def _on_answer(self, begun: ExchangeStart, answer: RootResult) -> None:
+        report = begun.report if answer.verdict is RootComparison.SAME else answer.report
+        begun = begun._replace(peer_floors=PeerClocks(report, answer.is_proven))
         match answer.verdict:
-            case Verdict.SAME | Verdict.FLOORS:
+            case RootComparison.SAME | RootComparison.FLOORS:
                 if self.exchanges.is_valid(begun):
                     self._complete(begun)
-            case Verdict.DIFFER if begun.view.guest:
+            case RootComparison.DIFFER if begun.view.guest:
                 if answer.is_proven:  # else it does not know yet what is superseded
                     self.exchanges.add(begun)
-            case Verdict.DIFFER:
+            case RootComparison.DIFFER:
                 # What it has seen it has seen, whatever becomes of the exchange.
                 self._on_peer_floors(begun.peer, begun.view, begun.peer_floors)
                 # Who alone is in doubt asks by itself, and has whole records sent.
@@ -306,12 +308,12 @@ class Schedule:
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
                 self._exchange(begun)
-            case Verdict.NOT_NOW:
+            case RootComparison.NOT_NOW:
                 self.progress.on_refused(begun.peer, answer.partition)
             case _:
                 assert_never(answer.verdict)
 
-    def _exchange(self, begun: Begun) -> None:
+    def _exchange(self, begun: ExchangeStart) -> None:
         partition = begun.view.partition
         is_new = self._holdings.proving.may_lack_most(partition)
         may_copy = is_new and self._sources.may_copy(partition, begun.peer)
@@ -337,8 +339,8 @@ class Schedule:
 
     def _on_end(
         self,
-        begun: Begun,
-        tally: Tally,
+        begun: ExchangeStart,
+        tally: ExchangeStats,
         is_complete: bool,
         now: Instant,
         out: Outbox,
@@ -356,7 +358,7 @@ class Schedule:
             for peer in self._peers.values():
                 peer.next_at = min(peer.next_at, soon)
 
-    def _complete(self, begun: Begun) -> None:
+    def _complete(self, begun: ExchangeStart) -> None:
         """Nothing differs (any more): take over what the other had seen, and have it do so."""
         holdings, view, heard = self._holdings, begun.view, begun.peer_floors
         if view.guest:

@@ -40,7 +40,7 @@ _BEHIND_ALL = b"\xff" * 9
 """A token of eight such bytes is followed by a keyspace's name, which is text."""
 
 
-class Regrowth:
+class TreeRebuild:
     """One partition's trees, growing. Changes come through `Trees.observer`."""
 
     __slots__ = (
@@ -127,14 +127,14 @@ class Regrowth:
         leaves[self._trees.leaf_of(key)] ^= xor
 
 
-class Rebuilding:
+class TreeRebuilder:
     """What one node makes anew."""
 
     __slots__ = ("_at", "_began", "_is_busy", "_making", "_replica", "_scan", "_scans")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._making: Regrowth | Summed | None = None
+        self._making: TreeRebuild | Summed | None = None
         self._scans = 0
         self._scan = 0
         """The scan that is awaited; 0: none."""
@@ -153,8 +153,8 @@ class Rebuilding:
         trees = self._replica.trees
         if self._scan or now < self._at or not (trees.is_incomplete or trees.sums.are_wanted):
             return
-        if trees.is_incomplete and not isinstance(self._making, Regrowth):
-            self._making = Regrowth(trees, trees.unknown[0])
+        if trees.is_incomplete and not isinstance(self._making, TreeRebuild):
+            self._making = TreeRebuild(trees, trees.unknown[0])
         elif not trees.is_incomplete:
             self._making = trees.sums.next()
         assert self._making is not None
@@ -179,7 +179,7 @@ class Rebuilding:
         rest = rests_until(self._began, now) if self._is_busy else now
         self._at = max(rest, Instant(now + _GAP_US))
         is_last = is_end(event.pairs, SLICE)
-        if isinstance(making, Regrowth):
+        if isinstance(making, TreeRebuild):
             self._grow_trees(making, event, is_last=is_last)
         elif making is self._replica.trees.sums.growing:
             prints = {
@@ -190,16 +190,16 @@ class Rebuilding:
             if is_last:
                 self._replica.trees.sums.finish()
 
-    def _grow_trees(self, growth: Regrowth, event: Scanned, *, is_last: bool) -> None:
+    def _grow_trees(self, growth: TreeRebuild, event: Scanned, *, is_last: bool) -> None:
         replica = self._replica
         replica.tombstones.look_anew(growth.partition)
         if growth.on_slice(event.pairs or (), replica.batch, is_last=is_last):
             growth.finish(replica.batch)
             self._making = None
 
-    def _give_up(self, making: Regrowth | Summed) -> None:
+    def _give_up(self, making: TreeRebuild | Summed) -> None:
         self._making = None
-        if isinstance(making, Regrowth):
+        if isinstance(making, TreeRebuild):
             making.give_up()
         else:
             self._replica.trees.sums.give_up()

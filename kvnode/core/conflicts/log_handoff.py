@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from kvnode.core.background_messages import KeepLosers, TellLogged
+from kvnode.core.background_messages import KeepLosers, LoggedResponse
 from kvnode.core.batch import Family, is_end
 from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
 from kvnode.core.conflicts.settling import SETTLE_ID
@@ -117,7 +117,7 @@ class LogHandoff:
 
     # ---- who leaves ----------------------------------------------------------------------
 
-    def on_tell(self, sender: NodeNumber, tell: TellLogged, now: Instant) -> None:
+    def on_tell(self, sender: NodeNumber, tell: LoggedResponse, now: Instant) -> None:
         """An owner answers."""
         slice_ = self._slice
         if slice_ is None or slice_.id != tell.id or sender not in slice_.awaited:
@@ -162,9 +162,9 @@ class LogHandoff:
     def on_ask(self, sender: NodeNumber, ask: KeepLosers, out: Outbox) -> None:
         """A member that leaves hands entries on. Most are here already: see which."""
         if (earlier := self._offered.pop(sender, None)) is not None:
-            out.send(sender, TellLogged(earlier[1].id, is_done=False))
+            out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
         if not ask.entries:
-            out.send(sender, TellLogged(ask.id, is_done=True), durable=True)
+            out.send(sender, LoggedResponse(ask.id, is_done=True), durable=True)
             return
         scan_id = self._replica.questions.next(_ID)
         self._offered[sender] = scan_id, ask
@@ -179,7 +179,7 @@ class LogHandoff:
         """Log what is not held, as far as that is known; then look for the rest."""
         replica = self._replica
         if held is None or self._is_leaving or replica.refuses is not None:
-            out.send(sender, TellLogged(ask.id, is_done=False))
+            out.send(sender, LoggedResponse(ask.id, is_done=False))
             return
         known_to = ask.entries[-1][0] if is_end(held, LOG_HANDOFF_ENTRIES) else held[-1][0]
         names = {name for name, _ in held}

@@ -1,6 +1,6 @@
 """The owner's part in settling: tells its state, logs losers, prunes them.
 
-    AskState -> TellState      LogLosers -> TellLogged      Prune -> TellPruned
+    StateRequest -> StateResponse      LogLosers -> LoggedResponse      Prune -> PrunedResponse
 
 Laws: losers are logged or pruned only if the record is, votes included, the one that this life told
 of, and is proven, and has had the same owners since the epoch of who asks, and keeps them; what is
@@ -19,13 +19,13 @@ from typing import assert_never
 import mmh3
 
 from kvnode.core.background_messages import (
-    AskState,
     Fence,
+    LoggedResponse,
     LogLosers,
     Prune,
-    TellLogged,
-    TellPruned,
-    TellState,
+    PrunedResponse,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
@@ -56,27 +56,27 @@ class Pruner:
         self._rows = OwnershipEpochs(replica.topology)
 
     def on_ask(
-        self, sender: NodeNumber, ask: AskState | LogLosers | Prune, wall_ms: int, out: Outbox
+        self, sender: NodeNumber, ask: StateRequest | LogLosers | Prune, wall_ms: int, out: Outbox
     ) -> None:
         """Answer. Who asks acts on it, so it leaves only once all that it speaks of is durable."""
         match ask:
-            case AskState():
+            case StateRequest():
                 out.send(sender, self._state(ask), durable=True)
             case LogLosers():
-                out.send(sender, TellLogged(ask.id, self._log(ask, wall_ms)), durable=True)
+                out.send(sender, LoggedResponse(ask.id, self._log(ask, wall_ms)), durable=True)
             case Prune():
-                out.send(sender, TellPruned(ask.id, self._prune(ask)), durable=True)
+                out.send(sender, PrunedResponse(ask.id, self._prune(ask)), durable=True)
             case _:
                 assert_never(ask)
 
-    def _state(self, ask: AskState) -> TellState:
+    def _state(self, ask: StateRequest) -> StateResponse:
         actor = self._replica.actor
         held = self._held(ask.key, ask.epoch)
         if held is None:
-            return TellState(ask.id, is_known=False, actor=actor, is_same=False, record=b"")
+            return StateResponse(ask.id, is_known=False, actor=actor, is_same=False, record=b"")
         is_same = ask.digest == digest(held)
         record = b"" if is_same else held
-        return TellState(ask.id, is_known=True, actor=actor, is_same=is_same, record=record)
+        return StateResponse(ask.id, is_known=True, actor=actor, is_same=is_same, record=record)
 
     def _log(self, ask: LogLosers, wall_ms: int) -> bool:
         record = self._fenced(ask.key, ask.fence, ask.losers)

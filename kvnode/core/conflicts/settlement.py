@@ -20,14 +20,14 @@ from enum import IntEnum
 from typing import assert_never
 
 from kvnode.core.background_messages import (
-    AskState,
     Fence,
+    LoggedResponse,
     LogLosers,
     Prune,
+    PrunedResponse,
     SettleTell,
-    TellLogged,
-    TellPruned,
-    TellState,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.conflicts.pruning import digest
 from kvnode.core.keys import StorageKey
@@ -99,7 +99,7 @@ class Settlement:
         """An owner has taken the losers out."""
         self._here = here
         self._epoch = epoch
-        self._states: dict[NodeNumber, TellState] = {}
+        self._states: dict[NodeNumber, StateResponse] = {}
         self._verdict: Verdict | None = None
         self._logged: dict[NodeNumber, None] = {}
         self._answered: dict[NodeNumber, None] = {}
@@ -107,7 +107,7 @@ class Settlement:
 
     def start(self, out: Outbox) -> None:
         """Ask for the settler's own state: it may have changed since the index was read."""
-        out.send(self._here, AskState(self.number, self.key, self._epoch, b""))
+        out.send(self._here, StateRequest(self.number, self.key, self._epoch, b""))
 
     def drop(self) -> None:
         """Leave it as it is."""
@@ -145,13 +145,13 @@ class Settlement:
             out: what this turn sends.
         """
         match tell:
-            case TellState():
+            case StateResponse():
                 if self.stage is Stage.ASKING:
                     self._on_state(sender, tell, now_ms, out)
-            case TellLogged(_, is_done):
+            case LoggedResponse(_, is_done):
                 if self.stage is Stage.LOGGING:
                     self._on_logged(sender, w, out, is_done=is_done)
-            case TellPruned(_, is_done):
+            case PrunedResponse(_, is_done):
                 if self.stage is Stage.PRUNING:
                     self.has_pruned |= is_done
                     self._note(sender)
@@ -167,7 +167,7 @@ class Settlement:
 
     # ---- within --------------------------------------------------------------------------
 
-    def _on_state(self, sender: NodeNumber, tell: TellState, now_ms: int, out: Outbox) -> None:
+    def _on_state(self, sender: NodeNumber, tell: StateResponse, now_ms: int, out: Outbox) -> None:
         if not tell.is_known:
             self.drop()
         elif sender == self._here and not self._states:
@@ -177,7 +177,7 @@ class Settlement:
         if self.stage is Stage.ASKING and len(self._states) == len(self.owners):
             self._compare(out)
 
-    def _on_own_state(self, tell: TellState, now_ms: int, out: Outbox) -> None:
+    def _on_own_state(self, tell: StateResponse, now_ms: int, out: Outbox) -> None:
         self.record, self.digest = tell.record, digest(tell.record)
         held = self._decoded(tell.record)
         if held is None or not is_conflict(held, now_ms):
@@ -185,7 +185,7 @@ class Settlement:
             return
         self._states[self._here] = tell
         for node in self._others():
-            out.send(node, AskState(self.number, self.key, self._epoch, self.digest))
+            out.send(node, StateRequest(self.number, self.key, self._epoch, self.digest))
 
     def _compare(self, out: Outbox) -> None:
         if all(self._states[node].is_same for node in self._others()):

@@ -5,25 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
-from kvnode.core.antientropy.cleanup import CLEAN_ID, Cleanup
-from kvnode.core.antientropy.exchanges import EXCHANGE_ID
-from kvnode.core.antientropy.key_repair import MEND_ID, Mender
-from kvnode.core.antientropy.reaping import REAP_ID, Reaping
-from kvnode.core.antientropy.responder import ANSWER_ID, Answers
-from kvnode.core.antientropy.schedule import Schedule
-from kvnode.core.antientropy.tree_rebuild import REBUILD_ID, Rebuilding
+from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID
+from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
+from kvnode.core.antientropy.responder import ANSWER_ID, ExchangeResponder
+from kvnode.core.antientropy.schedule import ExchangeSchedule
+from kvnode.core.antientropy.tree_rebuild import REBUILD_ID, TreeRebuilder
 from kvnode.core.background import Background
 from kvnode.core.background_messages import (
     Ask,
-    AskState,
     KeepLosers,
+    LoggedResponse,
     LogLosers,
     Prune,
     SettleAsk,
     SettleTell,
+    StateRequest,
     TakeOver,
     Tell,
-    TellLogged,
 )
 from kvnode.core.conflicts.log_handoff import LogHandoff, is_log_handoff
 from kvnode.core.conflicts.pruning import Pruner
@@ -36,7 +34,9 @@ from kvnode.core.integrity.scrub import SCRUB_ID
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Job, Tick
 from kvnode.core.keys import Partition, StorageKey
+from kvnode.core.keyspace_cleanup import CLEAN_ID, KeyspaceCleanup
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, ReplicaWriteReply, Scanned
+from kvnode.core.reaping.reaper import REAP_ID, Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import prefix_of
@@ -148,9 +148,9 @@ class _AntiEntropyJob(Job):
     request_prefixes = (MEND_ID,)
 
     replica: Replica
-    schedule: Schedule
-    responder: Answers
-    repairer: Mender
+    schedule: ExchangeSchedule
+    responder: ExchangeResponder
+    repairer: KeyRepairer
 
     def on_time(self, tick: Tick, conditions: Conditions) -> Instant | None:
         self.responder.is_busy = conditions.is_busy
@@ -199,7 +199,7 @@ class _ReapingJob(Job):
     name = JobName.REAPING
     scan_prefixes = (REAP_ID,)
 
-    reaper: Reaping
+    reaper: Reaper
 
     def on_time(self, tick: Tick, conditions: Conditions) -> Instant | None:
         self.reaper.on_time(*tick, is_busy=conditions.is_busy, is_allowed=conditions.is_time_sure)
@@ -259,12 +259,12 @@ class _SettlingJob(Job):
         if isinstance(request, KeepLosers):
             self.log_handoff.on_ask(sender, request, tick.out)
         else:
-            assert isinstance(request, AskState | LogLosers | Prune)
+            assert isinstance(request, StateRequest | LogLosers | Prune)
             self.pruner.on_ask(sender, request, tick.wall_ms, tick.out)
 
     def on_response(self, sender: NodeNumber, response: Tell | SettleTell, tick: Tick) -> None:
         assert isinstance(response, SettleTell)
-        if isinstance(response, TellLogged) and is_log_handoff(response.id):
+        if isinstance(response, LoggedResponse) and is_log_handoff(response.id):
             self.log_handoff.on_tell(sender, response, tick.now)
         else:
             self.settler.on_tell(sender, response, *tick)
@@ -280,7 +280,7 @@ class _CleanupJob(Job):
     name = JobName.CLEANUP
     scan_prefixes = (CLEAN_ID,)
 
-    cleanup: Cleanup
+    cleanup: KeyspaceCleanup
 
     def on_time(self, tick: Tick, conditions: Conditions) -> Instant | None:
         self.cleanup.on_time(tick.now, tick.out, is_busy=conditions.is_busy)
@@ -297,7 +297,7 @@ class _TreeRebuildJob(Job):
     name = JobName.TREE_REBUILD
     scan_prefixes = (REBUILD_ID,)
 
-    rebuilder: Rebuilding
+    rebuilder: TreeRebuilder
 
     def on_time(self, tick: Tick, conditions: Conditions) -> Instant | None:
         self.rebuilder.on_time(tick.now, tick.out, is_busy=conditions.is_busy)

@@ -14,9 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence, Set
 from typing import ParamSpec, TypeVar
 
-from kvnode.core.antientropy.reaping import REAP_ID
 from kvnode.core.background_messages import (
-    SETTLE_ASKS,
+    SETTLE_REQUESTS,
     SETTLE_TELLS,
     Ask,
     SettleAsk,
@@ -28,6 +27,7 @@ from kvnode.core.jobs.failures import JobFailed, JobFailures, JobName
 from kvnode.core.jobs.interface import Conditions, Job, Tick
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber, ReplicaReadReply, ReplicaWriteReply, Scanned
+from kvnode.core.reaping.reaper import REAP_ID
 from kvnode.core.replica.replica import Replica
 from kvnode.core.request_ids import prefix_of
 from kvnode.core.timer_wheel import earliest
@@ -147,7 +147,7 @@ class Supervisor:
 
     def on_request(self, sender: NodeNumber, request: Ask | SettleAsk, tick: Tick) -> None:
         """Pass a peer's request to the job that serves it, or refuse it if that job is paused."""
-        name = JobName.SETTLING if isinstance(request, SETTLE_ASKS) else JobName.ANTI_ENTROPY
+        name = JobName.SETTLING if isinstance(request, SETTLE_REQUESTS) else JobName.ANTI_ENTROPY
         if name not in self._paused:
             self.run(name, self._jobs[name].on_request, sender, request, tick)
         elif (refusal := refuse(request)) is not None:

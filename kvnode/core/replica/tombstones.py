@@ -15,7 +15,7 @@ put that was merely older, and that no owner ever saw: stand-ins alone acknowled
 side of a cut, and bring it when the tombstone is long gone. Nor do they know the duplicates of what
 was covered: attempts of the same write under other dots. So stamp and names of what was reaped are
 kept until every other member has said that it keeps no hint for this node
-(kvnode.core.antientropy.reaping).
+(kvnode.core.reaping.reaper).
 
 Stores of version 0.1 have `storage key -> u64 due` in place of the queues: reaping moves them.
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from contextlib import suppress
 
-from kvnode.core.background_messages import PeerTells, TellKeys
+from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, Event, PeerRequests
 from kvnode.core.replica.common_writes.lone import read
@@ -45,13 +45,15 @@ def foresee(
             for write in event.writes:
                 if write.key == key and max(size, len(write.record)) >= least:
                     replica.foresee_write(write, held)
-        elif isinstance(event, PeerTells):
+        elif isinstance(event, BackgroundResponses):
             _foresee_copies(replica, event, key, least)
 
 
-def _foresee_copies(replica: Replica, event: PeerTells, key: StorageKey, least: int) -> None:
+def _foresee_copies(
+    replica: Replica, event: BackgroundResponses, key: StorageKey, least: int
+) -> None:
     for tell in event.tells:
-        if isinstance(tell, TellKeys) and tell.records:
+        if isinstance(tell, KeysResponse) and tell.records:
             at = bisect_left(tell.keys, key)
             is_there = at < len(tell.records) and tell.keys[at] == key
             if is_there and len(tell.records[at]) >= least:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvnode.core.background import Background
-from kvnode.core.background_messages import PeerAsks, PeerTells
+from kvnode.core.background_messages import BackgroundRequests, BackgroundResponses
 from kvnode.core.handoff.delivery import is_handoff
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.handoff.stand_in import StandIn
@@ -72,9 +72,9 @@ class Planner:
                 if event.reads and self._integrity.is_recovering:
                     found = (self._integrity.key_of(read.id) for read in event.reads)
                     keys.update((key, None) for key in found if key is not None)
-            elif isinstance(event, PeerAsks):
+            elif isinstance(event, BackgroundRequests):
                 behind.update(dict.fromkeys(self._background.asked_for(event)))
-            elif isinstance(event, PeerTells):
+            elif isinstance(event, BackgroundResponses):
                 copied = dict.fromkeys(self._background.told_of(event))
                 behind.update(copied)
                 tombstones.update(copied)

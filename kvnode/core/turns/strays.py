@@ -4,13 +4,13 @@ node has a part in the partition, but none in them.
     sent, or heard and waiting --the keyspace gets fewer copies, and is cleaned up--> a turn for it
 
 Stored now, they would stay for good: a partition that is still owned is cleaned up once
-(kvnode.core.antientropy.cleanup). They are answered as what is of an older epoch, and whoever sent
+(kvnode.core.keyspace_cleanup). They are answered as what is of an older epoch, and whoever sent
 them goes on with those who hold the key now.
 
 Laws: what came from somebody who goes by a later topology is taken: by that, this node may hold the
 key. Tests: tests/unit/core/turns/test_strays.py; as whole clusters:
 tests/sim/test_broken_altering.py. Left out: partitions in which this node has no part any more,
-which are looked at again and again (kvnode.core.antientropy.former); hints
+which are looked at again and again (kvnode.core.antientropy.former_replica); hints
 (kvnode.core.handoff.stand_in).
 """
 

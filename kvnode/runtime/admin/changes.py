@@ -14,7 +14,7 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.antientropy.copies import RECORD_S
+from kvnode.core.antientropy.streaming import RECORD_S
 from kvnode.core.messages import Instant
 from kvnode.core.node import Node
 from kvnode.core.paxos.proposal import Proposal, ProposalOutcome, ProposalResult

@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
-from kvnode.core.antientropy.reaping import Obstacle
-from kvnode.core.antientropy.repair import Part, PartState, Repair
+from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, is_part
 from kvnode.core.node import Node
+from kvnode.core.reaping.reaper import ReapBlocker
 from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
@@ -114,12 +114,14 @@ class RepairCalls:
             lines=[self._line(part) for part in parts],
         )
 
-    def _line(self, part: Part) -> kv_pb2.RepairLine:
+    def _line(self, part: RepairPair) -> kv_pb2.RepairLine:
         is_reached = part.peer in self._node.coordinator.reachable
         return kv_pb2.RepairLine(
             partition=part.partition,
             peer=name_node(self._validator, part.peer),
-            state=part.state.value if is_reached or part.state is PartState.DONE else "unreached",
+            state=part.state.value
+            if is_reached or part.state is RepairPairState.DONE
+            else "unreached",
             differing=part.differing,
             mended=part.mended,
         )
@@ -189,7 +191,7 @@ class RepairCalls:
             return "value"
         return "ready" if self._node.background.reaping.is_over(record, now_ms) else "recent"
 
-    def _obstacle(self, obstacle: Obstacle) -> kv_pb2.ReapObstacle:
+    def _obstacle(self, obstacle: ReapBlocker) -> kv_pb2.ReapObstacle:
         return kv_pb2.ReapObstacle(
             node=name_node(self._validator, obstacle.node),
             why=_why(obstacle),
@@ -222,7 +224,7 @@ class RepairCalls:
         yield "counter", "copies_given_up", "Of partitions that others have now.", given_up
 
 
-def _why(obstacle: Obstacle) -> str:
+def _why(obstacle: ReapBlocker) -> str:
     if not obstacle.is_heard:
         return "not compared with in this epoch"
     return "its floor was too low when last compared" if obstacle.is_proven else "unproven"

@@ -16,7 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-from kvnode.core.background_messages import PeerTells, TellKeys
+from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.keys import StorageKey
@@ -39,7 +39,9 @@ def is_large(event: Event) -> bool:
     if isinstance(event, PeerRequests):
         brought = [write.record for write in event.writes] + [put.value for put in event.forwards]
         return bool(brought) and _has_large(brought)
-    return isinstance(event, PeerTells) and _has_large([record for _, record in _copies(event)])
+    return isinstance(event, BackgroundResponses) and _has_large(
+        [record for _, record in _copies(event)]
+    )
 
 
 def ends_of(event: Event, needs: Needs) -> list[End]:
@@ -52,7 +54,7 @@ def ends_of(event: Event, needs: Needs) -> list[End]:
     elif isinstance(event, PeerRequests):
         puts = event.forwards
         ends = [_end_of(write) for write in event.writes if _has_large([write.record])]
-    elif isinstance(event, PeerTells):
+    elif isinstance(event, BackgroundResponses):
         copies = (each for each in _copies(event) if _has_large([each[1]]))
         ends = [(Family.RECORDS, key, _payload(record)) for key, record in copies]
     for put in puts:
@@ -66,9 +68,9 @@ def _has_large(values: Sequence[bytes]) -> bool:
     return max(map(len, values), default=0) >= STAGED_FROM
 
 
-def _copies(event: PeerTells) -> list[tuple[StorageKey, bytes]]:
+def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
     """Return the records that an answer brings: copies move."""
-    slices = (tell for tell in event.tells if isinstance(tell, TellKeys) and tell.records)
+    slices = (tell for tell in event.tells if isinstance(tell, KeysResponse) and tell.records)
     return [pair for tell in slices for pair in zip(tell.keys, tell.records, strict=False)]
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import grpc
 
-from kvnode.core.background_messages import ASKS, SETTLE_ASKS
+from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -79,7 +79,7 @@ _GRACE_S = 1.0
 """For who is slow to hear the end."""
 _LAST_WORDS_S = 0.1
 """For what is in the outboxes of streams, and for unary calls that came just before."""
-_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_ASKS)
+_REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
 
 
 class Server:

@@ -14,11 +14,11 @@ from google.protobuf.message import DecodeError
 
 from kvnode.core.background_messages import (
     ASKS,
-    SETTLE_ASKS,
+    SETTLE_REQUESTS,
     SETTLE_TELLS,
     TELLS,
-    PeerAsks,
-    PeerTells,
+    BackgroundRequests,
+    BackgroundResponses,
 )
 from kvnode.core.bounds import FRAME_OPERATIONS_MAX
 from kvnode.core.keys import is_storage_key
@@ -146,23 +146,23 @@ class PeerCodec:
             forwards,
         )
 
-    def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> PeerAsks | None:
+    def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundRequests | None:
         """Return what the frame asks in the background, if anything. Raises: BadFrame."""
         if not (frame.HasField("exchange_asks") or frame.HasField("settle_asks")):
             return None
         try:
             settling = decode_settle_asks(frame.settle_asks)
-            return PeerAsks(sender, [*decode_asks(frame.exchange_asks), *settling])
+            return BackgroundRequests(sender, [*decode_asks(frame.exchange_asks), *settling])
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"asks: {exc}") from exc
 
-    def tells(self, sender: int, frame: peer_pb2.PeerFrame) -> PeerTells | None:
+    def tells(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundResponses | None:
         """Return the frame's answers to these, if it has any. Raises: BadFrame."""
         if not (frame.HasField("exchange_tells") or frame.HasField("settle_tells")):
             return None
         try:
             settling = decode_settle_tells(frame.settle_tells)
-            return PeerTells(sender, [*decode_tells(frame.exchange_tells), *settling])
+            return BackgroundResponses(sender, [*decode_tells(frame.exchange_tells), *settling])
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"tells: {exc}") from exc
 
@@ -190,7 +190,7 @@ class PeerCodec:
             encode_asks(frame.exchange_asks, group)
         elif kind in TELLS:
             encode_tells(frame.exchange_tells, group)
-        elif kind in SETTLE_ASKS:
+        elif kind in SETTLE_REQUESTS:
             encode_settle_asks(frame.settle_asks, group)
         elif kind in SETTLE_TELLS:
             encode_settle_tells(frame.settle_tells, group)

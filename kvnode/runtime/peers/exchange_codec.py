@@ -12,17 +12,17 @@ from typing import Any, TypeVar, assert_never
 
 from kvnode.core.background_messages import (
     Ask,
-    AskHashes,
-    AskKeys,
-    AskRoots,
-    RootAnswer,
-    RootLine,
+    HashesRequest,
+    HashesResponse,
+    KeysRequest,
+    KeysResponse,
+    PartitionRoot,
+    RootComparison,
+    RootResult,
+    RootsRequest,
+    RootsResponse,
     TakeOver,
     Tell,
-    TellHashes,
-    TellKeys,
-    TellRoots,
-    Verdict,
 )
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.spans.messages import AskSlice, TellSlice
@@ -36,7 +36,7 @@ from kvnode.runtime.peers.slice_codec import (
 from kvproto import peer_pb2
 
 ItemT = TypeVar("ItemT")
-_VERDICTS = tuple(Verdict)
+_VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
 """Entries of one list in one frame."""
 
@@ -49,7 +49,7 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | AskSlice]) 
     """Put asks into a frame."""
     for ask in asks:
         match ask:
-            case AskRoots(number, lines):
+            case RootsRequest(number, lines):
                 columns.roots.add(
                     id=number,
                     partition=[line.partition for line in lines],
@@ -57,9 +57,9 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | AskSlice]) 
                     floors=[line.digest for line in lines],
                     proven=[line.is_proven for line in lines],
                 )
-            case AskHashes(number, partition, groups):
+            case HashesRequest(number, partition, groups):
                 columns.hashes.add(id=number, partition=partition, group=groups)
-            case AskKeys(number, partition, start, end, limit, records, is_legacy):
+            case KeysRequest(number, partition, start, end, limit, records, is_legacy):
                 rows = {"partition": partition, "start": start, "end": end, "limit": limit}
                 columns.keys.add(id=number, records=records, since_0_3=not is_legacy, **rows)
             case TakeOver(question, partition, report, is_proven):
@@ -81,9 +81,9 @@ def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | AskSlice]:
     asks: list[Ask | AskSlice] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.root, roots.floors, roots.proven)
-        lines = tuple(RootLine(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
-        asks.append(AskRoots(roots.id, lines))
-    asks += [AskHashes(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes]
+        lines = tuple(PartitionRoot(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
+        asks.append(RootsRequest(roots.id, lines))
+    asks += [HashesRequest(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes]
     asks += [
         decode_slice_ask(keys) if keys.HasField("slice") else _decode_keys_ask(keys)
         for keys in columns.keys
@@ -92,16 +92,16 @@ def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | AskSlice]:
     return asks
 
 
-def _decode_keys_ask(row: peer_pb2.AskKeys) -> AskKeys:
+def _decode_keys_ask(row: peer_pb2.AskKeys) -> KeysRequest:
     wanted = (Partition(row.partition), row.start, row.end, row.limit)
-    return AskKeys(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
+    return KeysRequest(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
 
 
 def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | TellSlice]) -> None:
     """Put tells into a frame."""
     for tell in tells:
         match tell:
-            case TellRoots(number, answers, keeps_nothing, epoch):
+            case RootsResponse(number, answers, keeps_nothing, epoch):
                 columns.roots.add(
                     id=number,
                     epoch=epoch,
@@ -111,9 +111,9 @@ def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | TellSli
                     proven=[answer.is_proven for answer in answers],
                     report=[answer.report for answer in answers],
                 )
-            case TellHashes(number, is_known, hashes):
+            case HashesResponse(number, is_known, hashes):
                 columns.hashes.add(id=number, known=is_known, hash=hashes)
-            case TellKeys():
+            case KeysResponse():
                 columns.keys.add(
                     id=tell.id,
                     known=tell.is_known,
@@ -140,11 +140,11 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | TellSlice]:
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report)
         answers = tuple(
-            RootAnswer(Partition(p), _verdict(verdict), ok, report)
+            RootResult(Partition(p), _verdict(verdict), ok, report)
             for p, verdict, ok, report in rows
         )
-        tells.append(TellRoots(roots.id, answers, roots.keeps_nothing, roots.epoch))
-    tells += [TellHashes(each.id, each.known, _bounded(each.hash)) for each in columns.hashes]
+        tells.append(RootsResponse(roots.id, answers, roots.keeps_nothing, roots.epoch))
+    tells += [HashesResponse(each.id, each.known, _bounded(each.hash)) for each in columns.hashes]
     for keys in columns.keys:
         _rows(keys.key, keys.record or keys.hash)
         if not all(map(is_storage_key, keys.key)):
@@ -152,7 +152,7 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | TellSlice]:
         listed, hashes = tuple(map(StorageKey, keys.key)), tuple(keys.hash)
         copies = tuple(map(Encoded, keys.record)), keys.serves
         told = keys.id, keys.known, listed, hashes, keys.last, keys.covered
-        tells.append(TellKeys(*told, *copies))
+        tells.append(KeysResponse(*told, *copies))
     try:
         tells += map(decode_slice, columns.slices)
     except ValueError as exc:
@@ -163,15 +163,15 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | TellSlice]:
 def payload(message: Ask | Tell | AskSlice | TellSlice) -> int:
     """Return about how many bytes a message takes in a frame."""
     match message:
-        case AskRoots(_, lines):
+        case RootsRequest(_, lines):
             return 24 * len(lines)
-        case TellRoots(_, answers):
+        case RootsResponse(_, answers):
             return sum(16 + len(answer.report) for answer in answers)
         case TakeOver():
             return len(message.report)
-        case TellHashes():
+        case HashesResponse():
             return 8 * len(message.hashes)
-        case TellKeys():
+        case KeysResponse():
             size = sum(map(len, message.keys)) + 8 * len(message.hashes)
             return size + sum(map(len, message.records))
         case TellSlice():
@@ -180,7 +180,7 @@ def payload(message: Ask | Tell | AskSlice | TellSlice) -> int:
                 + 16 * len(message.keys)
                 + sum(map(len, message.records))
             )
-        case AskHashes() | AskKeys() | AskSlice():
+        case HashesRequest() | KeysRequest() | AskSlice():
             return 64
         case _:
             assert_never(message)
@@ -202,7 +202,7 @@ def _bounded(column: Sequence[ItemT]) -> tuple[ItemT, ...]:
     return tuple(column)
 
 
-def _verdict(number: int) -> Verdict:
+def _verdict(number: int) -> RootComparison:
     if not 0 <= number < len(_VERDICTS):
         raise BadExchange(f"{number} is none of {', '.join(one.name for one in _VERDICTS)}")
     return _VERDICTS[number]

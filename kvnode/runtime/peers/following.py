@@ -19,11 +19,11 @@ from functools import partial
 from typing import Protocol
 
 from kvnode.core.background_messages import (
-    SETTLE_ASKS,
-    AnyAsk,
-    AnyTell,
-    AskRoots,
-    PeerAsks,
+    SETTLE_REQUESTS,
+    BackgroundRequest,
+    BackgroundRequests,
+    BackgroundResponse,
+    RootsRequest,
     refuse,
 )
 from kvnode.core.batch import Family, WriteBatch
@@ -150,7 +150,9 @@ class Following:
         """Say whether a frame is of an older epoch than this node's: its sender is told so."""
         return frame.epoch < self._node.topology.epoch
 
-    def refuse_void(self, frame: peer_pb2.PeerFrame, asks: PeerAsks) -> list[AnyTell]:
+    def refuse_void(
+        self, frame: peer_pb2.PeerFrame, asks: BackgroundRequests
+    ) -> list[BackgroundResponse]:
         """Take out of a frame's asks what is void, and return what is said to that: whatever is of
         a partition with other owners since a later epoch."""
         if self._membership is None and not self.is_older(frame):
@@ -159,12 +161,12 @@ class Following:
         asks.asks = [ask for ask in asks.asks if ask not in void]
         return [tell for ask in void if (tell := refuse(ask)) is not None]
 
-    def _is_void(self, ask: AnyAsk, epoch: int) -> bool:
+    def _is_void(self, ask: BackgroundRequest, epoch: int) -> bool:
         if self._membership is not None:
             return True
-        if isinstance(ask, SETTLE_ASKS):
+        if isinstance(ask, SETTLE_REQUESTS):
             return False  # it names its own epoch, or holds in any
-        lines = ask.lines if isinstance(ask, AskRoots) else (ask,)
+        lines = ask.lines if isinstance(ask, RootsRequest) else (ask,)
         return any(self._rows.since(line.partition) > epoch for line in lines)
 
     def refuses(self, frame: peer_pb2.PeerFrame) -> bool:

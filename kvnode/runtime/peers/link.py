@@ -14,7 +14,13 @@ import logging
 import random
 from typing import Any, Protocol
 
-from kvnode.core.background_messages import ASKS, SETTLE_ASKS, SETTLE_TELLS, TELLS, PeerTells
+from kvnode.core.background_messages import (
+    ASKS,
+    SETTLE_REQUESTS,
+    SETTLE_TELLS,
+    TELLS,
+    BackgroundResponses,
+)
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
@@ -55,7 +61,7 @@ _QUIET = 10
 
 
 _EXCHANGED = frozenset((*ASKS, *TELLS))
-_SETTLING = frozenset((*SETTLE_ASKS, *SETTLE_TELLS))
+_SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_TELLS))
 
 
 def payload(message: Any) -> int:  # any PeerMessage: of so many kinds mypy takes its time
@@ -121,7 +127,7 @@ class LinkOwner(Protocol):
     def on_answers(self, replies: PeerReplies) -> None:
         """Answers came."""
 
-    def on_tells(self, tells: PeerTells) -> None:
+    def on_tells(self, tells: BackgroundResponses) -> None:
         """Answers to what the background asked came."""
 
 

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any, NoReturn
 
-from kvnode.core.background_messages import PeerTells
+from kvnode.core.background_messages import BackgroundResponses
 from kvnode.core.limits import Limits
 from kvnode.core.liveness.clock_skew import ClockNews
 from kvnode.core.liveness.detector import Change, Detector
@@ -179,7 +179,7 @@ class Peer:
         self.pump.submit(replies)  # first: a client may be waiting
         self._on_answered(replies.writes, replies.reads, replies.forwards)
 
-    def on_tells(self, tells: PeerTells) -> None:
+    def on_tells(self, tells: BackgroundResponses) -> None:
         """Asks were answered."""
         self._on_answered(tells.tells)
         self.pump.submit(tells)

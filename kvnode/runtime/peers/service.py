@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 
-from kvnode.core.background_messages import PeerAsks
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
@@ -347,7 +347,9 @@ class PeerService:
         for letter in self.codec.letters(accepted.number, frame):
             self._pump.submit(letter)  # each names the epoch that it is about
 
-    def _take_asks(self, accepted: Accepted, asks: PeerAsks, frame: peer_pb2.PeerFrame) -> None:
+    def _take_asks(
+        self, accepted: Accepted, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
+    ) -> None:
         accepted.in_flight.begin(asks.asks, is_bulk=accepted.is_bulk)
         if tells := self.identity.refuse_void(frame, asks):
             accepted.push([*tells])

@@ -11,16 +11,16 @@ from collections.abc import Iterable, Sequence
 from typing import assert_never
 
 from kvnode.core.background_messages import (
-    AskState,
     Fence,
     KeepLosers,
+    LoggedResponse,
     LogLosers,
     Prune,
+    PrunedResponse,
     SettleAsk,
     SettleTell,
-    TellLogged,
-    TellPruned,
-    TellState,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, is_storage_key
@@ -38,7 +38,7 @@ def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> 
     """Put asks into a frame."""
     for ask in asks:
         match ask:
-            case AskState(number, key, epoch, digest):
+            case StateRequest(number, key, epoch, digest):
                 rows.states.add(id=number, key=key, epoch=epoch, digest=digest)
             case LogLosers():
                 rows.logs.add(
@@ -66,7 +66,7 @@ def decode_settle_asks(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
         BadSettling: keys, dots or rules that cannot be.
     """
     asks: list[SettleAsk] = [
-        AskState(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
+        StateRequest(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
     ]
     asks += [_decode_log(row) for row in rows.logs]
     asks += [
@@ -81,7 +81,7 @@ def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell])
     """Put tells into a frame."""
     for tell in tells:
         match tell:
-            case TellState():
+            case StateResponse():
                 rows.states.add(
                     id=tell.id,
                     known=tell.is_known,
@@ -89,9 +89,9 @@ def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell])
                     same=tell.is_same,
                     record=tell.record,
                 )
-            case TellLogged(number, is_done):
+            case LoggedResponse(number, is_done):
                 rows.logged.add(id=number, done=is_done)
-            case TellPruned(number, is_done):
+            case PrunedResponse(number, is_done):
                 rows.pruned.add(id=number, done=is_done)
             case _:
                 assert_never(tell)
@@ -100,25 +100,26 @@ def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell])
 def decode_settle_tells(rows: peer_pb2.SettleTells) -> list[SettleTell]:
     """Return the tells of a frame."""
     tells: list[SettleTell] = [
-        TellState(row.id, row.known, row.incarnation, row.same, row.record) for row in rows.states
+        StateResponse(row.id, row.known, row.incarnation, row.same, row.record)
+        for row in rows.states
     ]
-    tells += [TellLogged(row.id, row.done) for row in rows.logged]
-    tells += [TellPruned(row.id, row.done) for row in rows.pruned]
+    tells += [LoggedResponse(row.id, row.done) for row in rows.logged]
+    tells += [PrunedResponse(row.id, row.done) for row in rows.pruned]
     return tells
 
 
 def payload(message: SettleAsk | SettleTell) -> int:
     """Return about how many bytes a message takes in a frame."""
     match message:
-        case AskState():
+        case StateRequest():
             return len(message.key)
         case LogLosers() | Prune():
             return len(message.key) + 32 + 16 * len(message.losers)
         case KeepLosers():
             return sum(len(name) + len(value) for name, value in message.entries)
-        case TellState():
+        case StateResponse():
             return len(message.record)
-        case TellLogged() | TellPruned():
+        case LoggedResponse() | PrunedResponse():
             return 0
         case _:
             assert_never(message)

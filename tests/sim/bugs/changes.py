@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from kvnode.core.antientropy.former import Former
+from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.keys import Partition
 from kvnode.core.messages import (
     Instant,
@@ -59,9 +59,9 @@ def _newcomers_believed() -> Sequence[Place]:
 @mutant("a copy goes as it is handed over", breaks="10-former-owners-keep", seed=14)
 def _gone_at_hand_over() -> Sequence[Place]:
     """Who is read no more gives its copy up, though writes still need it."""
-    look = Former.look
+    look = FormerReplica.look
 
-    def broken(self: Former, now: Instant) -> None:
+    def broken(self: FormerReplica, now: Instant) -> None:
         look(self, now)
         topology, number = self._holdings.topology(), self._holdings.number
         for partition, row, stage, _ in topology.transfers:
@@ -69,17 +69,17 @@ def _gone_at_hand_over() -> Sequence[Place]:
             if stage is TransferStage.HANDING_OVER and number in row and not is_read:
                 self.give_up(Partition(partition))
 
-    return [(Former, "look", broken)]
+    return [(FormerReplica, "look", broken)]
 
 
 @mutant("a former owner keeps its copy", breaks="10-only-owners-hold", seed=2)
 def _kept_for_ever() -> Sequence[Place]:
     """What was handed on, and compared, is no longer thought of, and stays where it was."""
 
-    def broken(self: Former, partition: Partition) -> None:
+    def broken(self: FormerReplica, partition: Partition) -> None:
         del self._copies[partition]
 
-    return [(Former, "_end", broken)]
+    return [(FormerReplica, "_end", broken)]
 
 
 @mutant("present owners' votes alone", breaks="7-a-transfer-decides-nothing", seed=43)

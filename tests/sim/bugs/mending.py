@@ -9,8 +9,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.antientropy.exchanges import Exchanges
-from kvnode.core.antientropy.reaping import Obstacle, Reaping
+from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey
@@ -23,6 +22,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.write import WriteOp
 from kvnode.core.quorum.writes import Writes
+from kvnode.core.reaping.reaper import ReapBlocker, Reaper
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.hash_trees import Trees
 from kvnode.core.versions.dvvset import Record
@@ -35,13 +35,13 @@ from tests.sim.planted import Place, mutant
 @mutant("reaped without the others' proof", breaks="2-reaped-with-proof", seed=6)
 def _reaped_alone() -> Sequence[Place]:
     """A tombstone goes as soon as its holder has seen what it covers."""
-    obstacle = Reaping._obstacle
+    obstacle = Reaper._obstacle
 
-    def broken(self: Reaping, node: NodeNumber, partition: Any, held: Record) -> Obstacle | None:
+    def broken(self: Reaper, node: NodeNumber, partition: Any, held: Record) -> ReapBlocker | None:
         is_own = node == self._replica.number
         return obstacle(self, node, partition, held) if is_own else None
 
-    return [(Reaping, "_obstacle", broken)]
+    return [(Reaper, "_obstacle", broken)]
 
 
 def _is_deleted(key: StorageKey, data: bytes) -> bool:
@@ -78,12 +78,12 @@ def _trees_skip_tombstones() -> Sequence[Place]:
 @mutant("an exchange that was broken off counts", breaks="1-nothing-vanishes", seed=59)
 def _exchange_counts() -> Sequence[Place]:
     """Floors are taken over although not all that differs was mended."""
-    end = Exchanges._end
+    end = ExchangeRunner._end
 
-    def broken(self: Exchanges, run: Any, *, is_complete: bool) -> None:
+    def broken(self: ExchangeRunner, run: Any, *, is_complete: bool) -> None:
         end(self, run, is_complete=True)
 
-    return [(Exchanges, "_end", broken)]
+    return [(ExchangeRunner, "_end", broken)]
 
 
 # ---- hints and slots -----------------------------------------------------------------------------

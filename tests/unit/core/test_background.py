@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.tree_rebuild import REBUILD_ID
 from kvnode.core.background_messages import (
-    AskKeys,
-    AskRoots,
-    RootLine,
+    KeysRequest,
+    KeysResponse,
+    PartitionRoot,
+    RootsRequest,
     TakeOver,
-    TellKeys,
 )
 from kvnode.core.batch import Family
 from kvnode.core.jobs.failures import JobName
@@ -74,7 +74,7 @@ def test_a_node_without_peers_only_looks_for_conflicts_and_graves() -> None:
     out = due(each)
     assert {scan.family for scan in out.scans} == {Family.CONFLICTS}
     asked = [message for sent in out.peers.values() for message in sent]
-    assert {type(message) for message in asked} == {AskRoots}
+    assert {type(message) for message in asked} == {RootsRequest}
     assert out.held_peers == {}
     assert {scan.family for scan in due(each, at(1_000_000)).scans} == {Family.TOMBSTONES}
     assert due(each).scans == []
@@ -86,7 +86,7 @@ def test_a_peer_that_comes_is_asked_after_a_while_and_one_that_goes_is_not() -> 
     assert due(each).held_peers == {}
     later = at(2_000_000)
     (message,) = due(each, later).held_peers[PEER]
-    assert isinstance(message, AskRoots)
+    assert isinstance(message, RootsRequest)
     each.supervisor.on_down(PEER, Tick(later, WALL_MS, Outbox()))
     assert due(each, at(60_000_000)).held_peers == {}
 
@@ -94,12 +94,12 @@ def test_a_peer_that_comes_is_asked_after_a_while_and_one_that_goes_is_not() -> 
 def test_a_slice_comes_to_the_answer_that_asked_for_it() -> None:
     each = Jobs()
     partition = each.trees.partition_of(KEY)
-    out = each.requested(AskKeys(5, partition, b"", b"", 8))
+    out = each.requested(KeysRequest(5, partition, b"", b"", 8))
     (scan,) = out.scans
     data = encode(KEY, record(version("a1")))
     out = each.scanned(scan.id, [(KEY, data)])
     (told,) = out.peers[PEER]
-    assert isinstance(told, TellKeys)
+    assert isinstance(told, KeysResponse)
     assert told.keys == (KEY,)
 
 
@@ -109,11 +109,11 @@ def test_floors_are_taken_over_only_where_there_is_room_for_them() -> None:
     theirs = Floors()
     theirs.add(partition, dot("b1"))
     over = TakeOver(5, partition, theirs.report(partition), is_proven=True)
-    line = RootLine(partition, 0, 1, is_proven=True)
+    line = PartitionRoot(partition, 0, 1, is_proven=True)
     stored = []
     for each.replica.has_reserve in (False, True):
         each.replica.begin({}, frozenset(), WALL_MS)
-        each.requested(AskRoots(5, (line,)), over)
+        each.requested(RootsRequest(5, (line,)), over)
         stored.append([family for family, _, _ in each.replica.end().changes])
     assert Family.FLOORS not in stored[0]
     assert Family.FLOORS in stored[1]

@@ -6,22 +6,22 @@ import pytest
 
 from kvnode.core.background_messages import (
     Ask,
-    AskHashes,
-    AskKeys,
-    AskRoots,
-    AskState,
     Fence,
+    HashesRequest,
+    HashesResponse,
     KeepLosers,
+    KeysRequest,
+    KeysResponse,
+    LoggedResponse,
     LogLosers,
     Prune,
+    PrunedResponse,
+    RootsRequest,
+    RootsResponse,
     SettleAsk,
+    StateRequest,
+    StateResponse,
     TakeOver,
-    TellHashes,
-    TellKeys,
-    TellLogged,
-    TellPruned,
-    TellRoots,
-    TellState,
     refuse,
 )
 from kvnode.core.keys import Partition
@@ -30,13 +30,13 @@ from tests.unit.core.builders import KEY, WALL_MS, dot, dots
 P = Partition(3)
 FENCE = Fence(1, 2, b"")
 REFUSED: list[tuple[Ask | SettleAsk, object]] = [
-    (AskRoots(7, ()), TellRoots(7, ())),
-    (AskHashes(7, P, (1,)), TellHashes(7, False, ())),
-    (AskKeys(7, P, b"a", b"b", 9), TellKeys(7, False, (), (), False, b"")),
-    (AskState(7, KEY, 1, b""), TellState(7, False, 0, False, b"")),
-    (LogLosers(7, KEY, FENCE, WALL_MS, dot("a1"), dots("b1"), "rule"), TellLogged(7, False)),
-    (KeepLosers(7, ()), TellLogged(7, False)),
-    (Prune(7, KEY, FENCE, dots("b1")), TellPruned(7, False)),
+    (RootsRequest(7, ()), RootsResponse(7, ())),
+    (HashesRequest(7, P, (1,)), HashesResponse(7, False, ())),
+    (KeysRequest(7, P, b"a", b"b", 9), KeysResponse(7, False, (), (), False, b"")),
+    (StateRequest(7, KEY, 1, b""), StateResponse(7, False, 0, False, b"")),
+    (LogLosers(7, KEY, FENCE, WALL_MS, dot("a1"), dots("b1"), "rule"), LoggedResponse(7, False)),
+    (KeepLosers(7, ()), LoggedResponse(7, False)),
+    (Prune(7, KEY, FENCE, dots("b1")), PrunedResponse(7, False)),
 ]
 
 

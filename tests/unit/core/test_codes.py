@@ -7,7 +7,7 @@ import enum
 import pytest
 from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
 
-from kvnode.core.background_messages import Verdict
+from kvnode.core.background_messages import RootComparison
 from kvnode.core.codes import Status, WriteKind
 from kvproto import peer_pb2
 
@@ -17,7 +17,7 @@ from kvproto import peer_pb2
     [
         (WriteKind, peer_pb2.WriteKind),
         (Status, peer_pb2.ReplyStatus),
-        (Verdict, peer_pb2.Verdict),
+        (RootComparison, peer_pb2.Verdict),
     ],
     ids=["kinds of writes", "statuses", "verdicts"],
 )

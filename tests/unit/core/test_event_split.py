@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.background_messages import AskState, PeerAsks
+from kvnode.core.background_messages import BackgroundRequests, StateRequest
 from kvnode.core.event_split import part, pieces
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import (
@@ -35,8 +35,8 @@ def waits(event: Event) -> bool:
             return MISSING in [one.key for one in (*writes, *reads, *forwards)]
         case PeerReplies(_, _, reads, _):
             return MISSING_ID in [one.id for one in reads]
-        case PeerAsks(_, asks):
-            return MISSING in [ask.key for ask in asks if isinstance(ask, AskState)]
+        case BackgroundRequests(_, asks):
+            return MISSING in [ask.key for ask in asks if isinstance(ask, StateRequest)]
         case Scanned(_, pairs):
             return MISSING in [key for key, _ in pairs or ()]
     return False
@@ -68,24 +68,24 @@ def test_whatever_other_nodes_ask_and_answer_is_parted_alike() -> None:
     writes = [replica_write(record(version("a1")), key=key) for key in (KEY, MISSING)]
     reads = [ReplicaRead(1, key, Instant(0), b"") for key in (MISSING, KEY)]
     puts: list[Any] = [put(key=MISSING)]
-    asks = [AskState(number, key, 1, b"") for number, key in enumerate((KEY, MISSING))]
+    asks = [StateRequest(number, key, 1, b"") for number, key in enumerate((KEY, MISSING))]
     found = [ReplicaReadReply(number, Status.DONE, b"", False) for number in (MISSING_ID, 8)]
     assert parted(
         PeerRequests(2, writes, reads, puts, epoch=3),
-        PeerAsks(2, asks),
+        BackgroundRequests(2, asks),
         PeerReplies(2, reads=found),
     ) == (
         [
             PeerRequests(2, writes=(writes[0],), epoch=3),
             PeerRequests(2, reads=(reads[1],), epoch=3),
-            PeerAsks(2, (asks[0],)),
+            BackgroundRequests(2, (asks[0],)),
             PeerReplies(2, reads=(found[1],)),
         ],
         [
             PeerRequests(2, writes=(writes[1],), epoch=3),
             PeerRequests(2, reads=(reads[0],), epoch=3),
             PeerRequests(2, forwards=(puts[0],), epoch=3),
-            PeerAsks(2, (asks[1],)),
+            BackgroundRequests(2, (asks[1],)),
             PeerReplies(2, reads=(found[0],)),
         ],
     )
@@ -105,5 +105,10 @@ def test_a_slice_is_heard_up_to_what_is_missing_and_waits_only_for_its_first_ent
 
 
 def test_what_is_of_one_piece_is_that_piece_itself() -> None:
-    for event in (ClientOps(SessionId(9), [get()], ()), PeerUp(2), Scanned(1, []), PeerAsks(2, [])):
+    for event in (
+        ClientOps(SessionId(9), [get()], ()),
+        PeerUp(2),
+        Scanned(1, []),
+        BackgroundRequests(2, []),
+    ):
         assert pieces(event)[0] is event

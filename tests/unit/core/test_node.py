@@ -7,7 +7,13 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import AskRoots, PeerAsks, RootLine, TellRoots, Verdict
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    PartitionRoot,
+    RootComparison,
+    RootsRequest,
+    RootsResponse,
+)
 from kvnode.core.batch import Family
 from kvnode.core.bounds import SERVED_US, UPKEEP_US
 from kvnode.core.handoff.delivery import HANDOFF_ID
@@ -416,13 +422,13 @@ def test_what_is_told_of_floors_and_trees_is_of_one_instant_in_the_turn() -> Non
     life = Life()
     life.turn(PeerUp(2))
     partition = life.node.replica.trees.partition_of(KEY)
-    nothing = RootLine(partition, 0, Floors().digest(partition), is_proven=True)
-    ask = PeerAsks(2, [AskRoots(9, (nothing,))])
+    nothing = PartitionRoot(partition, 0, Floors().digest(partition), is_proven=True)
+    ask = BackgroundRequests(2, [RootsRequest(9, (nothing,))])
     turn = life.turn(writes("a1"), ask)
-    (told,) = [m for m in turn.out.held_peers[2] if isinstance(m, TellRoots)]
+    (told,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsResponse)]
     (answer,) = told.answers
     assert Seen.decode(answer.report).has_seen(dot("a1"))
-    assert answer.verdict is Verdict.DIFFER
+    assert answer.verdict is RootComparison.DIFFER
 
 
 def test_what_is_asked_about_is_as_it_is_at_the_end_of_the_turn() -> None:
@@ -431,7 +437,7 @@ def test_what_is_asked_about_is_as_it_is_at_the_end_of_the_turn() -> None:
     life.node.background.schedule.kick(NOW)
     turn = life.turn(writes("a1"), now=Instant(NOW + UPKEEP_US))
     partition = life.node.replica.trees.partition_of(KEY)
-    (ask,) = [m for m in turn.out.held_peers[2] if isinstance(m, AskRoots)]
+    (ask,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsRequest)]
     (line,) = [line for line in ask.lines if line.partition == partition]
     assert line.digest == life.node.replica.floors.digest(partition)
     assert line.root == fingerprint(KEY, life.store[KEY])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.background_messages import PeerTells, TellHashes, TellKeys
+from kvnode.core.background_messages import BackgroundResponses, HashesResponse, KeysResponse
 from kvnode.core.messages import (
     PeerReplies,
     PeerRequests,
@@ -33,6 +33,6 @@ def test_an_event_counts_by_its_operations() -> None:
 
 
 def test_a_slice_of_records_counts_by_these() -> None:
-    copies = TellKeys(1, True, (KEY,) * 3, (), True, b"", (Encoded(b"record"),) * 3)
-    assert size_of(PeerTells(2, [copies, copies])) == 6
-    assert size_of(PeerTells(2, [TellHashes(1, True, ())])) == 1
+    copies = KeysResponse(1, True, (KEY,) * 3, (), True, b"", (Encoded(b"record"),) * 3)
+    assert size_of(BackgroundResponses(2, [copies, copies])) == 6
+    assert size_of(BackgroundResponses(2, [HashesResponse(1, True, ())])) == 1

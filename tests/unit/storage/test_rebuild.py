@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.antientropy.cleanup import CLEANED
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key
+from kvnode.core.keyspace_cleanup import CLEANED
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, seal

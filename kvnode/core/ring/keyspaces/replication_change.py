@@ -16,7 +16,7 @@ Laws: whatever was acknowledged is seen by each read, by whichever numbers its c
 a copy goes only once all who stay have what it has.
 Tests: tests/unit/core/ring/keyspaces/test_replication_change.py. Left out: comparing
 (kvnode.core.ring.keyspaces.comparisons), copies that are owned no more
-(kvnode.core.antientropy.cleanup).
+(kvnode.core.keyspace_cleanup).
 """
 
 from __future__ import annotations

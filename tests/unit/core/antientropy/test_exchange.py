@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy.copies import SLICE
-from kvnode.core.antientropy.exchange import PAGE, Hashes, Tally, exchange, runs_of, shared
-from kvnode.core.background_messages import AskKeys
+from kvnode.core.antientropy.exchange import (
+    PAGE,
+    ExchangeStats,
+    FetchHashes,
+    exchange,
+    runs_of,
+    shared,
+)
+from kvnode.core.antientropy.streaming import SLICE
+from kvnode.core.background_messages import KeysRequest
 from kvnode.core.batch import WriteBatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
@@ -248,7 +255,7 @@ def test_equal_partitions_cost_one_ask_and_no_walk() -> None:
     sides, one, two = pair()
     fill(keys_of(0, 50) + keys_of(1, 50), one, two)
     sides.run(5)
-    assert sides.asked == {"AskRoots": 1, "TellRoots": 1}
+    assert sides.asked == {"RootsRequest": 1, "RootsResponse": 1}
 
 
 def test_one_difference_among_thousands_costs_asks_by_the_depth() -> None:
@@ -259,10 +266,10 @@ def test_one_difference_among_thousands_costs_asks_by_the_depth() -> None:
     sides.run(5)
     assert_equal(one, two)
     # Roots; groups, leaves; the keys, and once more; then the mending.
-    assert sides.asked["AskHashes"] == 2
-    assert sides.asked["AskKeys"] == 2
+    assert sides.asked["HashesRequest"] == 2
+    assert sides.asked["KeysRequest"] == 2
     assert sides.asked["ReplicaWrite"] == 1
-    assert sides.asked["AskRoots"] == 1
+    assert sides.asked["RootsRequest"] == 1
 
 
 def test_d_differences_cost_no_more_than_d_times_the_depth() -> None:
@@ -274,8 +281,8 @@ def test_d_differences_cost_no_more_than_d_times_the_depth() -> None:
         two.hold(key, of(key, f"b{at + 1}"))
     sides.run(40)
     assert_equal(one, two)
-    assert sides.asked["AskHashes"] == 2
-    assert sides.asked["AskKeys"] <= 2 * len(changed)
+    assert sides.asked["HashesRequest"] == 2
+    assert sides.asked["KeysRequest"] <= 2 * len(changed)
 
 
 def test_differences_all_over_a_partition_wait_out_one_grace_together() -> None:
@@ -309,7 +316,7 @@ def test_a_partition_that_one_side_lost_comes_in_slices_of_whole_records() -> No
     sides.run(4)  # the first sweep comes after two seconds
     assert_equal(one, two)
     assert one.proving.is_whole
-    assert sides.asked["AskKeys"] == 3
+    assert sides.asked["KeysRequest"] == 3
     assert sides.asked["ReplicaRead"] == 0
 
 
@@ -354,7 +361,9 @@ def test_a_node_that_tells_only_fingerprints_is_compared_with_key_by_key() -> No
     take = two.take
 
     def forgetful(sender: int, message: PeerMessage, now: Instant, out: Outbox) -> None:
-        heard = message._replace(wants_records=False) if isinstance(message, AskKeys) else message
+        heard = (
+            message._replace(wants_records=False) if isinstance(message, KeysRequest) else message
+        )
         take(sender, heard, now, out)
 
     two.take = forgetful  # type: ignore[method-assign]
@@ -415,7 +424,9 @@ def test_a_node_shares_nothing_with_itself_or_with_who_owns_nothing() -> None:
 # ---- what goes wrong ----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("kind", ["TellRoots", "TellHashes", "TellKeys", "ReplicaWriteReply"])
+@pytest.mark.parametrize(
+    "kind", ["RootsResponse", "HashesResponse", "KeysResponse", "ReplicaWriteReply"]
+)
 def test_a_lost_answer_costs_time_and_nothing_else(kind: str) -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
@@ -474,9 +485,9 @@ def test_what_became_equal_since_the_roots_were_compared_is_complete_at_once() -
     fill(keys_of(0, 5), side)
     view = shared(side.topology, 1, 2, P)
     assert view is not None
-    tally = Tally()
+    tally = ExchangeStats()
     talk = exchange(side.trees, view, tally, is_patient=True)
-    assert next(talk) == Hashes(())
+    assert next(talk) == FetchHashes(())
     with pytest.raises(StopIteration) as end:
         talk.send(tuple(side.trees.groups(P, view.least_n)))
     assert end.value.value is True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy.key_repair import MEND_ID, Mender
+from kvnode.core.antientropy.key_repair import MEND_ID, KeyRepairer
 from kvnode.core.messages import (
     Instant,
     Outbox,
@@ -29,7 +29,7 @@ class Told:
     """What a mender said, and was told to say."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
-        self.mender = Mender(ME, Questions(0), window=window, per_s=per_s)
+        self.mender = KeyRepairer(ME, Questions(0), window=window, per_s=per_s)
         self.done: list[bool] = []
         self.now = NOW
         self.mender.on_time(NOW, Outbox())

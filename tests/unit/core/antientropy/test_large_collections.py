@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.antientropy import way
-from kvnode.core.antientropy.copies import SLICE
+from kvnode.core.antientropy import range_cursor
 from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.responder import Answers
-from kvnode.core.background_messages import AskKeys, TellKeys
+from kvnode.core.antientropy.responder import ExchangeResponder
+from kvnode.core.antientropy.streaming import SLICE
+from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import PeerMessage
@@ -23,7 +23,7 @@ ENTRIES = [encode_key("default", b"room", b"%05d" % number) for number in range(
 @pytest.fixture(autouse=True)
 def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_sums, "RUN", 128)
-    monkeypatch.setattr(way, "FEW", 2)
+    monkeypatch.setattr(range_cursor, "FEW", 2)
 
 
 def pair() -> tuple[Sides, Side, Side]:
@@ -37,7 +37,7 @@ def listed(sides: Sides) -> list[StorageKey]:
     told: list[StorageKey] = []
 
     def note(source: int, target: int, message: PeerMessage) -> bool:
-        if isinstance(message, TellKeys) and message.covered and source != target:
+        if isinstance(message, KeysResponse) and message.covered and source != target:
             told.extend(message.keys)
         return False
 
@@ -78,12 +78,12 @@ def test_a_peer_that_knows_of_no_sums_has_all_listed(monkeypatch: pytest.MonkeyP
     fill(ENTRIES[:2_000], one, two)
     two.hold(ENTRIES[1_234], of(ENTRIES[1_234], "b1"))
 
-    def first(_: Answers, ask: AskKeys) -> TellKeys:
+    def first(_: ExchangeResponder, ask: KeysRequest) -> KeysResponse:
         """Answer as 0.1 does: by one key."""
         key = min(two.records)
-        return TellKeys(ask.id, True, (key,), (1,), is_last=False, covered=key)
+        return KeysResponse(ask.id, True, (key,), (1,), is_last=False, covered=key)
 
-    monkeypatch.setattr(Answers, "_sums", first)
+    monkeypatch.setattr(ExchangeResponder, "_sums", first)
     sides.run(2 * SWEEP_S)
     assert_equal(one, two)
 

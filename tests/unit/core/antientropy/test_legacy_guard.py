@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.legacy_guard import LegacyGuard
-from kvnode.core.background_messages import AskKeys, TellKeys
+from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.messages import Outbox
 from tests.support.sides import BITS, Sides, three_owners
 
 PARTITION = Partition(partition_of_key(encode_key("default", b"room"), BITS))
-FIRST_PAGE = AskKeys(1, PARTITION, bytes(8), b"", 128, is_legacy=True)
+FIRST_PAGE = KeysRequest(1, PARTITION, bytes(8), b"", 128, is_legacy=True)
 
 
-def listing(pages: int, collection: bytes = b"room") -> list[AskKeys]:
+def listing(pages: int, collection: bytes = b"room") -> list[KeysRequest]:
     """Return an old node's requests for the first pages of a range that holds one collection."""
     starts = [encode_key("default", collection, b"%03d" % n) + b"\x00" for n in range(pages - 1)]
     return [FIRST_PAGE, *(FIRST_PAGE._replace(start=start) for start in starts)]
 
 
-def refused(asks: list[AskKeys]) -> list[int]:
+def refused(asks: list[KeysRequest]) -> list[int]:
     """Return the positions of the refused requests, counted from 1."""
     guard = LegacyGuard()
     return [number for number, ask in enumerate(asks, 1) if guard.must_refuse(2, ask)]
@@ -53,5 +53,5 @@ def test_the_responder_sends_the_refusal_and_raises_one_alarm_for_a_peer() -> No
     for ask in listing(16) * 2:
         answers.on_ask(2, ask, out)
     assert len(out.scans) == 30
-    assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(TellKeys, False)] * 2
+    assert [(type(tell), tell.is_known) for tell in out.peers[2]] == [(KeysResponse, False)] * 2
     assert len(answers.alarms) == 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.tree_rebuild import SLICE, Rebuilding
+from kvnode.core.antientropy.tree_rebuild import SLICE, TreeRebuilder
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.replica.floors import Floors
@@ -25,7 +25,7 @@ class Desk:
     def __init__(self) -> None:
         self.replica = Replica(1, 9, topology(), Clock(max_skew_ms=60_000), Floors())
         self.replica.begin({}, frozenset(), WALL_MS)
-        self.each = Rebuilding(self.replica)
+        self.each = TreeRebuilder(self.replica)
 
     def due(self, now: int, *, is_busy: bool = False) -> list[Scan]:
         out = Outbox()

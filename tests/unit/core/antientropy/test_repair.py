@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.repair import Part, PartState, Repair, State
+from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState, RepairState
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from tests.support.sides import Sides, keys_of, three_owners
@@ -33,11 +33,11 @@ def repair_of(sides: Sides, number: int = 1) -> Repair:
     return Repair(sides[number].schedule, sides[number].holdings)
 
 
-def look(repair: Repair, sides: Sides) -> list[Part]:
+def look(repair: Repair, sides: Sides) -> list[RepairPair]:
     return repair.look(sides.now, WALL_MS + sides.now // 1_000)
 
 
-def state_of(repair: Repair) -> State:
+def state_of(repair: Repair) -> RepairState:
     """Return the state, whatever a test has shown it to be before."""
     return repair.state
 
@@ -49,7 +49,7 @@ def start(repair: Repair, sides: Sides, *partitions: int) -> None:
 def test_nothing_was_asked_for_at_first() -> None:
     repair = repair_of(linked())
     assert repair.look(SIDES_NOW, WALL_MS) == []
-    assert (repair.state, repair.began_ms, repair.ended_ms) == (State.NONE, 0, 0)
+    assert (repair.state, repair.began_ms, repair.ended_ms) == (RepairState.NONE, 0, 0)
 
 
 SIDES_NOW = Sides().now
@@ -60,15 +60,15 @@ def test_a_repair_compares_at_once_and_tells_what_it_mended() -> None:
     spread(sides, P, 12)
     repair = repair_of(sides)
     start(repair, sides)
-    assert {part.state for part in look(repair, sides)} == {PartState.WAITING}
+    assert {part.state for part in look(repair, sides)} == {RepairPairState.WAITING}
     sides.run(10)
     assert look(repair, sides) == [
-        Part(P, 2, PartState.DONE, 12, 12),
-        Part(P, 3, PartState.DONE, 12, 12),
-        Part(Q, 2, PartState.DONE, 0, 0),
-        Part(Q, 3, PartState.DONE, 0, 0),
+        RepairPair(P, 2, RepairPairState.DONE, 12, 12),
+        RepairPair(P, 3, RepairPairState.DONE, 12, 12),
+        RepairPair(Q, 2, RepairPairState.DONE, 0, 0),
+        RepairPair(Q, 3, RepairPairState.DONE, 0, 0),
     ]
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE
     assert sides[1].records == sides[2].records == sides[3].records
 
 
@@ -87,7 +87,7 @@ def test_what_was_compared_before_the_start_does_not_count() -> None:
     assert sides[1].schedule.progress.line(2, P).completed == 1
     repair = repair_of(sides)
     start(repair, sides)
-    assert {part.state for part in look(repair, sides)} == {PartState.WAITING}
+    assert {part.state for part in look(repair, sides)} == {RepairPairState.WAITING}
 
 
 def test_partitions_can_be_chosen() -> None:
@@ -96,7 +96,7 @@ def test_partitions_can_be_chosen() -> None:
     start(repair, sides, Q, 99)
     sides.run(3)
     assert [(part.partition, part.peer) for part in look(repair, sides)] == [(Q, 2), (Q, 3)]
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE
 
 
 def test_of_two_owners_the_one_that_asks_repairs() -> None:
@@ -110,7 +110,7 @@ def test_of_two_owners_the_one_that_asks_repairs() -> None:
     assert every == [(1, 2), (1, 3), (2, 3)]
 
 
-def _started(repair: Repair, sides: Sides) -> list[Part]:
+def _started(repair: Repair, sides: Sides) -> list[RepairPair]:
     start(repair, sides)
     return look(repair, sides)
 
@@ -122,14 +122,14 @@ def test_a_peer_that_is_away_is_waited_for() -> None:
     start(repair, sides)
     sides.run(5)
     assert [(p.peer, p.state) for p in look(repair, sides) if p.partition == P] == [
-        (2, PartState.DONE),
-        (3, PartState.WAITING),
+        (2, RepairPairState.DONE),
+        (3, RepairPairState.WAITING),
     ]
-    assert state_of(repair) is State.RUNNING
+    assert state_of(repair) is RepairState.RUNNING
     sides.link(1, 3)
     sides.run(5)
     look(repair, sides)
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE
 
 
 def test_what_was_broken_off_is_hurried_on_while_somebody_looks() -> None:
@@ -139,12 +139,12 @@ def test_what_was_broken_off_is_hurried_on_while_somebody_looks() -> None:
     repair = repair_of(sides)
     start(repair, sides)
     sides.run(30)
-    assert look(repair, sides)[0].state is not PartState.DONE
+    assert look(repair, sides)[0].state is not RepairPairState.DONE
     sides.lost = lambda *_: False
     for _ in range(10):
         sides.run(1)
         look(repair, sides)
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE
 
 
 def test_a_cancelled_repair_breaks_off_and_goes_on_where_it_was() -> None:
@@ -153,21 +153,27 @@ def test_a_cancelled_repair_breaks_off_and_goes_on_where_it_was() -> None:
     repair = repair_of(sides)
     start(repair, sides)
     sides.run(0)  # roots are compared; the exchange of Q pauses for writes in flight
-    assert [part.state for part in look(repair, sides)] == [PartState.DONE, PartState.RUNNING]
+    assert [part.state for part in look(repair, sides)] == [
+        RepairPairState.DONE,
+        RepairPairState.RUNNING,
+    ]
     began = repair.began_ms
     repair.cancel(WALL_MS)
-    assert state_of(repair) is State.CANCELLED
+    assert state_of(repair) is RepairState.CANCELLED
     assert repair.ended_ms == WALL_MS
     sides.run(60)
     assert sides[2].records == {}
-    assert [part.state for part in look(repair, sides)] == [PartState.DONE, PartState.WAITING]
+    assert [part.state for part in look(repair, sides)] == [
+        RepairPairState.DONE,
+        RepairPairState.WAITING,
+    ]
 
     start(repair, sides)
-    assert (repair.state, repair.began_ms, repair.ended_ms) == (State.RUNNING, began, 0)
-    assert look(repair, sides)[0].state is PartState.DONE
+    assert (repair.state, repair.began_ms, repair.ended_ms) == (RepairState.RUNNING, began, 0)
+    assert look(repair, sides)[0].state is RepairPairState.DONE
     sides.run(10)
-    assert look(repair, sides)[1] == Part(Q, 2, PartState.DONE, 5, 5)
-    assert state_of(repair) is State.DONE
+    assert look(repair, sides)[1] == RepairPair(Q, 2, RepairPairState.DONE, 5, 5)
+    assert state_of(repair) is RepairState.DONE
 
 
 def test_a_repair_of_other_partitions_begins_anew() -> None:
@@ -177,19 +183,19 @@ def test_a_repair_of_other_partitions_begins_anew() -> None:
     sides.run(3)
     repair.cancel(WALL_MS)
     start(repair, sides, Q)
-    assert look(repair, sides) == [Part(Q, 2, PartState.WAITING, 0, 0)]
+    assert look(repair, sides) == [RepairPair(Q, 2, RepairPairState.WAITING, 0, 0)]
 
 
 def test_cancelling_what_does_not_run_changes_nothing() -> None:
     sides = linked(2)
     repair = repair_of(sides)
     repair.cancel(WALL_MS)
-    assert state_of(repair) is State.NONE
+    assert state_of(repair) is RepairState.NONE
     start(repair, sides)
     sides.run(3)
     look(repair, sides)
     repair.cancel(WALL_MS)
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE
 
 
 def test_other_owners_meanwhile_do_not_keep_it_from_ending() -> None:
@@ -200,4 +206,4 @@ def test_other_owners_meanwhile_do_not_keep_it_from_ending() -> None:
     sides[1].schedule.follow({P, Q}, sides.now)
     sides.run(3)
     look(repair, sides)
-    assert state_of(repair) is State.DONE
+    assert state_of(repair) is RepairState.DONE

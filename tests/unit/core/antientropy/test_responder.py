@@ -7,16 +7,16 @@ import pytest
 from kvnode.core.antientropy.responder import ANSWER_ID
 from kvnode.core.background_messages import (
     Ask,
-    AskHashes,
-    AskKeys,
-    AskRoots,
-    RootLine,
+    HashesRequest,
+    HashesResponse,
+    KeysRequest,
+    KeysResponse,
+    PartitionRoot,
+    RootComparison,
+    RootsRequest,
+    RootsResponse,
     TakeOver,
     Tell,
-    TellHashes,
-    TellKeys,
-    TellRoots,
-    Verdict,
 )
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition
@@ -38,19 +38,19 @@ def asked(side: Side, ask: Ask, asker: int = ASKER) -> tuple[list[Tell], Outbox]
     out = Outbox()
     side.answers.on_ask(asker, ask, out)
     messages = [*out.peers.get(asker, ()), *out.held_peers.get(asker, ())]
-    assert all(isinstance(each, TellRoots | TellHashes | TellKeys) for each in messages)
+    assert all(isinstance(each, RootsResponse | HashesResponse | KeysResponse) for each in messages)
     return messages, out
 
 
-def line(side: Side, **changes: object) -> RootLine:
+def line(side: Side, **changes: object) -> PartitionRoot:
     view = side.holdings.shared(ASKER, P)
     assert view is not None
     return side.holdings.line(view)._replace(**changes)  # type: ignore[arg-type]
 
 
-def compared(side: Side, summary: RootLine) -> tuple[Verdict, bytes]:
-    (told,), _ = asked(side, AskRoots(9, (summary,)))
-    assert isinstance(told, TellRoots)
+def compared(side: Side, summary: PartitionRoot) -> tuple[RootComparison, bytes]:
+    (told,), _ = asked(side, RootsRequest(9, (summary,)))
+    assert isinstance(told, RootsResponse)
     assert told.id == 9
     assert told.answers[0].partition == summary.partition
     return told.answers[0].verdict, told.answers[0].report
@@ -65,7 +65,7 @@ def filled() -> Side:
 
 def test_equal_summaries_are_the_same_and_tell_the_asker_s_floors() -> None:
     side = filled()
-    assert compared(side, line(side, is_proven=False)) == (Verdict.SAME, b"")
+    assert compared(side, line(side, is_proven=False)) == (RootComparison.SAME, b"")
     assert side.heard[ASKER, P] == (side.floors.report(P), False)
 
 
@@ -73,13 +73,13 @@ def test_other_floors_are_told_with_the_report() -> None:
     side = filled()
     summary = line(side)
     side.floors.add(P, dot("b1"))
-    assert compared(side, summary) == (Verdict.FLOORS, side.floors.report(P))
+    assert compared(side, summary) == (RootComparison.FLOORS, side.floors.report(P))
     assert side.heard == {}
 
 
 def test_other_records_are_told_with_the_report() -> None:
     side = filled()
-    assert compared(side, line(side, root=1)) == (Verdict.DIFFER, side.floors.report(P))
+    assert compared(side, line(side, root=1)) == (RootComparison.DIFFER, side.floors.report(P))
 
 
 def test_it_says_whether_it_is_proven_itself() -> None:
@@ -87,14 +87,14 @@ def test_it_says_whether_it_is_proven_itself() -> None:
     for is_proven in (True, False):
         if not is_proven:
             side.proving.doubt([P])
-        (told,), _ = asked(side, AskRoots(9, (line(side),)))
-        assert isinstance(told, TellRoots)
+        (told,), _ = asked(side, RootsRequest(9, (line(side),)))
+        assert isinstance(told, RootsResponse)
         assert told.answers[0].is_proven is is_proven
 
 
 def test_floors_are_told_only_once_they_are_durable() -> None:
     side = filled()
-    _, out = asked(side, AskRoots(9, (line(side),)))
+    _, out = asked(side, RootsRequest(9, (line(side),)))
     assert out.peers == {}
     assert len(out.held_peers[ASKER]) == 1
 
@@ -102,16 +102,18 @@ def test_floors_are_told_only_once_they_are_durable() -> None:
 @pytest.mark.parametrize("partition", [-1, 2, 1 << 40])
 def test_a_partition_that_is_not_there_is_not_compared(partition: int) -> None:
     side = filled()
-    summary = RootLine(Partition(partition), 0, 0, is_proven=True)
-    assert compared(side, summary) == (Verdict.NOT_NOW, b"")
+    summary = PartitionRoot(Partition(partition), 0, 0, is_proven=True)
+    assert compared(side, summary) == (RootComparison.NOT_NOW, b"")
 
 
 def test_an_asker_that_owns_nothing_compares_and_hears_of_no_floors() -> None:
     """It may still hold what this owner lacks."""
     side = filled()
-    for root, verdict in ((line(side).root, Verdict.SAME), (5, Verdict.DIFFER)):
-        (told,), _ = asked(side, AskRoots(9, (RootLine(P, root, 0, is_proven=True),)), asker=7)
-        assert isinstance(told, TellRoots)
+    for root, verdict in ((line(side).root, RootComparison.SAME), (5, RootComparison.DIFFER)):
+        (told,), _ = asked(
+            side, RootsRequest(9, (PartitionRoot(P, root, 0, is_proven=True),)), asker=7
+        )
+        assert isinstance(told, RootsResponse)
         assert told.answers[0][1:] == (verdict, True, b"")
     before = side.floors.report(P)
     other = one()
@@ -124,38 +126,40 @@ def test_an_asker_that_owns_nothing_compares_and_hears_of_no_floors() -> None:
 def test_two_that_own_nothing_have_nothing_to_compare() -> None:
     sides = Sides(three_owners(Keyspace(name="default", n=1, r=1, w=1)))
     here, there = sorted({1, 2, 3} - {*sides.topology.owner_numbers[P]})
-    (told,), _ = asked(sides[here], AskRoots(9, (RootLine(P, 0, 0, is_proven=True),)), asker=there)
-    assert isinstance(told, TellRoots)
-    assert told.answers[0].verdict is Verdict.NOT_NOW
+    (told,), _ = asked(
+        sides[here], RootsRequest(9, (PartitionRoot(P, 0, 0, is_proven=True),)), asker=there
+    )
+    assert isinstance(told, RootsResponse)
+    assert told.answers[0].verdict is RootComparison.NOT_NOW
 
 
 def test_unknown_trees_are_not_compared() -> None:
     side = filled()
     summary = line(side)
     side.trees.doubt(P)
-    assert compared(side, summary) == (Verdict.NOT_NOW, b"")
+    assert compared(side, summary) == (RootComparison.NOT_NOW, b"")
 
 
 def test_groups_and_leaves_are_told_in_order() -> None:
     side = filled()
-    (told,), _ = asked(side, AskHashes(9, P, ()))
-    assert told == TellHashes(9, is_known=True, hashes=tuple(side.trees.groups(P, 2)))
-    (told,), _ = asked(side, AskHashes(9, P, (3, 1)))
+    (told,), _ = asked(side, HashesRequest(9, P, ()))
+    assert told == HashesResponse(9, is_known=True, hashes=tuple(side.trees.groups(P, 2)))
+    (told,), _ = asked(side, HashesRequest(9, P, (3, 1)))
     leaves = side.trees.leaves(P, 2, 0, LEAVES)
     expected = [
         *leaves[3 * GROUP_LEAVES : 4 * GROUP_LEAVES],
         *leaves[GROUP_LEAVES : 2 * GROUP_LEAVES],
     ]
-    assert told == TellHashes(9, is_known=True, hashes=tuple(expected))
+    assert told == HashesResponse(9, is_known=True, hashes=tuple(expected))
 
 
 @pytest.mark.parametrize("groups", [(0,) * (GROUPS + 1), (GROUPS,)])
 def test_groups_that_cannot_be_are_refused(groups: tuple[int, ...]) -> None:
-    (told,), _ = asked(filled(), AskHashes(9, P, groups))
-    assert told == TellHashes(9, is_known=False, hashes=())
+    (told,), _ = asked(filled(), HashesRequest(9, P, groups))
+    assert told == HashesResponse(9, is_known=False, hashes=())
 
 
-def listed(side: Side, ask: AskKeys) -> tuple[Scan, TellKeys]:
+def listed(side: Side, ask: KeysRequest) -> tuple[Scan, KeysResponse]:
     _, out = asked(side, ask)
     (scan,) = out.scans
     assert scan.id >> 60 == ANSWER_ID >> 60
@@ -163,17 +167,17 @@ def listed(side: Side, ask: AskKeys) -> tuple[Scan, TellKeys]:
     out = Outbox()
     side.answers.on_scanned(scan.id, side.scan(scan), out)
     (told,) = out.peers[ASKER]
-    assert isinstance(told, TellKeys)
+    assert isinstance(told, KeysResponse)
     return scan, told
 
 
 def test_a_listing_gives_keys_with_their_fingerprints_page_by_page() -> None:
     side = filled()
     keys = sorted(side.records)
-    _, told = listed(side, AskKeys(9, P, b"", b"", 4))
+    _, told = listed(side, KeysRequest(9, P, b"", b"", 4))
     assert (told.keys, told.is_last, told.covered) == (tuple(keys[:4]), False, keys[3])
     assert told.hashes == tuple(fingerprint(key, side.records[key]) for key in keys[:4])
-    _, told = listed(side, AskKeys(9, P, keys[3] + b"\x00", b"", 400))
+    _, told = listed(side, KeysRequest(9, P, keys[3] + b"\x00", b"", 400))
     assert (told.keys, told.is_last) == (tuple(keys[4:]), True)
     assert side.answers.under_way == 0
 
@@ -181,34 +185,34 @@ def test_a_listing_gives_keys_with_their_fingerprints_page_by_page() -> None:
 def test_whole_records_are_told_as_they_are_stored_and_only_once_they_are_durable() -> None:
     side = filled()
     keys = sorted(side.records)
-    _, out = asked(side, AskKeys(9, P, b"", b"", 4, wants_records=True))
+    _, out = asked(side, KeysRequest(9, P, b"", b"", 4, wants_records=True))
     later = Outbox()
     side.answers.on_scanned(out.scans[0].id, side.scan(out.scans[0]), later)
     (told,) = later.held_peers[ASKER]
     records = tuple(side.records[key] for key in keys[:4])
-    assert told == TellKeys(9, True, tuple(keys[:4]), (), False, keys[3], records)
+    assert told == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
 
 
 def test_a_listing_never_leaves_the_partition() -> None:
     side = filled()
     first, end = side.trees.leaf_bounds(P, 0, LEAVES - 1)
-    scan, _ = listed(side, AskKeys(9, P, b"", b"\xff" * 9, 4))
+    scan, _ = listed(side, KeysRequest(9, P, b"", b"\xff" * 9, 4))
     assert (scan.start, scan.end) == (first, end)
 
 
 @pytest.mark.parametrize("limit", [0, -5, 1 << 30])
 def test_a_page_is_bounded_whatever_is_asked(limit: int) -> None:
-    scan, _ = listed(filled(), AskKeys(9, P, b"", b"", limit))
+    scan, _ = listed(filled(), KeysRequest(9, P, b"", b"", limit))
     assert 1 <= scan.limit <= 512
 
 
 def test_a_range_that_cannot_be_read_is_said_to_be_unknown() -> None:
     side = filled()
-    _, out = asked(side, AskKeys(9, P, b"", b"", 4))
+    _, out = asked(side, KeysRequest(9, P, b"", b"", 4))
     later = Outbox()
     side.answers.on_scanned(out.scans[0].id, None, later)
     (told,) = later.peers[ASKER]
-    assert isinstance(told, TellKeys)
+    assert isinstance(told, KeysResponse)
     assert not told.is_known
 
 
@@ -216,7 +220,7 @@ def test_scans_for_others_are_bounded() -> None:
     side = filled()
     scans = 0
     for number in range(100):
-        tells, out = asked(side, AskKeys(number, P, b"", b"", 4))
+        tells, out = asked(side, KeysRequest(number, P, b"", b"", 4))
         scans += len(out.scans)
         assert len(tells) + len(out.scans) == 1
     assert scans == side.answers.under_way == 64
@@ -239,9 +243,9 @@ def test_what_was_compared_in_an_earlier_life_is_not_taken_over() -> None:
     asked(wiped, over)
     assert wiped.floors.report(P) == b""
     assert wiped.heard == {}
-    (told,), _ = asked(wiped, AskRoots(10, (line(other),)))
+    (told,), _ = asked(wiped, RootsRequest(10, (line(other),)))
     asked(wiped, over)  # another question has been answered since
-    assert isinstance(told, TellRoots)
+    assert isinstance(told, RootsResponse)
     assert wiped.floors.report(P) == b""
 
 
@@ -271,10 +275,10 @@ def test_a_listing_leaves_out_what_the_asker_does_not_own() -> None:
     side = sides[first]
     for key in (keys_of(0, 1)[0], keys_of(0, 1, "two")[0]):
         side.hold(key, record(version("a1", key=key)))
-    _, out = asked(side, AskKeys(9, P, b"", b"", 10), asker=third)
+    _, out = asked(side, KeysRequest(9, P, b"", b"", 10), asker=third)
     side.on_scanned(out.scans[0], sides.now, out)
     (told,) = out.peers[third]
-    assert isinstance(told, TellKeys)
+    assert isinstance(told, KeysResponse)
     assert told.keys == (keys_of(0, 1)[0],)
 
 

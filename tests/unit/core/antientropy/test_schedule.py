@@ -6,10 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.antientropy.copies import SOURCE_US
 from kvnode.core.antientropy.exchange import PAGE
-from kvnode.core.antientropy.schedule import SWEEP_ID, Schedule
-from kvnode.core.background_messages import AskKeys, AskRoots, RootAnswer, TellRoots, Verdict
+from kvnode.core.antientropy.schedule import SWEEP_ID, ExchangeSchedule
+from kvnode.core.antientropy.streaming import SOURCE_US
+from kvnode.core.background_messages import (
+    KeysRequest,
+    RootComparison,
+    RootResult,
+    RootsRequest,
+    RootsResponse,
+)
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox
@@ -18,7 +24,7 @@ from kvnode.core.request_ids import Questions
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
 from tests.support.sides import Side, Sides, keys_of, three_owners
-from tests.unit.core.antientropy.test_former import FILLING, A, B, C, D, cluster
+from tests.unit.core.antientropy.test_former_replica import FILLING, A, B, C, D, cluster
 from tests.unit.core.builders import dot, record, version
 
 P, OTHER = Partition(0), Partition(1)
@@ -41,7 +47,10 @@ def fill(sides: Sides, count: int = 30) -> None:
 def test_of_two_owners_the_lower_number_asks_once_in_an_interval() -> None:
     sides = linked(2, Limits(exchange_interval_ms=1_000))
     sides.run(12.5)
-    assert sides.asked == {"AskRoots": 11, "TellRoots": 11}  # after two seconds, then each second
+    assert sides.asked == {
+        "RootsRequest": 11,
+        "RootsResponse": 11,
+    }  # after two seconds, then each second
     assert sides[2].schedule.progress.line(1, P).completed == 0
 
 
@@ -57,7 +66,7 @@ def test_a_kick_begins_at_once() -> None:
     sides = linked(2)
     sides[1].schedule.kick(sides.now)
     sides.run(0)
-    assert sides.asked["AskRoots"] == 1
+    assert sides.asked["RootsRequest"] == 1
 
 
 def test_exchanges_that_wait_for_room_go_on_as_soon_as_others_have_mended() -> None:
@@ -184,7 +193,7 @@ class Asking:
         self.side = Side(1, self.topology, Limits())
         trees = Trees(6, {"default": 3})
         holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
-        self.schedule = Schedule(
+        self.schedule = ExchangeSchedule(
             holdings, self.side.mender, Limits(), lambda *_: None, Questions(0)
         )
         self.now = Instant(0)
@@ -193,27 +202,27 @@ class Asking:
         self.schedule.on_up(2, self.now)
         self.schedule.kick(self.now)
 
-    def asks_at_next_wake(self) -> list[AskRoots]:
+    def asks_at_next_wake(self) -> list[RootsRequest]:
         wake = self.schedule.next_wake()
         assert wake is not None
         self.now = wake
         return self.asks()
 
-    def asks(self) -> list[AskRoots]:
+    def asks(self) -> list[RootsRequest]:
         out = Outbox()
         self.schedule.on_time(self.now, out)
-        return [each for each in out.held_peers.get(2, []) if isinstance(each, AskRoots)]
+        return [each for each in out.held_peers.get(2, []) if isinstance(each, RootsRequest)]
 
-    def tell(self, ask: AskRoots, *answers: RootAnswer, epoch: int = 1) -> Outbox:
+    def tell(self, ask: RootsRequest, *answers: RootResult, epoch: int = 1) -> Outbox:
         out = Outbox()
-        self.schedule.on_tell(2, TellRoots(ask.id, answers, epoch=epoch), self.now, out)
+        self.schedule.on_tell(2, RootsResponse(ask.id, answers, epoch=epoch), self.now, out)
         return out
 
 
 def answer(
-    verdict: Verdict = Verdict.SAME, partition: Partition = P, report: bytes = b""
-) -> RootAnswer:
-    return RootAnswer(partition, verdict, is_proven=True, report=report)
+    verdict: RootComparison = RootComparison.SAME, partition: Partition = P, report: bytes = b""
+) -> RootResult:
+    return RootResult(partition, verdict, is_proven=True, report=report)
 
 
 @pytest.mark.parametrize(("epoch", "completed"), [(0, 1), (1, 0), (2, 1), (3, 0)])
@@ -262,7 +271,7 @@ def test_a_peer_in_doubt_is_left_to_ask_unless_this_node_is_in_doubt_too() -> No
     """Else all that a newcomer lacks comes twice, and once of that key by key."""
     asking = Asking()
     (ask,) = asking.asks()
-    lacking = answer(Verdict.DIFFER)._replace(is_proven=False)
+    lacking = answer(RootComparison.DIFFER)._replace(is_proven=False)
     asking.tell(ask, lacking)
     assert asking.schedule.exchanges.under_way == 0
     asking.tell(*asking.asks())  # of all others
@@ -276,7 +285,7 @@ def test_a_peer_in_doubt_is_left_to_ask_unless_this_node_is_in_doubt_too() -> No
 def test_a_report_that_cannot_be_is_no_completion_and_changes_nothing() -> None:
     asking = Asking()
     (ask,) = asking.asks()
-    out = asking.tell(ask, answer(Verdict.FLOORS, report=b"nonsense"))
+    out = asking.tell(ask, answer(RootComparison.FLOORS, report=b"nonsense"))
     line = asking.schedule.progress.line(2, P)
     assert (line.completed, line.refused) == (0, 1)
     assert asking.side.floors.report(P) == b""
@@ -332,7 +341,7 @@ def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
     asked: list[int] = []
 
     def is_lost(source: int, target: int, message: object) -> bool:
-        if source == D and isinstance(message, AskKeys) and message.wants_records:
+        if source == D and isinstance(message, KeysRequest) and message.wants_records:
             asked.append(target)
         return source == silent
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.tree_rebuild import Regrowth
+from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import WriteBatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.replica.hash_trees import LEAVES, Trees
@@ -13,7 +13,7 @@ NAMES = [str(n) for n in range(200) if partition(key_of(str(n))) == PLACE]
 KEYS = sorted(key_of(name) for name in NAMES)
 
 
-def grown(regrowth: Regrowth, trees: Trees) -> list[int]:
+def grown(regrowth: TreeRebuild, trees: Trees) -> list[int]:
     regrowth.finish(WriteBatch())
     trees.check()
     assert trees.observer is None
@@ -27,10 +27,10 @@ def fresh(records: dict[StorageKey, bytes]) -> list[int]:
     return trees.leaves(PLACE, 1, 0, LEAVES)
 
 
-def begin() -> tuple[Trees, Regrowth]:
+def begin() -> tuple[Trees, TreeRebuild]:
     trees = Trees(BITS, ALIKE)
     trees.doubt(PLACE)
-    return trees, Regrowth(trees, PLACE)
+    return trees, TreeRebuild(trees, PLACE)
 
 
 def slice_of(

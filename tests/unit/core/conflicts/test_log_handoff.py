@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import KeepLosers, TellLogged
+from kvnode.core.background_messages import KeepLosers, LoggedResponse
 from kvnode.core.batch import Family
 from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
 from kvnode.core.conflicts.log_handoff import ANSWER_US, LogHandoff
@@ -62,7 +62,9 @@ class Members:
     def turn(self, number, act):
         node, part = self.nodes[number], self.parts[number]
         out = node.turn(act, WALL_MS)
-        assert not any(told == TellLogged(told.id, True) for b in out.peers.values() for told in b)
+        assert not any(
+            told == LoggedResponse(told.id, True) for b in out.peers.values() for told in b
+        )
         for scan in out.scans:
             event = Scanned(scan.id, answer_scan(scan, dict(node.family(scan.family))))
             self.turn(number, lambda out, event=event: part.on_scanned(event, self.now, out))
@@ -143,5 +145,5 @@ def test_who_leaves_takes_nothing_of_another() -> None:
     members.deliver = lambda source, target, message: told.append(message)
     ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))
     members.turn(LEAVES, lambda out: members.parts[LEAVES].on_ask(1, ask, out))
-    assert told == [TellLogged(7, is_done=False)]
+    assert told == [LoggedResponse(7, is_done=False)]
     assert members.nodes[LEAVES].log() == []

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import AskState, Fence, LogLosers, Prune, TellState
+from kvnode.core.background_messages import Fence, LogLosers, Prune, StateRequest, StateResponse
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import digest
 from kvnode.core.keys import encode_key
@@ -55,9 +55,9 @@ class Owned(Settlers):
         assert answer.id == ask.id
         return answer
 
-    def state(self, **changes: Any) -> TellState:
-        answer = self.ask(AskState(5, KEY, 1, b"")._replace(**changes))
-        assert isinstance(answer, TellState)
+    def state(self, **changes: Any) -> StateResponse:
+        answer = self.ask(StateRequest(5, KEY, 1, b"")._replace(**changes))
+        assert isinstance(answer, StateResponse)
         return answer
 
     def log(self, *, wall_ms: int = WALL_MS, **changes: Any) -> bool:
@@ -199,7 +199,7 @@ def test_a_full_disk_takes_no_entries_and_a_full_log_none() -> None:
 
 def test_an_answer_is_sent_to_who_asked_alone() -> None:
     owned = Owned()
-    ask = AskState(5, KEY, 1, b"")
+    ask = StateRequest(5, KEY, 1, b"")
     out = owned.owner.turn(lambda o: owned.owner.pruner.on_ask(3, ask, WALL_MS, o), WALL_MS, KEY)
     assert isinstance(out, Outbox)
     assert list(out.held_peers) == [3]

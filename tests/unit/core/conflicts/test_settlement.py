@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from kvnode.core.background_messages import (
-    AskState,
     Fence,
+    LoggedResponse,
     LogLosers,
     Prune,
+    PrunedResponse,
     SettleTell,
-    TellLogged,
-    TellPruned,
-    TellState,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.conflicts.pruning import digest
 from kvnode.core.conflicts.settlement import Settlement, Stage
@@ -36,7 +36,7 @@ class Talk:
         self.state = state
         out = Outbox()
         self.one.start(out)
-        assert out.peers == {1: [AskState(7, KEY, 4, b"")]}
+        assert out.peers == {1: [StateRequest(7, KEY, 4, b"")]}
 
     def tell(self, sender: int, tell: SettleTell, *, w: int = 2) -> list[tuple[int, Any]]:
         out = Outbox()
@@ -48,13 +48,13 @@ class Talk:
         return self.one.stage
 
     def own(self) -> list[tuple[int, Any]]:
-        return self.tell(1, TellState(7, True, 11, False, encode(KEY, self.state)))
+        return self.tell(1, StateResponse(7, True, 11, False, encode(KEY, self.state)))
 
     def same(self, sender: int) -> list[tuple[int, Any]]:
-        return self.tell(sender, TellState(7, True, 10 + sender, True, b""))
+        return self.tell(sender, StateResponse(7, True, 10 + sender, True, b""))
 
     def other(self, sender: int, state: Record) -> list[tuple[int, Any]]:
-        return self.tell(sender, TellState(7, True, 10 + sender, False, encode(KEY, state)))
+        return self.tell(sender, StateResponse(7, True, 10 + sender, False, encode(KEY, state)))
 
     def agree(self) -> None:
         self.own()
@@ -82,7 +82,7 @@ def repaired(messages: list[tuple[int, Any]]) -> dict[int, Record]:
 def test_the_others_are_asked_once_the_own_state_is_known_to_be_a_conflict() -> None:
     talk = Talk()
     mine = digest(encode(KEY, BOTH))
-    assert talk.own() == [(node, AskState(7, KEY, 4, mine)) for node in (2, 3)]
+    assert talk.own() == [(node, StateRequest(7, KEY, 4, mine)) for node in (2, 3)]
 
 
 def test_no_conflict_or_an_owner_in_doubt_ends_it() -> None:
@@ -92,7 +92,7 @@ def test_no_conflict_or_an_owner_in_doubt_ends_it() -> None:
     for sender in OWNERS:
         talk = Talk()
         talk.own()
-        talk.tell(sender, TellState(7, False, 0, False, b""))
+        talk.tell(sender, StateResponse(7, False, 0, False, b""))
         assert talk.one.stage is Stage.OVER
 
 
@@ -105,10 +105,10 @@ def test_each_owner_is_fenced_by_what_it_told_itself() -> None:
 def test_it_prunes_everywhere_once_w_distinct_owners_have_logged() -> None:
     talk = Talk()
     talk.log()
-    assert talk.tell(2, TellLogged(7, True)) == []
-    assert talk.tell(2, TellLogged(7, True)) == []
-    assert talk.tell(3, TellLogged(7, False)) == []
-    prunes = talk.tell(1, TellLogged(7, True))
+    assert talk.tell(2, LoggedResponse(7, True)) == []
+    assert talk.tell(2, LoggedResponse(7, True)) == []
+    assert talk.tell(3, LoggedResponse(7, False)) == []
+    prunes = talk.tell(1, LoggedResponse(7, True))
     assert [node for node, _ in prunes] == list(OWNERS)
     assert all(isinstance(m, Prune) and m.losers == VERDICT.losers for _, m in prunes)
 
@@ -117,7 +117,7 @@ def test_with_fewer_than_w_logs_it_ends_unpruned() -> None:
     talk = Talk()
     talk.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
-        assert talk.tell(node, TellLogged(7, is_done)) == []
+        assert talk.tell(node, LoggedResponse(7, is_done)) == []
     assert talk.one.stage is Stage.OVER
     assert not talk.one.has_pruned
 
@@ -125,25 +125,25 @@ def test_with_fewer_than_w_logs_it_ends_unpruned() -> None:
 def test_it_is_over_when_all_have_answered_the_prune() -> None:
     talk = Talk()
     talk.log()
-    talk.tell(1, TellLogged(7, True))
-    talk.tell(2, TellLogged(7, True))
-    talk.tell(3, TellLogged(7, True))  # of the stage before
-    talk.tell(1, TellPruned(7, False))
-    talk.tell(2, TellPruned(7, True))
+    talk.tell(1, LoggedResponse(7, True))
+    talk.tell(2, LoggedResponse(7, True))
+    talk.tell(3, LoggedResponse(7, True))  # of the stage before
+    talk.tell(1, PrunedResponse(7, False))
+    talk.tell(2, PrunedResponse(7, True))
     assert (talk.one.stage, talk.one.has_pruned) == (Stage.PRUNING, True)
-    talk.tell(3, TellPruned(7, True))
+    talk.tell(3, PrunedResponse(7, True))
     assert talk.one.stage is Stage.OVER
 
 
 def test_answers_of_other_stages_change_nothing() -> None:
     talk = Talk()
-    talk.tell(1, TellLogged(7, True))
-    talk.tell(2, TellPruned(7, True))
+    talk.tell(1, LoggedResponse(7, True))
+    talk.tell(2, PrunedResponse(7, True))
     assert talk.same(2) == []  # before the own state: it answers nothing that was asked
     assert not talk.one.digest
     talk.log()
     for node in OWNERS:
-        talk.tell(node, TellPruned(7, True))
+        talk.tell(node, PrunedResponse(7, True))
     talk.other(2, record(B1))
     assert talk.stage == Stage.LOGGING
 
@@ -170,7 +170,7 @@ def test_what_an_owner_makes_of_the_join_comes_home() -> None:
     talk = Talk()
     talk.own()
     talk.same(2)
-    talk.tell(3, TellState(7, True, 13, False, b""))
+    talk.tell(3, StateResponse(7, True, 13, False, b""))
     out = Outbox()
     known = encode(KEY, record(A1, seen=BOTH.context))
     talk.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
@@ -183,5 +183,5 @@ def test_one_dot_with_two_payloads_and_damage_are_not_spread() -> None:
         talk = Talk()
         talk.own()
         talk.same(2)
-        assert talk.tell(3, TellState(7, True, 13, False, broken)) == []
+        assert talk.tell(3, StateResponse(7, True, 13, False, broken)) == []
         assert talk.one.stage is Stage.OVER

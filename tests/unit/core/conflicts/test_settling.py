@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.background_messages import (
-    AskState,
+    LoggedResponse,
     LogLosers,
     Prune,
-    TellLogged,
-    TellPruned,
-    TellState,
+    PrunedResponse,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.batch import Family
 from kvnode.core.bounds import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
@@ -72,20 +72,20 @@ def test_the_first_owner_alone_settles() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
-    assert {source for source, _, _ in asked(settlers, AskState)} == {FIRST}
+    assert {source for source, _, _ in asked(settlers, StateRequest)} == {FIRST}
 
 
 def test_a_conflict_must_last_before_it_is_settled() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(SECOND_US * 9 // 10)
-    assert len(asked(settlers, AskState)) == 3
+    assert len(asked(settlers, StateRequest)) == 3
     assert not asked(settlers, LogLosers)
 
 
 def test_two_looks_at_one_conflict_at_a_time_do_not_make_it_last() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellState) and frame[0] != FIRST
+    settlers.holds = lambda frame: isinstance(frame[2], StateResponse) and frame[0] != FIRST
     settlers.hold(BOTH)
     settlers.run(SECOND_US * 6 // 10)
     assert settlers.settler.settling.under_way == 2
@@ -140,7 +140,7 @@ def test_many_conflicts_are_settled_within_the_window_and_the_rate() -> None:
     for count, key in enumerate(mine, start=1):
         settlers.hold(conflict_of(key, count), key=key)
     settlers.run(SECOND_US)
-    assert len({f[2].key for f in asked(settlers, AskState)}) <= 110
+    assert len({f[2].key for f in asked(settlers, StateRequest)}) <= 110
     assert settlers.settler.settling.under_way <= 4
     settlers.run(8 * SECOND_US)
     assert settlers.settler.replica.conflicts.open == 0
@@ -255,7 +255,7 @@ def test_a_conflict_that_was_not_counted_is_found_within_a_minute() -> None:
 def test_a_conflict_of_a_keyspace_that_is_dropped_meanwhile_is_given_up() -> None:
     """The node hears of the topology between two turns, settling in the next one."""
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellState)
+    settlers.holds = lambda frame: isinstance(frame[2], StateResponse)
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
     settler = settlers.settler
@@ -295,7 +295,7 @@ def test_old_entries_that_went_otherwise_meanwhile_are_not_counted_again() -> No
 
 def test_nothing_is_pruned_before_w_owners_have_logged() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellLogged) and frame[0] != FIRST
+    settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse) and frame[0] != FIRST
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
     assert asked(settlers, LogLosers)
@@ -306,7 +306,9 @@ def test_nothing_is_pruned_before_w_owners_have_logged() -> None:
     assert settled(settlers)
 
 
-@pytest.mark.parametrize("kind", [AskState, TellState, LogLosers, TellLogged, Prune, TellPruned])
+@pytest.mark.parametrize(
+    "kind", [StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedResponse]
+)
 def test_any_frame_that_is_lost_is_made_up_for_by_a_later_walk(kind: type) -> None:
     settlers = Settlers()
     lost: list[Frame] = []
@@ -328,7 +330,7 @@ def test_any_frame_that_is_lost_is_made_up_for_by_a_later_walk(kind: type) -> No
 
 def test_an_attempt_that_is_repeated_logs_nothing_twice() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellLogged)
+    settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(40 * SECOND_US)
     assert len(asked(settlers, LogLosers)) > 3
@@ -377,7 +379,7 @@ def test_a_new_life_or_other_owners_refuse_what_was_meant_for_the_old_one() -> N
 
 def test_other_owners_begin_all_anew() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellLogged)
+    settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
     assert settlers.settler.settling.under_way == 1
@@ -409,12 +411,12 @@ def test_a_conflict_whose_copies_move_is_left_alone() -> None:
     settlers.move(*settlers.numbers, transfers=[moving])
     settlers.run(A_WHILE_US)
     assert not settled(settlers)
-    assert not asked(settlers, AskState)
+    assert not asked(settlers, StateRequest)
 
 
 def test_an_owner_that_is_lost_ends_what_was_under_way_with_it() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellLogged)
+    settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
     settlers.settler.settling.on_down(SECOND)
@@ -424,16 +426,19 @@ def test_an_owner_that_is_lost_ends_what_was_under_way_with_it() -> None:
 
 def test_frames_from_strangers_and_of_other_conflicts_change_nothing() -> None:
     settlers = Settlers()
-    settlers.holds = lambda frame: isinstance(frame[2], TellLogged)
+    settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
     settlers.run(2 * SECOND_US)
     settling, number = settlers.settler.settling, settlers.held[0][2].id
-    for sender, tell in ((9, TellLogged(number, True)), (SECOND, TellLogged(number + 1, True))):
+    for sender, tell in (
+        (9, LoggedResponse(number, True)),
+        (SECOND, LoggedResponse(number + 1, True)),
+    ):
         for _ in range(3):
             settling.on_tell(sender, tell, settlers.now, settlers.wall_ms, Outbox())
     out = Outbox()
     for _ in range(3):  # one owner, three times
-        settling.on_tell(SECOND, TellLogged(number, True), settlers.now, settlers.wall_ms, out)
+        settling.on_tell(SECOND, LoggedResponse(number, True), settlers.now, settlers.wall_ms, out)
     assert out.peers == {}
 
 

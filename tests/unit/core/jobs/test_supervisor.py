@@ -7,10 +7,15 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.antientropy.key_repair import MEND_ID
-from kvnode.core.antientropy.reaping import REAP_ID, Reaping
-from kvnode.core.antientropy.responder import Answers
-from kvnode.core.antientropy.schedule import Schedule
-from kvnode.core.background_messages import AskRoots, AskState, PeerAsks, TellRoots, TellState
+from kvnode.core.antientropy.responder import ExchangeResponder
+from kvnode.core.antientropy.schedule import ExchangeSchedule
+from kvnode.core.background_messages import (
+    BackgroundRequests,
+    RootsRequest,
+    RootsResponse,
+    StateRequest,
+    StateResponse,
+)
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settling import Settling
 from kvnode.core.handoff.delivery import HANDOFF_ID, Handoff
@@ -27,6 +32,7 @@ from kvnode.core.messages import (
     Status,
     TopologyChanged,
 )
+from kvnode.core.reaping.reaper import REAP_ID, Reaper
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.member_status import MemberStatus
@@ -45,13 +51,18 @@ HINT_STORED = ReplicaWriteReply(HINT.id, Status.DONE, b"")
 # The job, a method in which it has a bug, and an event that calls this method.
 BUGS = [
     *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
-    (JobName.ANTI_ENTROPY, Schedule, "on_up", PeerUp(PEER)),
+    (JobName.ANTI_ENTROPY, ExchangeSchedule, "on_up", PeerUp(PEER)),
     (JobName.SETTLING, Settling, "on_down", PeerDown(PEER)),
     (JobName.REBALANCING, Rebalancer, "follow", TopologyChanged(NEXT_TOPOLOGY)),
-    (JobName.REAPING, Reaping, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
-    (JobName.REAPING, Reaping, "on_scanned", Scanned(REAP_ID | 1, [])),
-    (JobName.ANTI_ENTROPY, Answers, "on_ask", PeerAsks(PEER, [AskRoots(1, ())])),
-    (JobName.SETTLING, Pruner, "on_ask", PeerAsks(PEER, [AskState(1, KEY, 1, b"")])),
+    (JobName.REAPING, Reaper, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
+    (JobName.REAPING, Reaper, "on_scanned", Scanned(REAP_ID | 1, [])),
+    (
+        JobName.ANTI_ENTROPY,
+        ExchangeResponder,
+        "on_ask",
+        BackgroundRequests(PEER, [RootsRequest(1, ())]),
+    ),
+    (JobName.SETTLING, Pruner, "on_ask", BackgroundRequests(PEER, [StateRequest(1, KEY, 1, b"")])),
     (JobName.ANTI_ENTROPY, Replica, "on_write", PeerRequests(PEER, [REPAIR], (), ())),
     (JobName.HANDOFF, Replica, "on_write", PeerRequests(PEER, [HINT], (), ())),
     (JobName.SCRUBBING, Replica, "on_read", PeerRequests(PEER, (), [RECOVERY_READ], ())),
@@ -104,11 +115,13 @@ def test_an_exception_in_a_clients_write_is_not_blamed_on_a_job(monkeypatch):
 
 def test_requests_for_a_paused_job_are_refused_while_other_jobs_are_served():
     life = with_paused(JobName.ANTI_ENTROPY)
-    asks = PeerAsks(PEER, [AskRoots(1, ()), AskState(2, KEY, topology(3).epoch, b"")])
+    asks = BackgroundRequests(
+        PEER, [RootsRequest(1, ()), StateRequest(2, KEY, topology(3).epoch, b"")]
+    )
     replies = sent(life.turn(asks, PeerRequests(PEER, [REPAIR], (), ())))
-    assert TellRoots(1, ()) in replies
+    assert RootsResponse(1, ()) in replies
     assert ReplicaWriteReply(REPAIR.id, Status.REFUSED_LOAD, b"") in replies
-    assert [reply.is_known for reply in replies if isinstance(reply, TellState)] == [True]
+    assert [reply.is_known for reply in replies if isinstance(reply, StateResponse)] == [True]
     assert KEY not in life.store
     life.turn(PeerRequests(PEER, [HINT], (), ()))
     assert KEY in life.store

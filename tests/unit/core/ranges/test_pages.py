@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.background_messages import PeerTells, TellKeys
+from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.bounds import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
 from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
@@ -212,8 +212,10 @@ def test_an_older_node_is_told_by_its_answer_and_named() -> None:
     for _ in range(2):
         asked = [(to, ask) for _, to, ask in cluster.sent if to != 1 and isinstance(ask, AskSlice)]
         for node, ask in asked:
-            keys = TellKeys(ask.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b"")
-            cluster.hear(1, PeerTells(node, (keys,)))
+            keys = KeysResponse(
+                ask.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
+            )
+            cluster.hear(1, BackgroundResponses(node, (keys,)))
         cluster.run()
     assert "older version" in failure(cluster).message
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.background_messages import PeerAsks
+from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.bounds import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_bounds, partition_of_key
 from kvnode.core.messages import Outbox, Scanned, Status
@@ -77,8 +77,8 @@ def test_who_is_to_be_brief_tells_a_digest_of_the_same() -> None:
         cluster.store(key, record(version("a1", key=key)))
     cluster.store(keys[7], record(version("a2", key=keys[7])), 2)
     whole = ask(limit=SLICE_KEYS)._replace(partition=partition_of_key(keys[7], 4))
-    cluster.hear(1, PeerAsks(2, (whole, whole._replace(is_brief=True))))
-    cluster.hear(2, PeerAsks(1, (whole._replace(is_brief=True),)))
+    cluster.hear(1, BackgroundRequests(2, (whole, whole._replace(is_brief=True))))
+    cluster.hear(2, BackgroundRequests(1, (whole._replace(is_brief=True),)))
     cluster.run()
     full, brief, other = (tell for _, _, tell in cluster.sent if isinstance(tell, TellSlice))
     assert (brief.keys, brief.states, brief.place) == ((), (), b"")

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.antientropy.tree_rebuild import Regrowth
+from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import TREE_RING, TREE_STEP
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
@@ -376,7 +376,7 @@ def test_a_tree_that_is_rebuilt_when_a_keyspace_comes_is_begun_anew() -> None:
     key, trees = cart(made), trees_of(topology())
     where = trees.partition_of(key)
     trees.doubt(where)
-    growth = Regrowth(trees, where)
+    growth = TreeRebuild(trees, where)
     first = growth.ask()
     growth.on_slice([(key, state(key, "a1"))], WriteBatch(), is_last=False)
     trees.follow(made)

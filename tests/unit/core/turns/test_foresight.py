@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.background_messages import PeerTells, TellKeys
+from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientDigest,
@@ -122,7 +122,7 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
             lambda it: it.decoded(KEY, REPAIR.record), 1,
         ),
         (
-            PeerTells(2, [TellKeys(1, True, (OTHER,), (), True, b"", (COPIED,))]), OTHER, None,
+            BackgroundResponses(2, [KeysResponse(1, True, (OTHER,), (), True, b"", (COPIED,))]), OTHER, None,
             lambda it: take_copy(it, OTHER, COPIED), 1,
         ),
     ],

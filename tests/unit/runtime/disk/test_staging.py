@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.core.background_messages import PeerTells, TellKeys, TellRoots
+from kvnode.core.background_messages import BackgroundResponses, KeysResponse, RootsResponse
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
@@ -56,7 +56,9 @@ def test_what_is_written_ahead_is_how_the_record_will_end() -> None:
         ClientOps(SESSION, (), ()),
         ClientOps(SESSION, (), [put(value=LARGE[1:])]),
         PeerRequests(1, writes=[sent(b"v")]),
-        PeerTells(1, [TellKeys(1, True, (KEY,), (), True, b"", (sent(b"v").record,))]),
+        BackgroundResponses(
+            1, [KeysResponse(1, True, (KEY,), (), True, b"", (sent(b"v").record,))]
+        ),
     ],
 )
 def test_small_values_are_not_written_ahead(event: Event) -> None:
@@ -80,8 +82,8 @@ def test_a_value_for_an_owner_that_is_away_is_written_ahead_as_its_hint() -> Non
 
 def test_copies_that_move_are_written_ahead() -> None:
     small = encode_key("default", b"small")
-    tell = TellKeys(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
-    event = PeerTells(1, [TellRoots(2, ()), tell])
+    tell = KeysResponse(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
+    event = BackgroundResponses(1, [RootsResponse(2, ()), tell])
     assert is_large(event)
     ((family, key, end),) = ends_of(event, Needs([small, KEY], [], []))
     assert (family, key) == (Family.RECORDS, KEY)

@@ -20,7 +20,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 
-from kvnode.core.antientropy.schedule import Schedule
+from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.batch import Family
 from kvnode.core.bounds import TURN_GAP_MS_MOST
 from kvnode.runtime.admin.http import HttpServer
@@ -463,7 +463,9 @@ def test_a_node_on_a_wiped_disk_is_unproven_until_its_partitions_were_exchanged(
             async with cluster.node(1):
                 pass
             (tmp_path / "n1").rename(tmp_path / "lost")
-            monkeypatch.setattr(Schedule, "_ask_roots", lambda _, __, peer: peer.left.clear())
+            monkeypatch.setattr(
+                ExchangeSchedule, "_ask_roots", lambda _, __, peer: peer.left.clear()
+            )
             async with cluster.node(1) as node:
                 replica = node.server.node.replica
                 replica.doubt(replica.proving.owned())

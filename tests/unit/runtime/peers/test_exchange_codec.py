@@ -6,17 +6,17 @@ import pytest
 
 from kvnode.core.background_messages import (
     Ask,
-    AskHashes,
-    AskKeys,
-    AskRoots,
-    RootAnswer,
-    RootLine,
+    HashesRequest,
+    HashesResponse,
+    KeysRequest,
+    KeysResponse,
+    PartitionRoot,
+    RootComparison,
+    RootResult,
+    RootsRequest,
+    RootsResponse,
     TakeOver,
     Tell,
-    TellHashes,
-    TellKeys,
-    TellRoots,
-    Verdict,
 )
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.versions.record import Encoded
@@ -36,30 +36,34 @@ P, Q, TOP = Partition(3), Partition(65_535), (1 << 64) - 1
 KEYS = tuple(sorted(encode_key("default", name) for name in (b"a", b"\x00", b"c")))
 
 ASKS: list[Ask] = [
-    AskRoots(TOP, (RootLine(P, TOP, 1, is_proven=True), RootLine(Q, 0, TOP, is_proven=False))),
-    AskRoots(7, ()),
-    AskHashes(1, P, ()),
-    AskHashes(2, Q, (0, 31, 5)),
-    AskKeys(3, P, b"", b"", 128),
-    AskKeys(4, P, KEYS[0], KEYS[1], 1, is_legacy=True),
-    AskKeys(5, P, KEYS[0], b"", 512, wants_records=True),
+    RootsRequest(
+        TOP, (PartitionRoot(P, TOP, 1, is_proven=True), PartitionRoot(Q, 0, TOP, is_proven=False))
+    ),
+    RootsRequest(7, ()),
+    HashesRequest(1, P, ()),
+    HashesRequest(2, Q, (0, 31, 5)),
+    KeysRequest(3, P, b"", b"", 128),
+    KeysRequest(4, P, KEYS[0], KEYS[1], 1, is_legacy=True),
+    KeysRequest(5, P, KEYS[0], b"", 512, wants_records=True),
     TakeOver(0, P, b"report", is_proven=False),
 ]
 TELLS: list[Tell] = [
-    TellRoots(
+    RootsResponse(
         9,
         (
-            RootAnswer(P, Verdict.SAME, is_proven=True, report=b""),
-            RootAnswer(Q, Verdict.DIFFER, is_proven=False, report=b"report"),
+            RootResult(P, RootComparison.SAME, is_proven=True, report=b""),
+            RootResult(Q, RootComparison.DIFFER, is_proven=False, report=b"report"),
         ),
         keeps_nothing=True,
         epoch=7,
     ),
-    TellHashes(1, is_known=True, hashes=(0, TOP, 5)),
-    TellHashes(2, is_known=False, hashes=()),
-    TellKeys(3, True, KEYS, (1, TOP, 0), is_last=False, covered=KEYS[-1]),
-    TellKeys(4, False, (), (), is_last=False, covered=b""),
-    TellKeys(5, True, KEYS, (), True, b"", (Encoded(b"a"), Encoded(b""), Encoded(b"ccc")), True),
+    HashesResponse(1, is_known=True, hashes=(0, TOP, 5)),
+    HashesResponse(2, is_known=False, hashes=()),
+    KeysResponse(3, True, KEYS, (1, TOP, 0), is_last=False, covered=KEYS[-1]),
+    KeysResponse(4, False, (), (), is_last=False, covered=b""),
+    KeysResponse(
+        5, True, KEYS, (), True, b"", (Encoded(b"a"), Encoded(b""), Encoded(b"ccc")), True
+    ),
 ]
 
 

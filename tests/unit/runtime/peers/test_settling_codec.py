@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.background_messages import (
-    AskState,
     Fence,
     KeepLosers,
+    LoggedResponse,
     LogLosers,
     Prune,
+    PrunedResponse,
     SettleAsk,
     SettleTell,
-    TellLogged,
-    TellPruned,
-    TellState,
+    StateRequest,
+    StateResponse,
 )
 from kvnode.core.bounds import SIBLINGS_MAX
 from kvnode.core.keys import encode_key
@@ -35,18 +35,18 @@ TOP = (1 << 64) - 1
 KEY = encode_key("default", b"\x00k")
 FENCE = Fence(TOP, TOP, b"d" * 16)
 ASKS: list[SettleAsk] = [
-    AskState(TOP, KEY, 3, b""),
-    AskState(1, KEY, 3, b"d" * 16),
+    StateRequest(TOP, KEY, 3, b""),
+    StateRequest(1, KEY, 3, b"d" * 16),
     LogLosers(2, KEY, FENCE, TOP, Dot(TOP, 1), (Dot(1, TOP), Dot(2, 1)), "most votes: 2 to 1"),
     Prune(3, KEY, Fence(0, 0, b""), (Dot(1, 1),)),
     KeepLosers(4, ((b"a", b"one"), (b"b", b""))),
 ]
 TELLS: list[SettleTell] = [
-    TellState(1, is_known=True, actor=TOP, is_same=False, record=b"record"),
-    TellState(2, is_known=True, actor=1, is_same=True, record=b""),
-    TellState(3, is_known=False, actor=0, is_same=False, record=b""),
-    TellLogged(4, is_done=True),
-    TellPruned(5, is_done=False),
+    StateResponse(1, is_known=True, actor=TOP, is_same=False, record=b"record"),
+    StateResponse(2, is_known=True, actor=1, is_same=True, record=b""),
+    StateResponse(3, is_known=False, actor=0, is_same=False, record=b""),
+    LoggedResponse(4, is_done=True),
+    PrunedResponse(5, is_done=False),
 ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.background_messages import Ask, AskKeys, Tell
+from kvnode.core.background_messages import Ask, KeysRequest, Tell
 from kvnode.core.bounds import SLICE_KEYS
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.messages import Status
@@ -26,7 +26,7 @@ SPAN = Span(b"12345678", b"", b"default\x00\x01", is_plain=True)
 DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
 ASKS: list[Ask | AskSlice] = [
-    AskKeys(1, Partition(2), b"a", b"b", 3),
+    KeysRequest(1, Partition(2), b"a", b"b", 3),
     AskSlice(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
     AskSlice(
         2, Partition(0), SPAN._replace(is_reverse=True), 1, 0, with_records=False, is_alone=True
@@ -55,7 +55,7 @@ def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
     encode_asks(asks, ASKS[1:2])
     asks.keys[0].ClearField("slice")  # which it does not know
     assert decode_asks(asks) == [
-        AskKeys(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
+        KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
     ]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.way import FEW, Way
+from kvnode.core.antientropy.range_cursor import FEW, RangeCursor
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.spans.run_sums import end_of
 
@@ -14,7 +14,7 @@ def entry(number: int) -> StorageKey:
 
 
 def test_it_goes_through_each_range_to_its_end() -> None:
-    way = Way([(b"a", b"c"), (b"d", None)])
+    way = RangeCursor([(b"a", b"c"), (b"d", None)])
     assert way.next == (b"a", b"c")
     assert way.go_on(entry(1)) == entry(1) + b"\x00"
     assert way.next == (entry(1) + b"\x00", b"c")
@@ -25,7 +25,7 @@ def test_it_goes_through_each_range_to_its_end() -> None:
 
 
 def test_a_long_collection_is_returned_every_few_pages_until_it_is_narrowed() -> None:
-    way = Way([(ROOM[:8], None)])
+    way = RangeCursor([(ROOM[:8], None)])
     for first in (0, FEW):
         for page in range(first, first + FEW):
             assert way.long_one() is None
@@ -38,14 +38,14 @@ def test_a_long_collection_is_returned_every_few_pages_until_it_is_narrowed() ->
 
 
 def test_pages_of_many_keys_are_of_no_collection() -> None:
-    way = Way([(b"", None)])
+    way = RangeCursor([(b"", None)])
     for number in range(2 * FEW):
         way.go_on(encode_key("default", b"%d" % number))
         assert way.long_one() is None
 
 
 def test_what_is_equal_is_left_out_and_what_lies_behind_is_not() -> None:
-    way = Way([(ROOM[:8], b"\xff"), (b"\xff", None)])
+    way = RangeCursor([(ROOM[:8], b"\xff"), (b"\xff", None)])
     way.go_on(entry(10))
     way.keep_to(ROOM, [(entry(5), entry(8)), (entry(9), entry(20)), (entry(30), end_of(ROOM))])
     found = []

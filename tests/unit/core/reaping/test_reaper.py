@@ -7,15 +7,15 @@ from typing import Any
 import pytest
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.reaping import Obstacle
-from kvnode.core.antientropy.responder import PeerFloors
+from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background import Background
-from kvnode.core.background_messages import AskRoots, RootAnswer, TellRoots, Verdict
+from kvnode.core.background_messages import RootComparison, RootResult, RootsRequest, RootsResponse
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import REST_TIMES
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, Scanned
+from kvnode.core.reaping.reaper import ReapBlocker
 from kvnode.core.replica.floors import Floors, Lack
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_at, memory_of
@@ -58,8 +58,8 @@ class Grave:
         self.now = NOW
         self.keeps: dict[int, bool] = {B: False, C: False}
         """Members that answer, and whether they keep hints for this node."""
-        self.answers: tuple[RootAnswer, ...] = ()
-        self.asked: list[AskRoots] = []
+        self.answers: tuple[RootResult, ...] = ()
+        self.asked: list[RootsRequest] = []
         self.fetched = 0
         self.is_busy = False
 
@@ -80,7 +80,7 @@ class Grave:
             told.add(self.partition, dot(name))
         view = shared(TOPOLOGY, ME, node, self.partition)
         assert view is not None
-        self.reaping.on_peer_floors(node, view, PeerFloors(told.report(self.partition), is_proven))
+        self.reaping.on_peer_floors(node, view, PeerClocks(told.report(self.partition), is_proven))
         return self
 
     def walk_again(self) -> bool:
@@ -114,11 +114,11 @@ class Grave:
         self.reaping.on_time(self.now, self.wall_ms, out, is_busy=self.is_busy)
         for member, messages in out.peers.items():
             for message in messages:
-                assert isinstance(message, AskRoots)
+                assert isinstance(message, RootsRequest)
                 self.asked.append(message)
                 if member in self.keeps:
                     nothing = not self.keeps[member]
-                    self.reaping.on_tell(member, TellRoots(message.id, self.answers, nothing))
+                    self.reaping.on_tell(member, RootsResponse(message.id, self.answers, nothing))
         read = self.engine.scan
         return [
             Scanned(scan.id, read(scan.family, scan.start, scan.end, scan.limit))
@@ -177,20 +177,20 @@ def test_a_record_with_a_live_version_stays() -> None:
 def test_an_owner_that_has_said_nothing_is_in_the_way() -> None:
     node = Grave().sees(*ALL).hears(B, *ALL)
     assert node.walk()
-    assert node.reaping.obstacles(KEY, DEAD) == [Obstacle(C, False, False, ())]
+    assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(C, False, False, ())]
 
 
 def test_a_floor_that_does_not_cover_the_dot_or_the_context_is_in_the_way() -> None:
     for names, lack in ((("a1", "b1"), Lack(1, 2, 1)), (("a1", "a2"), Lack(2, 1, 0))):
         node = Grave().sees(*ALL).hears(B, *ALL).hears(C, *names)
         assert node.walk()
-        assert node.reaping.obstacles(KEY, DEAD) == [Obstacle(C, True, True, (lack,))]
+        assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
 
 
 def test_this_node_s_own_floor_must_cover_it_too() -> None:
     node = Grave().sees("a1", "a2").hears(B, *ALL).hears(C, *ALL)
     assert node.walk()
-    assert node.reaping.obstacles(KEY, DEAD) == [Obstacle(ME, True, True, (Lack(2, 1, 0),))]
+    assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(ME, True, True, (Lack(2, 1, 0),))]
 
 
 def test_this_node_s_own_floors_are_looked_up_and_not_reported(
@@ -311,7 +311,7 @@ def test_an_answer_to_an_earlier_question_does_not_count() -> None:
     early = node.asked[0]
     node.walk_again()
     for member in (B, C):
-        node.reaping.on_tell(member, TellRoots(early.id, (), keeps_nothing=True))
+        node.reaping.on_tell(member, RootsResponse(early.id, (), keeps_nothing=True))
     node.walk_again()
     assert node.entries == [KEY]
 
@@ -336,7 +336,7 @@ def test_owners_are_asked_what_they_have_seen_of_what_is_due() -> None:
     for name in ALL:
         told.add(node.partition, dot(name))
     report = told.report(node.partition)
-    node.answers = (RootAnswer(node.partition, Verdict.DIFFER, True, report),)
+    node.answers = (RootResult(node.partition, RootComparison.DIFFER, True, report),)
     assert not node.walk()
     assert {line.partition for ask in node.asked for line in ask.lines} >= {node.partition}
     assert {line.digest for ask in node.asked for line in ask.lines} == {0}, "nothing is compared"

@@ -15,11 +15,11 @@ another. While clients are served it rests after each slice in proportion to the
 (kvnode.core.pacing).
 
 Laws: nothing goes that is owned here, or that others may lack: of partitions that are others' as a
-whole (kvnode.core.antientropy.former), before a new n is settled, or while copies move: who owns it
+whole (kvnode.core.antientropy.former_replica), before a new n is settled, or while copies move: who owns it
 now may have lost it, and that is looked at again; a record goes in one batch with all that speaks
 of it; after a restart the walk goes on where it was, and begins anew where the
 store may have lost something, which may have brought back what had gone; nothing is read where
-there is nothing to remove. Tests: tests/unit/core/antientropy/test_cleanup.py; as whole clusters:
+there is nothing to remove. Tests: tests/unit/core/test_keyspace_cleanup.py; as whole clusters:
 tests/sim/test_dropped_keyspaces.py. Left out: hints, which go to an owner that drops them
 (kvnode.core.handoff.delivery).
 """
@@ -57,7 +57,7 @@ _ROW = struct.Struct("<QQB")
 _LEFT = 0x80
 
 
-class Progress(NamedTuple):
+class CleanupProgress(NamedTuple):
     """How far a store is cleaned."""
 
     cleaned: int = 0
@@ -76,7 +76,7 @@ class Progress(NamedTuple):
         return _ROW.pack(cleaned, aim, family | _LEFT * has_left) + place
 
     @classmethod
-    def decode(cls, data: bytes) -> Progress:
+    def decode(cls, data: bytes) -> CleanupProgress:
         """Return what `encode` was given."""
         cleaned, aim, family = _ROW.unpack_from(data)
         return cls(cleaned, aim, family & ~_LEFT, data[_ROW.size :], family >= _LEFT)
@@ -96,7 +96,7 @@ def _latest(topology: Topology, number: NodeNumber) -> int:
     return max(settled, topology.dropped[-1].epoch if topology.dropped else 0)
 
 
-class Cleanup:
+class KeyspaceCleanup:
     """The walk of one node through its store."""
 
     __slots__ = (
@@ -107,7 +107,7 @@ class Cleanup:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._progress: Progress | None = None
+        self._progress: CleanupProgress | None = None
         """None: nobody has looked yet."""
         self._topology: Topology | None = None
         self._latest = 0
@@ -139,7 +139,7 @@ class Cleanup:
             out.scans.append(Scan(self._scan, Family.META, CLEANED, CLEANED + b"\x00", 1))
             return
         if not self._progress.aim:
-            self._progress = Progress(self._progress.cleaned, self._latest)
+            self._progress = CleanupProgress(self._progress.cleaned, self._latest)
         self._limit = _SLICE_BUSY if is_busy else _SLICE
         self._state = self._now()
         family, place = _FAMILIES[self._progress.family], self._progress.place
@@ -156,7 +156,9 @@ class Cleanup:
         elif self._progress is None:
             # A table that was lost may have held what had removed some.
             is_known = bool(event.pairs) and self._replica.is_proven
-            self._progress = Progress.decode(event.pairs[0][1]) if is_known else Progress()
+            self._progress = (
+                CleanupProgress.decode(event.pairs[0][1]) if is_known else CleanupProgress()
+            )
         elif self._state == self._now():  # else it is read again
             is_last = not event.is_cut and is_end(event.pairs, self._limit)
             self._take(self._progress, event.pairs, is_last=is_last)
@@ -183,7 +185,7 @@ class Cleanup:
         return replica.topology.epoch, replica.floors.drops, removed, replica.early
 
     def _take(
-        self, progress: Progress, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
+        self, progress: CleanupProgress, pairs: Sequence[tuple[bytes, bytes]], *, is_last: bool
     ) -> None:
         family = _FAMILIES[progress.family]
         for name, data in pairs:
@@ -199,7 +201,7 @@ class Cleanup:
         elif progress.family + 1 < len(_FAMILIES):
             progress = progress._replace(family=progress.family + 1, place=b"")
         else:
-            progress = Progress(cleaned=progress.aim, has_left=progress.has_left)
+            progress = CleanupProgress(cleaned=progress.aim, has_left=progress.has_left)
         self._progress = progress
         self._replica.batch.put(Family.META, CLEANED, progress.encode())
 

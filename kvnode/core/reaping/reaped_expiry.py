@@ -9,10 +9,10 @@ newer. Where all had said so before it was reaped, nothing needs to be remembere
 Laws: an answer counts for what was over when its question was asked, and for partitions that had
 their owners by then; one that does not come, or says that something is kept, has everything
 remembered. Tests:
-tests/unit/core/antientropy/test_forgetting.py, tests/unit/core/antientropy/test_reaping.py; as
+tests/unit/core/reaping/test_reaped_expiry.py, tests/unit/core/reaping/test_reaper.py; as
 whole clusters: tests/sim/test_forgotten_deletes.py. Source:
 docs/decisions/0016-reaped-and-remembered.md. Left out: asking, and when to walk
-(kvnode.core.antientropy.reaping).
+(kvnode.core.reaping.reaper).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import Reaped, due_of, reaped_of
 
 
-class Forgetting:
+class ReapedExpiry:
     """What one node must still know of records that it has reaped."""
 
     __slots__ = ("_asked", "_changed", "_kept", "_nothing_kept", "_replica")

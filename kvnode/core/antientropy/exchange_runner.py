@@ -11,7 +11,7 @@ long as they are small: what each takes is the way there and back, and the chang
 
 Laws: what one asks for at a time is bounded; an ask that is not answered breaks its exchange off,
 as do a peer that is lost, other owners, and a doubt that is newer than the exchange. Tests:
-tests/unit/core/antientropy/test_exchanges.py; tests/property/test_exchange_laws.py. Left out: the
+tests/unit/core/antientropy/test_exchange_runner.py; tests/property/test_exchange_laws.py. Left out: the
 conversation (kvnode.core.antientropy.exchange), what is compared when
 (kvnode.core.antientropy.schedule).
 """
@@ -22,23 +22,23 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from typing import Any, assert_never
 
-from kvnode.core.antientropy.copies import Copies
 from kvnode.core.antientropy.exchange import (
     Conversation,
-    Copy,
-    Digests,
-    Hashes,
-    Listing,
-    Mend,
-    Page,
+    ExchangeStats,
+    FetchDigests,
+    FetchHashes,
+    FetchKeys,
+    KeyPage,
     Pause,
+    RepairKeys,
     Step,
-    Tally,
+    StreamRecords,
     exchange,
 )
-from kvnode.core.antientropy.key_repair import Mender
-from kvnode.core.antientropy.responder import Begun, Holdings, page_of
-from kvnode.core.background_messages import AskHashes, AskKeys, TellHashes, TellKeys
+from kvnode.core.antientropy.key_repair import KeyRepairer
+from kvnode.core.antientropy.responder import ExchangeStart, Holdings, page_of
+from kvnode.core.antientropy.streaming import StreamReceiver
+from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
@@ -60,9 +60,9 @@ _OPEN_MAX = 64
 class _Run:
     """An exchange under way."""
 
-    begun: Begun
+    begun: ExchangeStart
     talk: Conversation
-    tally: Tally
+    tally: ExchangeStats
     due_at: Instant
     """When it goes on (a pause), or is given up."""
     since: Instant
@@ -72,8 +72,8 @@ class _Run:
     """What it is handed after the pause."""
     step: Step | None = None
     """The step that is being carried out, which determines what the next response means."""
-    ours: Page | None = None
-    theirs: Page | None = None
+    ours: KeyPage | None = None
+    theirs: KeyPage | None = None
     limit: int = 0
     expected: int = 0
     """How many hashes the answer must have."""
@@ -81,11 +81,11 @@ class _Run:
     mended: int = 0
 
 
-OnEnd = Callable[[Begun, Tally, bool, Instant, Outbox], None]
+OnEnd = Callable[[ExchangeStart, ExchangeStats, bool, Instant, Outbox], None]
 """Told of each exchange that ended, and whether it is complete."""
 
 
-class Exchanges:
+class ExchangeRunner:
     """The exchanges that this node asks for."""
 
     __slots__ = (
@@ -97,7 +97,7 @@ class Exchanges:
     def __init__(
         self,
         holdings: Holdings,
-        mender: Mender,
+        mender: KeyRepairer,
         limits: Limits,
         on_end: OnEnd,
         questions: Questions,
@@ -107,7 +107,7 @@ class Exchanges:
         self._limits = limits
         self._on_end = on_end
         self._questions = questions
-        self._queue: dict[tuple[NodeNumber, Partition], Begun] = {}
+        self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
         self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
         """What is waited for: (run, who answers)."""
@@ -118,7 +118,7 @@ class Exchanges:
         """While clients are served."""
         self._together = _RUNNING_MAX
         """How many partitions in doubt may be exchanged at a time while clients are served."""
-        self.copies = Copies(limits.transfer_bytes_per_s)
+        self.copies = StreamReceiver(limits.transfer_bytes_per_s)
         self.on_room: Callable[[Instant], None] = lambda _: None
         """Told when what was mended may have made room: no answer comes that would."""
 
@@ -131,7 +131,7 @@ class Exchanges:
         """Say whether this partition is being exchanged with a peer, or will be."""
         return (peer, partition) in self._runs or (peer, partition) in self._queue
 
-    def is_valid(self, begun: Begun) -> bool:
+    def is_valid(self, begun: ExchangeStart) -> bool:
         """Say whether what was compared still stands: trees known, same owners, same doubt, nothing
         lost since."""
         partition = begun.view.partition
@@ -144,7 +144,7 @@ class Exchanges:
 
     # ---- what happens --------------------------------------------------------------------
 
-    def add(self, begun: Begun) -> None:
+    def add(self, begun: ExchangeStart) -> None:
         """Exchange a partition when its turn comes."""
         self._queue[begun.peer, begun.view.partition] = begun
 
@@ -157,7 +157,7 @@ class Exchanges:
         self._drop([name for name in (*self._queue, *self._runs) if name[1] in partitions])
 
     def on_tell(
-        self, sender: NodeNumber, tell: TellHashes | TellKeys, now: Instant, out: Outbox
+        self, sender: NodeNumber, tell: HashesResponse | KeysResponse, now: Instant, out: Outbox
     ) -> None:
         """A peer answers."""
         run = self._run_of(tell.id, sender)
@@ -166,14 +166,14 @@ class Exchanges:
         self._now, self._out = now, out
         if not tell.is_known:
             self._end(run, is_complete=False)
-        elif isinstance(tell, TellHashes):
+        elif isinstance(tell, HashesResponse):
             if len(tell.hashes) == run.expected:
                 self._resume(run, tell.hashes)
             else:
                 self._end(run, is_complete=False)
-        elif isinstance(run.step, Copy):
+        elif isinstance(run.step, StreamRecords):
             self._take_copies(run, tell)
-        elif isinstance(run.step, Digests):
+        elif isinstance(run.step, FetchDigests):
             self._resume(run, _page_in(tell))
         else:
             run.theirs = _page_in(tell)
@@ -247,11 +247,11 @@ class Exchanges:
 
     # ---- conversations -------------------------------------------------------------------
 
-    def _start(self, begun: Begun) -> None:
+    def _start(self, begun: ExchangeStart) -> None:
         if not self.is_valid(begun):
-            self._on_end(begun, Tally(), False, self._now, self._out)
+            self._on_end(begun, ExchangeStats(), False, self._now, self._out)
             return
-        tally, trees = Tally(), self._holdings.trees
+        tally, trees = ExchangeStats(), self._holdings.trees
         is_patient = begun.peer_floors.is_proven and not (begun.is_awaited or begun.view.guest)
         talk = exchange(trees, begun.view, tally, is_patient=is_patient, is_in_doubt=begun.may_copy)
         run = _Run(begun, talk, tally, Instant(self._now + ANSWER_US), self._now)
@@ -276,39 +276,41 @@ class Exchanges:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.step, run.due_at = step, Instant(self._now + ANSWER_US)
         match step:
-            case Hashes(groups):
+            case FetchHashes(groups):
                 run.expected = len(groups) * GROUP_LEAVES or GROUPS
-                self._out.send(peer, AskHashes(self._id_for(run, peer), partition, groups))
-            case Listing():
+                self._out.send(peer, HashesRequest(self._id_for(run, peer), partition, groups))
+            case FetchKeys():
                 self._list(run, step)
-            case Digests(collection):
+            case FetchDigests(collection):
                 # On the wire, a request for digests is a request for keys with a limit of 0.
-                ask = AskKeys(self._id_for(run, peer), partition, collection, b"", 0)
+                ask = KeysRequest(self._id_for(run, peer), partition, collection, b"", 0)
                 self._out.send(peer, ask)
-            case Copy(start, end):
+            case StreamRecords(start, end):
                 limit = self.copies.limit(is_busy=self._is_busy)
                 wanted = (partition, start, end or b"", limit)
-                ask = AskKeys(self._id_for(run, peer), *wanted, wants_records=True)
+                ask = KeysRequest(self._id_for(run, peer), *wanted, wants_records=True)
                 self._out.send(peer, ask, durable=True)  # the slice before is
             case Pause():
                 run.is_pausing = True
                 self._rest(run)
                 run.due_at = Instant(self._now + 1_000 * self._limits.exchange_grace_ms)
-            case Mend(keys):
+            case RepairKeys(keys):
                 self._mend(run, keys)
             case _:
                 assert_never(step)
 
-    def _list(self, run: _Run, step: Listing) -> None:
+    def _list(self, run: _Run, step: FetchKeys) -> None:
         peer, partition = run.begun.peer, run.begun.view.partition
         run.ours = run.theirs = None
         run.limit = step.limit
-        ask = AskKeys(self._id_for(run, peer), partition, step.start, step.end or b"", step.limit)
+        ask = KeysRequest(
+            self._id_for(run, peer), partition, step.start, step.end or b"", step.limit
+        )
         self._out.send(peer, ask)
         scan_id = self._id_for(run, self._holdings.number)
         self._out.scans.append(Scan(scan_id, Family.RECORDS, step.start, step.end, step.limit))
 
-    def _take_copies(self, run: _Run, tell: TellKeys) -> None:
+    def _take_copies(self, run: _Run, tell: KeysResponse) -> None:
         """Store a slice of records. Before the next one others have their turn."""
         run.tally.copied += len(tell.records)
         free_at = self.copies.take(tell, self._now)
@@ -346,7 +348,7 @@ class Exchanges:
     def _drop(self, names: Sequence[tuple[NodeNumber, Partition]]) -> None:
         for name in names:
             if name in self._queue:
-                self._on_end(self._queue.pop(name), Tally(), False, self._now, self._out)
+                self._on_end(self._queue.pop(name), ExchangeStats(), False, self._now, self._out)
             else:
                 self._end(self._runs[name], is_complete=False)
 
@@ -376,9 +378,9 @@ class Exchanges:
         return number
 
 
-def _page_in(tell: TellKeys) -> Page:
+def _page_in(tell: KeysResponse) -> KeyPage:
     hashes = dict(zip(tell.keys, tell.hashes, strict=True))
-    return Page(hashes, None if tell.is_last else tell.covered)
+    return KeyPage(hashes, None if tell.is_last else tell.covered)
 
 
 def _name(run: _Run) -> tuple[NodeNumber, Partition]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.exchanges import EXCHANGE_ID, Exchanges
-from kvnode.core.antientropy.responder import Begun, PeerFloors
-from kvnode.core.background_messages import AskHashes, AskKeys, TellHashes, TellKeys
+from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID, ExchangeRunner
+from kvnode.core.antientropy.responder import ExchangeStart, PeerClocks
+from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
@@ -38,16 +38,16 @@ class Ended:
         holdings = side.holdings._replace(trees=Trees(5, {"default": 3}))
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
-        self.runs = Exchanges(holdings, side.mender, Limits(), self._on_end, Questions(0))
+        self.runs = ExchangeRunner(holdings, side.mender, Limits(), self._on_end, Questions(0))
         for number in range(32):
             view = shared(topology, 1, 2, Partition(number))
             assert view is not None
-            heard = PeerFloors(b"", is_proven=True)
-            self.runs.add(Begun(2, view, b"", 0, heard))
+            heard = PeerClocks(b"", is_proven=True)
+            self.runs.add(ExchangeStart(2, view, b"", 0, heard))
 
     def _on_end(
         self,
-        begun: Begun,
+        begun: ExchangeStart,
         _tally: object,
         is_complete: bool,
         _now: Instant,
@@ -81,7 +81,7 @@ def test_while_clients_are_served_one_runs_at_a_time_and_rests_three_times_as_lo
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
     assert ended.time(40_000, is_busy=True) == []
-    ended.runs.on_tell(2, TellHashes(ask.id, False, ()), Instant(50_000), Outbox())
+    ended.runs.on_tell(2, HashesResponse(ask.id, False, ()), Instant(50_000), Outbox())
     assert len(ended.complete) == 1
     assert ended.time(50_000, is_busy=True) == []
     assert ended.runs.next_wake() == 200_000
@@ -100,10 +100,10 @@ def in_doubt() -> Ended:
 
 
 def answer(ended: Ended, ask: PeerMessage, at: int, *, is_last: bool) -> None:
-    assert isinstance(ask, AskKeys)
+    assert isinstance(ask, KeysRequest)
     assert ask.wants_records
     key = StorageKey(ask.start + b"k")
-    tell = TellKeys(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
+    tell = KeysResponse(ask.id, True, (key,), (), is_last, key, (Encoded(b"record"),))
     ended.runs.on_tell(2, tell, Instant(at), Outbox())
 
 
@@ -141,7 +141,7 @@ def test_while_clients_are_served_a_newcomer_takes_one_slice_of_a_large_one_and_
 def test_a_rest_lasts_no_longer_than_a_second_and_ends_when_clients_are_gone() -> None:
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
-    ended.runs.on_tell(2, TellHashes(ask.id, False, ()), Instant(4_000_000), Outbox())
+    ended.runs.on_tell(2, HashesResponse(ask.id, False, ()), Instant(4_000_000), Outbox())
     ended.time(4_000_000, is_busy=True)
     assert ended.runs.next_wake() == 5_000_000
     assert len(ended.time(4_000_001)) == 8
@@ -186,7 +186,7 @@ def test_a_partition_is_known_to_be_under_way_from_the_queue_on() -> None:
 def test_hashes_of_another_number_than_was_asked_for_break_it_off() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
-    ended.runs.on_tell(2, TellHashes(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
+    ended.runs.on_tell(2, HashesResponse(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
     assert ended.complete == {Partition(0): False}
 
 
@@ -195,7 +195,7 @@ def test_an_answer_is_taken_once_and_only_from_who_was_asked() -> None:
     answers: list[tuple[int, int, PeerMessage]] = []
 
     def twice(source: int, target: int, message: PeerMessage) -> bool:
-        if type(message).__name__.startswith("Tell"):
+        if type(message).__name__.endswith("Response"):
             out = Outbox()
             sides[target].schedule.on_tell(9, message, sides.now, out)  # type: ignore[arg-type]
             assert out.peers == out.held_peers == {}
@@ -225,13 +225,13 @@ def to_a_pause(ended: Ended, at: int) -> int:
     while asks:
         out = Outbox()
         for ask in asks:
-            if isinstance(ask, AskHashes):
+            if isinstance(ask, HashesRequest):
                 hashes = (1, *(0 for _ in range(31)))
-                ended.runs.on_tell(2, TellHashes(ask.id, True, hashes), Instant(at), out)
+                ended.runs.on_tell(2, HashesResponse(ask.id, True, hashes), Instant(at), out)
             else:
-                assert isinstance(ask, AskKeys)
+                assert isinstance(ask, KeysRequest)
                 key = StorageKey(ask.start + b"k")
-                tell = TellKeys(ask.id, True, (key,), (7,), is_last=True, covered=b"")
+                tell = KeysResponse(ask.id, True, (key,), (7,), is_last=True, covered=b"")
                 ended.runs.on_tell(2, tell, Instant(at), out)
                 paused += 1
         for scan in ended.scans + out.scans:
@@ -253,12 +253,12 @@ def test_after_their_pauses_eight_run_again_at_a_time() -> None:
     to_a_pause(ended, 0)
     asks = ended.time(GRACE_US)
     assert len(asks) == 8
-    assert all(isinstance(ask, AskKeys) for ask in asks)
+    assert all(isinstance(ask, KeysRequest) for ask in asks)
     # The others are due, and do not keep the node awake: they go on when one of the eight is done.
     wake = ended.runs.next_wake()
     assert wake is not None
     assert wake > GRACE_US
-    tell = TellKeys(asks[0].id, False, (), (), is_last=True, covered=b"")
+    tell = KeysResponse(asks[0].id, False, (), (), is_last=True, covered=b"")
     ended.runs.on_tell(2, tell, Instant(wake), Outbox())
     assert len(ended.complete) == 1
     assert len(ended.time(GRACE_US + 1)) == 1
@@ -271,8 +271,8 @@ def test_what_nobody_waits_for_is_ignored() -> None:
     ended = Ended()
     asks = ended.time(0)
     out = Outbox()
-    ended.runs.on_tell(2, TellHashes(EXCHANGE_ID | 999, True, ()), Instant(1), out)
-    ended.runs.on_tell(3, TellHashes(asks[0].id, True, (1, 2, 3)), Instant(1), out)
+    ended.runs.on_tell(2, HashesResponse(EXCHANGE_ID | 999, True, ()), Instant(1), out)
+    ended.runs.on_tell(3, HashesResponse(asks[0].id, True, (1, 2, 3)), Instant(1), out)
     ended.runs.on_scanned(EXCHANGE_ID | 999, [], Instant(1), out)
     ended.runs.on_scanned(asks[0].id, [], Instant(1), out)  # it waits for the peer, not for a scan
     assert (ended.complete, out.peers, out.scans) == ({}, {}, [])
@@ -282,10 +282,12 @@ def test_a_range_that_cannot_be_read_here_breaks_it_off() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
     out = Outbox()
-    ended.runs.on_tell(2, TellHashes(ask.id, True, (1, *(0 for _ in range(31)))), Instant(1), out)
+    ended.runs.on_tell(
+        2, HashesResponse(ask.id, True, (1, *(0 for _ in range(31)))), Instant(1), out
+    )
     (leaves,) = out.peers[2]
     hashes = (1, *(0 for _ in range(GROUP_LEAVES - 1)))
-    ended.runs.on_tell(2, TellHashes(leaves.id, True, hashes), Instant(2), out)
+    ended.runs.on_tell(2, HashesResponse(leaves.id, True, hashes), Instant(2), out)
     (scan,) = out.scans
     ended.runs.on_scanned(scan.id, None, Instant(3), out)
     assert ended.complete == {Partition(0): False}
@@ -313,6 +315,6 @@ def test_what_came_into_doubt_while_it_was_compared_is_broken_off_at_the_next_an
     ask = ended.time(0)[0]
     ended.side.proving.doubt([Partition(0)])
     out = Outbox()
-    ended.runs.on_tell(2, TellHashes(ask.id, True, tuple(range(32))), Instant(1), out)
+    ended.runs.on_tell(2, HashesResponse(ask.id, True, tuple(range(32))), Instant(1), out)
     assert ended.complete == {Partition(0): False}
     assert out.peers == {}

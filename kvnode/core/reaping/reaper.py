@@ -8,7 +8,7 @@ brings it: a hint on a cut-off fallback, a former owner, a restored backup, an o
 Never by a timer alone. Owners drop it each for itself; one that has not yet is told by an exchange.
 
 What it had merely postdated no floor covers: that is remembered
-(kvnode.core.antientropy.forgetting).
+(kvnode.core.reaping.reaped_expiry).
 
     every exchange_interval_ms, if anything is due or still known:
     ask all members: what have you seen of these partitions, do you keep hints for this node?
@@ -25,7 +25,7 @@ each turn reaps about as much as a turn can write.
 
 Laws: what a floor does not cover stays; a report counts as long as the partition's owners are the
 same. Tests:
-tests/unit/core/antientropy/test_reaping.py; as whole clusters: tests/sim/test_anti_entropy.py.
+tests/unit/core/reaping/test_reaper.py; as whole clusters: tests/sim/test_anti_entropy.py.
 Source: docs/anti-entropy.md; DottedDB (SRDS 2017), section 4.4, strips contexts likewise. Left out:
 what else is heard of floors (kvnode.core.antientropy.schedule, kvnode.core.antientropy.responder),
 the queues (kvnode.core.replica.tombstones).
@@ -38,16 +38,22 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvnode.core.antientropy.forgetting import Forgetting
-from kvnode.core.antientropy.responder import Holdings, PeerFloors
-from kvnode.core.antientropy.witnesses import Obstacle as Obstacle
-from kvnode.core.antientropy.witnesses import Witnesses
-from kvnode.core.background_messages import AskRoots, RootLine, Tell, TellRoots, Verdict
+from kvnode.core.antientropy.responder import Holdings, PeerClocks
+from kvnode.core.background_messages import (
+    PartitionRoot,
+    RootComparison,
+    RootsRequest,
+    RootsResponse,
+    Tell,
+)
 from kvnode.core.batch import Family, is_end
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
+from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
+from kvnode.core.reaping.reap_proof import ReapProof
+from kvnode.core.reaping.reaped_expiry import ReapedExpiry
 from kvnode.core.replica.floors import Lack
 from kvnode.core.replica.replica import Replica, Unreadable
 from kvnode.core.replica.tombstones import due_at, key_at
@@ -92,7 +98,7 @@ class _Left:
     heard, and proven."""
 
 
-class Reaping(Witnesses):
+class Reaper(ReapProof):
     """The tombstones of one node."""
 
     __slots__ = (
@@ -109,7 +115,7 @@ class Reaping(Witnesses):
         self._shares: frozenset[int] = frozenset()
         """Whose turn it is."""
         self._max_skew_ms = limits.max_skew_ms
-        self.forgetting = Forgetting(replica)
+        self.forgetting = ReapedExpiry(replica)
         self._asked = 0
         """The question that all members were last asked."""
         self._unanswered = 0
@@ -148,13 +154,13 @@ class Reaping(Witnesses):
 
     def on_tell(self, member: NodeNumber, tell: Tell) -> None:
         """A member says what it has seen, and whether it keeps hints for this node."""
-        if not isinstance(tell, TellRoots) or tell.id != self._asked:
+        if not isinstance(tell, RootsResponse) or tell.id != self._asked:
             return
         if tell.keeps_nothing:
             self.forgetting.on_nothing_kept(member)
         for answer in tell.answers:
-            if answer.verdict not in (Verdict.NOT_NOW, Verdict.SAME):
-                self._heard[member, answer.partition] = PeerFloors(answer.report, answer.is_proven)
+            if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
+                self._heard[member, answer.partition] = PeerClocks(answer.report, answer.is_proven)
         self._unanswered -= 1
         if self._is_asking and not self._unanswered:
             self._wakes_at = Instant(0)
@@ -234,12 +240,12 @@ class Reaping(Witnesses):
                 continue
             # With no sum of ours: nothing is compared.
             lines = [
-                RootLine(each, 0, 0, holdings.proving.is_proven(each))
+                PartitionRoot(each, 0, 0, holdings.proving.is_proven(each))
                 for each in due
                 if holdings.shared(member.number, each) is not None
             ]
             for at in range(0, max(1, len(lines)), _LINES):
-                out.send(member.number, AskRoots(question, tuple(lines[at : at + _LINES])))
+                out.send(member.number, RootsRequest(question, tuple(lines[at : at + _LINES])))
                 self._unanswered += 1
 
     def _plan_pass(self) -> None:

@@ -9,9 +9,9 @@ enough of them have all of it, it goes, in one batch.
 
 Laws: a copy goes only after comparisons that began when others had become the owners; until then
 its node says that it keeps something for them, as of hints.
-Tests: tests/unit/core/antientropy/test_former.py; as whole clusters: tests/sim/test_moving.py.
+Tests: tests/unit/core/antientropy/test_former_replica.py; as whole clusters: tests/sim/test_moving.py.
 Left out: the comparison (kvnode.core.antientropy.exchange), how a copy goes
-(kvnode.core.antientropy.cleanup).
+(kvnode.core.keyspace_cleanup).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _LOOK_US = 10_000_000
 """Between two looks for what came after a copy had gone: from who had not heard of that yet."""
 
 
-class Former:
+class FormerReplica:
     """The copies of one node that others are to have instead."""
 
     __slots__ = ("_copies", "_gone", "_holdings", "_looks_at", "_topology", "give_up")

@@ -8,7 +8,7 @@ millions of keys listed. So where page after page is of one collection, its sums
                                                                     '--> behind the collection
 
 Laws: what is left out was equal, or is behind the end. Tests:
-tests/unit/core/antientropy/test_way.py, test_exchange.py.
+tests/unit/core/antientropy/test_range_cursor.py, test_exchange.py.
 Left out: what is compared, and how (kvnode.core.antientropy.exchange).
 """
 
@@ -25,7 +25,7 @@ FEW = 16
 """Pages of one collection that are listed without asking for its sums."""
 
 
-class Way:
+class RangeCursor:
     """The ranges that are still to be compared."""
 
     __slots__ = ("_left", "_narrowed", "_pages", "_room")

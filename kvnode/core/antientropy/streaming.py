@@ -4,16 +4,16 @@ Laws: a slice is stored in one turn, or the exchange that asked for it is broken
 no more than `transfer_bytes_per_s` come, but for the slice that is under way; a newcomer's come
 from the owner whose place it takes, if that answers: votes are kept where they were cast, and would
 else go with its copy.
-Tests: tests/unit/core/antientropy/test_copies.py. Left out: who lacks so much that it pays
+Tests: tests/unit/core/antientropy/test_streaming.py. Left out: who lacks so much that it pays
 (kvnode.core.antientropy.exchange), when the next slice is asked for
-(kvnode.core.antientropy.exchanges), what becomes of a record (kvnode.core.replica.copied).
+(kvnode.core.antientropy.exchange_runner), what becomes of a record (kvnode.core.replica.copied).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvnode.core.background_messages import TellKeys
+from kvnode.core.background_messages import KeysResponse
 from kvnode.core.bounds import SERVED_US
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber
@@ -29,7 +29,7 @@ SOURCE_US = 5_000_000
 """How long a newcomer takes nothing from others, for the owner whose place it takes to answer."""
 
 
-class Sources:
+class StreamSources:
     """From whom one node copies: first from its predecessor, and from nobody twice in a row."""
 
     __slots__ = ("_drained", "_until")
@@ -66,7 +66,7 @@ class Sources:
             self._drained.pop(partition, None)
 
 
-class Copies:
+class StreamReceiver:
     """What one node takes in."""
 
     __slots__ = ("_free_at", "_per_s", "_record_bytes", "records", "store", "yields_until")
@@ -88,7 +88,7 @@ class Copies:
         """Return how many records to ask for. `is_busy`: clients are served."""
         return min(SLICE, max(1, SLICE_BUSY_BYTES // self._record_bytes)) if is_busy else SLICE
 
-    def take(self, slice_: TellKeys, now: Instant) -> Instant | None:
+    def take(self, slice_: KeysResponse, now: Instant) -> Instant | None:
         """Store a slice. Returns when the next one may be asked for; None: there is no room."""
         if slice_.is_busy:
             self.yields_until = Instant(now + SERVED_US)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from kvnode.core.antientropy.exchange import shared
-from kvnode.core.antientropy.responder import PeerFloors
-from kvnode.core.antientropy.witnesses import Obstacle
+from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background import Background
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
+from kvnode.core.reaping.reap_proof import ReapBlocker
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
@@ -21,7 +21,7 @@ PLACE = Partition(0)
 DEAD = record(tombstone("b1"), seen=context("b1"))
 
 
-def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[Obstacle]:
+def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[ReapBlocker]:
     """Return what is in the way at a node that has seen all, by what the others report."""
     floors = Floors()
     replica = Replica(ME, 9, TOPOLOGY, Clock(max_skew_ms=60_000), floors)
@@ -32,7 +32,7 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
         view = shared(TOPOLOGY, ME, node, partition)
         assert view is not None
         if report is not None:
-            witnesses.on_peer_floors(node, view, PeerFloors(report, is_proven=True))
+            witnesses.on_peer_floors(node, view, PeerClocks(report, is_proven=True))
     return witnesses.obstacles(KEY, held)
 
 

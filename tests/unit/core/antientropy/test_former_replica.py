@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.antientropy.former import Former
+from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.keys import Partition
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from tests.support.sides import Sides, keys_of, three_owners
@@ -60,7 +60,7 @@ def move(sides: Sides) -> None:
 def test_until_it_has_looked_it_may_keep_something() -> None:
     """Else a member that leaves would be let go, and with it what others have yet to hear."""
     sides = cluster()
-    former = Former(sides[D].holdings)
+    former = FormerReplica(sides[D].holdings)
     assert former.keeps_any
     assert former.keeps_for(A)
     former.look(sides.now)
@@ -72,7 +72,7 @@ def test_until_it_has_looked_it_may_keep_something() -> None:
 
 def test_while_copies_move_reads_may_not_ask_for_what_a_node_holds() -> None:
     sides = cluster()
-    former, told = Former(sides[A].holdings), []
+    former, told = FormerReplica(sides[A].holdings), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
         sides.follow(topology)
         former.look(sides.now)

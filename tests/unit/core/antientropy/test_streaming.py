@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvnode.core.antientropy.copies import SLICE, SLICE_BUSY_BYTES, Copies
-from kvnode.core.background_messages import TellKeys
+from kvnode.core.antientropy.streaming import SLICE, SLICE_BUSY_BYTES, StreamReceiver
+from kvnode.core.background_messages import KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant
 from kvnode.core.versions.record import Encoded
@@ -11,13 +11,13 @@ from kvnode.core.versions.record import Encoded
 KEYS = tuple(StorageKey(b"%08d" % number) for number in range(4))
 
 
-def slice_of(size: int) -> TellKeys:
+def slice_of(size: int) -> KeysResponse:
     records = tuple(Encoded(bytes(size)) for _ in KEYS)
-    return TellKeys(1, True, KEYS, (), is_last=False, covered=KEYS[-1], records=records)
+    return KeysResponse(1, True, KEYS, (), is_last=False, covered=KEYS[-1], records=records)
 
 
 def test_the_next_slice_waits_for_as_long_as_the_rate_wants() -> None:
-    copies, stored = Copies(per_s=1_000), list[StorageKey]()
+    copies, stored = StreamReceiver(per_s=1_000), list[StorageKey]()
     copies.store = lambda key, _: not stored.append(key)
     assert copies.take(slice_of(250), Instant(0)) == 1_000_000
     assert copies.take(slice_of(250), Instant(0)) == 2_000_000  # of another partition
@@ -27,13 +27,13 @@ def test_the_next_slice_waits_for_as_long_as_the_rate_wants() -> None:
 
 
 def test_where_a_record_finds_no_room_no_further_slice_is_asked_for() -> None:
-    copies = Copies(per_s=1_000)
+    copies = StreamReceiver(per_s=1_000)
     copies.store = lambda key, _: key != KEYS[2]
     assert copies.take(slice_of(1), Instant(0)) is None
 
 
 def test_while_clients_are_served_slices_are_short_however_long_records_are() -> None:
-    copies = Copies(per_s=1 << 30)
+    copies = StreamReceiver(per_s=1 << 30)
     copies.store = lambda *_: True
     assert copies.limit(is_busy=False) == SLICE
     for size, limit in ((50_000, 5), (1 << 20, 1), (100, SLICE)):
@@ -44,7 +44,7 @@ def test_while_clients_are_served_slices_are_short_however_long_records_are() ->
 
 
 def test_for_a_second_after_a_slice_its_sender_counts_as_serving_clients_if_it_does() -> None:
-    copies = Copies(per_s=1 << 30)
+    copies = StreamReceiver(per_s=1 << 30)
     copies.store = lambda *_: True
     copies.take(slice_of(1), Instant(5))
     assert copies.yields_until == 0

@@ -6,8 +6,8 @@ it covers. While a partition moves, those of both its rows are its owners.
 
 Laws: what a floor does not cover stays; an owner that is lost has said nothing; a later word takes
 back an earlier one.
-Tests: tests/unit/core/antientropy/test_witnesses.py, tests/unit/core/antientropy/test_reaping.py.
-Left out: asking them, and what is done then (kvnode.core.antientropy.reaping).
+Tests: tests/unit/core/reaping/test_reap_proof.py, tests/unit/core/reaping/test_reaper.py.
+Left out: asking them, and what is done then (kvnode.core.reaping.reaper).
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import NamedTuple
 
-from kvnode.core.antientropy.exchange import Shared
-from kvnode.core.antientropy.responder import Holdings, PeerFloors
+from kvnode.core.antientropy.exchange import SharedRanges
+from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.floors import BadReport, Lack, Seen
@@ -24,7 +24,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
 
 
-class Obstacle(NamedTuple):
+class ReapBlocker(NamedTuple):
     """Why one owner keeps a record from being reaped."""
 
     node: NodeNumber
@@ -35,7 +35,7 @@ class Obstacle(NamedTuple):
     """What its floors do not cover of the record's context."""
 
 
-class Witnesses:
+class ReapProof:
     """What one node knows of the owners of its partitions, itself among them."""
 
     __slots__ = ("_heard", "_holdings", "_replica", "_seen")
@@ -43,11 +43,11 @@ class Witnesses:
     def __init__(self, replica: Replica, holdings: Holdings) -> None:
         self._replica = replica
         self._holdings = holdings
-        self._heard: dict[tuple[NodeNumber, Partition], PeerFloors] = {}
+        self._heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self._seen: dict[bytes, Seen] = {}
         """Reports as they were read, until whoever asks much of them clears it."""
 
-    def on_peer_floors(self, peer: NodeNumber, view: Shared, heard: PeerFloors) -> None:
+    def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
         """A peer's floors were said to be these. They only rise, in one life of its store: a report
         that is not proven takes back what was said before."""
         self._heard[peer, view.partition] = heard
@@ -63,7 +63,7 @@ class Witnesses:
         for name in [name for name in self._heard if name[1] in partitions]:
             del self._heard[name]
 
-    def obstacles(self, key: StorageKey, record: Record) -> list[Obstacle]:
+    def obstacles(self, key: StorageKey, record: Record) -> list[ReapBlocker]:
         """Return why a record is not reaped, but for versions that are alive: for each owner that
         is in the way, what it lacks."""
         topology = self._replica.topology
@@ -78,15 +78,17 @@ class Witnesses:
                 found.append(obstacle)
         return found
 
-    def _obstacle(self, node: NodeNumber, partition: Partition, record: Record) -> Obstacle | None:
+    def _obstacle(
+        self, node: NodeNumber, partition: Partition, record: Record
+    ) -> ReapBlocker | None:
         if node == self._replica.number:
             lacks = self._holdings.floors.lacks(partition, record.context)
         elif (node, partition) not in self._heard:
-            return Obstacle(node, is_heard=False, is_proven=False, lacks=())
+            return ReapBlocker(node, is_heard=False, is_proven=False, lacks=())
         else:
             lacks = self._seen_by(node, partition).lacks(record.context)
         is_proven = self._is_proven(node, partition)
-        return Obstacle(node, True, is_proven, tuple(lacks)) if lacks or not is_proven else None
+        return ReapBlocker(node, True, is_proven, tuple(lacks)) if lacks or not is_proven else None
 
     def _is_proven(self, node: NodeNumber, partition: Partition) -> bool:
         """Say whether an owner's floors are known, and it has all that they speak of."""

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.antientropy.cleanup import CLEANED, Cleanup, Progress
 from kvnode.core.batch import Family
 from kvnode.core.bounds import DROPPED_MAX, REST_TIMES
 from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of, stored_name
+from kvnode.core.keyspace_cleanup import CLEANED, CleanupProgress, KeyspaceCleanup
 from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.replica.floors import Floors
@@ -60,7 +60,7 @@ class Store:
         log.load(len(self.names(Family.CONFLICTS)), scan_all(self.engine, Family.CONFLICT_LOG))
         clock = Clock(max_skew_ms=60_000)
         self.replica = Replica(1, 9, at, clock, floors, trees=trees, conflicts=log)
-        self.cleanup = Cleanup(self.replica)
+        self.cleanup = KeyspaceCleanup(self.replica)
 
     def hold(self, name: StorageKey, state: Record) -> None:
         self.replica.begin({name: None}, frozenset(), WALL_MS)
@@ -177,9 +177,9 @@ def test_a_crash_between_any_two_batches_loses_nothing_but_time(keeps: int) -> N
         store.replica.trees.recount(None, estimate=len(store.names(Family.RECORDS)))
         store.check()
     assert len(store.names(Family.RECORDS)) == COUNT // 2
-    assert Progress.decode(store.engine.scan(Family.META, CLEANED, None, 1)[0][1]) == Progress(
-        DROPPED.epoch
-    )
+    assert CleanupProgress.decode(
+        store.engine.scan(Family.META, CLEANED, None, 1)[0][1]
+    ) == CleanupProgress(DROPPED.epoch)
 
 
 def test_after_a_restart_it_goes_on_where_it_was_unless_the_store_is_in_doubt() -> None:
@@ -188,7 +188,7 @@ def test_after_a_restart_it_goes_on_where_it_was_unless_the_store_is_in_doubt() 
         store = Store()
         store.hold(key("a", MADE), record(version("a1", key=key("a", MADE))))
         store.replica.begin({}, frozenset(), WALL_MS)
-        beyond = Progress(0, DROPPED.epoch, 0, b"\xff" * 9)
+        beyond = CleanupProgress(0, DROPPED.epoch, 0, b"\xff" * 9)
         store.replica.batch.put(Family.META, CLEANED, beyond.encode())
         store.engine.write(store.replica.end())
         store.begin_life(DROPPED)
