@@ -16,7 +16,7 @@ from typing import NamedTuple, assert_never
 
 from kvnode.core.codes import Status
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.spans.messages import AskSlice, TellSlice, refuse_slice
+from kvnode.core.scan_messages import SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 
@@ -220,12 +220,12 @@ class PrunedResponse(NamedTuple):
 
 Ask = RootsRequest | HashesRequest | KeysRequest | TakeOver
 Tell = RootsResponse | HashesResponse | KeysResponse
-ASKS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, AskSlice)
-TELLS = (RootsResponse, HashesResponse, KeysResponse, TellSlice)
+ASKS = (RootsRequest, HashesRequest, KeysRequest, TakeOver, SliceRequest)
+TELLS = (RootsResponse, HashesResponse, KeysResponse, SliceResponse)
 SettleAsk = StateRequest | LogLosers | Prune | KeepLosers
 SettleTell = StateResponse | LoggedResponse | PrunedResponse
-BackgroundRequest = Ask | SettleAsk | AskSlice
-BackgroundResponse = Tell | SettleTell | TellSlice
+BackgroundRequest = Ask | SettleAsk | SliceRequest
+BackgroundResponse = Tell | SettleTell | SliceResponse
 SETTLE_REQUESTS = (StateRequest, LogLosers, Prune, KeepLosers)
 SETTLE_TELLS = (StateResponse, LoggedResponse, PrunedResponse)
 
@@ -247,7 +247,7 @@ def refuse(ask: BackgroundRequest) -> BackgroundResponse | None:
             return LoggedResponse(ask.id, is_done=False)
         case Prune():
             return PrunedResponse(ask.id, is_done=False)
-        case AskSlice():
+        case SliceRequest():
             return refuse_slice(ask, Status.REFUSED_EPOCH)
         case _:
             assert_never(ask)

@@ -37,7 +37,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
-from kvnode.core.spans.messages import AskSlice, ClientLists, ListResult, TellSlice
+from kvnode.core.scan_messages import ClientLists, ListResult, SliceRequest, SliceResponse
 from kvnode.core.versions.counter import Heard
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import Encoded
@@ -164,8 +164,8 @@ PeerMessage = (
     | Tell
     | SettleAsk
     | SettleTell
-    | AskSlice
-    | TellSlice
+    | SliceRequest
+    | SliceResponse
     | Ballot
     | MemberStatus
 )

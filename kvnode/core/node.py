@@ -68,8 +68,6 @@ from kvnode.core.messages import (
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.ranges.pages import Pages, is_list
-from kvnode.core.ranges.slices import is_slice
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.common_writes.runs import take_common
 from kvnode.core.replica.conflict_log import ConflictLog
@@ -78,7 +76,9 @@ from kvnode.core.replica.hash_trees import Trees
 from kvnode.core.replica.proofs import Proving
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
-from kvnode.core.spans.messages import AskSlice, ClientLists, TellSlice
+from kvnode.core.scan.coordinator import ScanCoordinator, is_list
+from kvnode.core.scan.slices import is_slice
+from kvnode.core.scan_messages import ClientLists, SliceRequest, SliceResponse
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.turns.needs import Needs, Planner
 from kvnode.core.turns.strays import without_strays
@@ -139,7 +139,7 @@ class Node:
         self.coordinator = BundlingCoordinator(
             self.replica, self.stand_in, limits, cluster_key=cluster_key, first_id=first_id
         )
-        self.pages = Pages(self.replica, self.coordinator, cluster_key=cluster_key)
+        self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)
         self.background = behind = Background(self.replica, limits, self.coordinator.is_healthy)
         behind.schedule.hints_for, behind.answers.keeps_for = hints.pending_for, self._keeps_for
         self.agreement = agreement or Proposer(number, actor, topology)
@@ -329,7 +329,7 @@ class Node:
 
     def _on_asks(self, sender: NodeNumber, asks: Sequence[BackgroundRequest], tick: Tick) -> None:
         for ask in asks:
-            if isinstance(ask, AskSlice):
+            if isinstance(ask, SliceRequest):
                 self.pages.slices.on_ask(sender, ask, tick.out)
             else:
                 self.jobs.on_request(sender, ask, tick)
@@ -338,7 +338,7 @@ class Node:
         self, sender: NodeNumber, tells: Sequence[BackgroundResponse], tick: Tick
     ) -> None:
         for tell in tells:
-            if is_list(tell.id) or isinstance(tell, TellSlice):
+            if is_list(tell.id) or isinstance(tell, SliceResponse):
                 self.pages.on_tell(sender, tell)
             else:
                 self.jobs.on_response(sender, tell, tick)

@@ -37,7 +37,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
-from kvnode.core.spans.messages import AskSlice, TellSlice
+from kvnode.core.scan_messages import SliceRequest, SliceResponse
 
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut)
 """In the order of PeerRequests' fields."""
@@ -89,9 +89,9 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
                 results,
             )
         )
-    if asks := [one for kind in (*SETTLE_REQUESTS, AskSlice) for one in boxes.get(kind, ())]:
+    if asks := [one for kind in (*SETTLE_REQUESTS, SliceRequest) for one in boxes.get(kind, ())]:
         events.append(BackgroundRequests(sender, asks))
-    if tells := [one for kind in (*SETTLE_TELLS, TellSlice) for one in boxes.get(kind, ())]:
+    if tells := [one for kind in (*SETTLE_TELLS, SliceResponse) for one in boxes.get(kind, ())]:
         events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))

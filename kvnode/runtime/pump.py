@@ -43,7 +43,7 @@ from kvnode.core.messages import (
     SyncedUpTo,
 )
 from kvnode.core.node import Node, Turn
-from kvnode.core.spans.messages import ListResult
+from kvnode.core.scan_messages import ListResult
 from kvnode.core.turns.foresight import foresee
 from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms

@@ -23,8 +23,7 @@ from kvnode.core.integrity import scrub
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.reaping import reaper
-from kvnode.core.replica import leaves
-from kvnode.core.spans import run_sums
+from kvnode.core.replica import chunk_digests, leaves
 from kvnode.storage.engine import open_engine
 from tests.support.nodes import until
 from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
@@ -129,14 +128,14 @@ def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: 
 def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_changing(
     tmp_path: Path,
 ) -> None:
-    size = range_cursor.FEW * exchange.PAGE + 4 * run_sums.RUN
+    size = range_cursor.FEW * exchange.PAGE + 4 * chunk_digests.RUN
     numbers = range(size, 2 * size)
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY) as rig:
         rig.put(entries(numbers), collection=b"room")
         starts = [
             int(key)
             for key in entries(numbers)
-            if run_sums.begins_run(encode_key("default", b"room", key))
+            if chunk_digests.begins_run(encode_key("default", b"room", key))
         ]
         assert len(starts) > 2
 
@@ -158,7 +157,7 @@ def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_chan
 
         rig.put(entries(range(size)), collection=b"room")
         with rig.outage(converge=False):
-            rig.put(entries(range(2 * size, 2 * size + run_sums.RUN)), collection=b"room")
+            rig.put(entries(range(2 * size, 2 * size + chunk_digests.RUN)), collection=b"room")
             rig.put(entries(range(0, 2 * size, 997), b"third"), collection=b"room")
         with ThreadPoolExecutor(1) as pool:
             appending = pool.submit(append)
@@ -175,7 +174,7 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
     lowered = {
         "kvnode.core.bounds.SUMMED_MAX": kept,
         "kvnode.core.bounds.RUNS_MAX": chunks,
-        "kvnode.core.spans.run_sums.RUN": chunk_entries,
+        "kvnode.core.replica.chunk_digests.RUN": chunk_entries,
         "kvnode.core.antientropy.range_cursor.FEW": pages,
     }
     size = 2 * tree_rebuild.SLICE + 1

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientPut, Instant, ReplicaWrite, ReplicaWriteReply, WriteKind
-from kvnode.core.ranges.slices import sliced_by_text
 from kvnode.core.replica.common_writes import lone
 from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import Replica
-from kvnode.core.spans.naming import keys_of
+from kvnode.core.scan.slices import sliced_by_text
 from kvnode.core.versions.context import (
     ForgedContext,
     open_by_text,

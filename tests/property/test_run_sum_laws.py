@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.spans.run_sums, against a plain walk over all records."""
+"""The laws of kvnode.core.replica.chunk_digests, against a plain walk over all records."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.spans import run_sums
-from kvnode.core.spans.run_sums import RunSums, differing
+from kvnode.core.replica import chunk_digests
+from kvnode.core.replica.chunk_digests import ChunkDigests, differing
 
 ROOM = encode_key("default", b"room")
 END = ROOM[:-1] + b"\x02"
@@ -36,7 +36,7 @@ class Store:
 
     def __init__(self) -> None:
         self.records: Records = {}
-        self.sums = RunSums()
+        self.sums = ChunkDigests()
         self.asked: tuple[bytes, bytes] | None = None
         self.slice: Records | None = None
 
@@ -73,7 +73,7 @@ class Store:
 def test_sums_are_those_of_a_walk_and_tell_in_which_runs_two_owners_differ(
     first: list[str | tuple[StorageKey, int]], second: list[str | tuple[StorageKey, int]]
 ) -> None:
-    with patch.object(run_sums, "RUN", 4):
+    with patch.object(chunk_digests, "RUN", 4):
         stores = Store(), Store()
         for store, history in zip(stores, (first, second), strict=True):
             for step in history:

@@ -24,7 +24,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.ring.topology import Topology
-from kvnode.core.spans.messages import ClientList, ClientLists, ListResult
+from kvnode.core.scan_messages import ClientList, ClientLists, ListResult
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.codec import encode_results, serialized
 from kvnode.runtime.clients.lists import encode_page, list_of

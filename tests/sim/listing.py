@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from kvnode.core.keys import StorageKey, has_head, is_plain
 from kvnode.core.messages import NodeNumber
-from kvnode.core.spans.messages import ClientList, ListResult, What
+from kvnode.core.scan_messages import ClientList, ListResult, ScanDetail
 from kvnode.core.versions.dvvset import Context
 from kvproto import kv_pb2
 from tests.sim.history import FAILED, OK, Read
@@ -117,11 +117,11 @@ def check_page(
         what = ", ".join(map(brief_key, sorted(foreign)))
         text = f"node {node} tells {what}, which nobody wrote, or which lies behind its place"
         world.watch.fail("11-listed-once", None, text)
-    if asked.what is What.COUNT:
+    if asked.what is ScanDetail.COUNT:
         return
     for key in meant:
         row = told.get(key)
-        if row is not None and (asked.what is not What.ITEMS or row.confidence == _SIBLINGS):
+        if row is not None and (asked.what is not ScanDetail.ITEMS or row.confidence == _SIBLINGS):
             continue
         read = Read(key, began_us, r=asked.r, value=None if row is None else row.value)
         # Contexts are the business of gets: here they know of all that they must.

@@ -9,10 +9,10 @@ import pytest
 
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import Instant, SessionId
-from kvnode.core.ranges import page, pages, slices
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.spans.merging import merge
-from kvnode.core.spans.messages import Listed, ListResult
+from kvnode.core.scan import coordinator, page, slices
+from kvnode.core.scan.merging import merge
+from kvnode.core.scan_messages import ListedKey, ListResult
 from kvproto import kv_pb2
 from tests.sim import knobs
 from tests.sim.client import Client
@@ -73,8 +73,8 @@ def test_a_page_with_keys_that_nobody_wrote_or_behind_its_place_is_noticed(seed:
     assert front is not None
     names = sorted(encode_key("default", key) for key in (*KEYS, b"never"))
     for told in (
-        ListResult(1, tuple(map(Listed, names)), len(names), b""),
-        ListResult(1, (Listed(names[-1]),), 1, names[0]),
+        ListResult(1, tuple(map(ListedKey, names)), len(names), b""),
+        ListResult(1, (ListedKey(names[-1]),), 1, names[0]),
     ):
         with pytest.raises(Broken) as broken:
             tell(cluster, front, told)
@@ -103,7 +103,7 @@ def test_a_page_that_believes_the_first_owner_alone_is_noticed(
     cluster.hosts[3].start()
     assert cluster.run(5_000_000, until=lambda: cluster.is_linked(1, 3) and cluster.is_linked(2, 3))
     if bug == "one owner will do":
-        monkeypatch.setattr(pages, "merge", lambda tells, **how: merge(tells[:1], **how))
+        monkeypatch.setattr(coordinator, "merge", lambda tells, **how: merge(tells[:1], **how))
     elif bug:
         monkeypatch.setattr(page, "digest_of", lambda states: 1)
         monkeypatch.setattr(slices, "digest_of", lambda states: 1)

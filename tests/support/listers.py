@@ -27,7 +27,14 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.replica.floors import Floors
 from kvnode.core.ring.topology import Keyspace, Topology
-from kvnode.core.spans.messages import ClientList, ClientLists, Listed, ListResult, Span, What
+from kvnode.core.scan_messages import (
+    ClientList,
+    ClientLists,
+    KeyRange,
+    ListedKey,
+    ListResult,
+    ScanDetail,
+)
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.runtime.events import as_events
@@ -98,13 +105,13 @@ class Cores:
             self.nodes[number].replica.follow(topology)
             self.hear(number, TopologyChanged(topology))
 
-    def page(self, span: Span, *, at: int = 1, run: bool = True, **changes: object) -> None:
+    def page(self, span: KeyRange, *, at: int = 1, run: bool = True, **changes: object) -> None:
         """Have a node make a page."""
         request = ClientList(
             id=7,
             keyspace=DEFAULT,
             span=span,
-            what=What.KEYS,
+            what=ScanDetail.KEYS,
             r=2,
             limit=4_096,
             deadline_us=self.now + 5 * SECOND_US,
@@ -114,9 +121,9 @@ class Cores:
         if run:
             self.run()
 
-    def listed(self, span: Span, **changes: object) -> list[Listed]:
+    def listed(self, span: KeyRange, **changes: object) -> list[ListedKey]:
         """Return what all pages of a listing tell."""
-        found: list[Listed] = []
+        found: list[ListedKey] = []
         while True:
             self.page(span, **changes)
             page = self.answers.pop()

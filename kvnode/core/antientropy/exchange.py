@@ -42,10 +42,10 @@ from typing import Any, NamedTuple
 
 from kvnode.core.antientropy.range_cursor import Range, RangeCursor
 from kvnode.core.keys import Partition, StorageKey, is_entry
+from kvnode.core.replica.chunk_digests import differing as differing_runs
+from kvnode.core.replica.chunk_digests import end_of, room_of
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, Trees
 from kvnode.core.ring.topology import Topology
-from kvnode.core.spans.run_sums import differing as differing_runs
-from kvnode.core.spans.run_sums import end_of, room_of
 
 PAGE = 128
 """Records in one slice of a listing: a slice is read in one go, values and all."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 from kvnode.core.background_messages import KeysRequest
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber
-from kvnode.core.spans.run_sums import room_of
+from kvnode.core.replica.chunk_digests import room_of
 
 # These describe the released code, and must not follow changes to today's constants.
 _PAGE_KEYS = 128

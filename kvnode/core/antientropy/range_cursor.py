@@ -2,7 +2,7 @@
 
 All of a collection is in one leaf of the hash trees, and a difference in that leaf would have
 millions of keys listed. So where page after page is of one collection, its sums are asked for
-(kvnode.core.spans.run_sums), and the rest of the way goes only through runs that differ.
+(kvnode.core.replica.chunk_digests), and the rest of the way goes only through runs that differ.
 
     pages of one collection --so many--> its sums: where they differ --> pages of these runs
                                                                     '--> behind the collection
@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.spans.run_sums import end_of, room_of
+from kvnode.core.replica.chunk_digests import end_of, room_of
 
 Range = tuple[bytes, bytes | None]
 """Of keys, from the first to before the second; None: to the last."""

@@ -12,7 +12,7 @@ Laws: what is grown is what a scan at the end would give, whatever changes in be
 slice was read between its asking and its coming; a turn takes one slice; a range that cannot be
 read is tried again later.
 Tests: tests/unit/core/antientropy/test_tree_rebuild.py, tests/property/test_tree_laws.py.
-Left out: sums (kvnode.core.spans.run_sums).
+Left out: sums (kvnode.core.replica.chunk_digests).
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from kvnode.core.batch import Family, WriteBatch, is_end
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
+from kvnode.core.replica.chunk_digests import CollectionDigests
 from kvnode.core.replica.hash_trees import LEAVES, Trees, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import note_tombstone
-from kvnode.core.spans.run_sums import Summed
 
 REBUILD_ID = 0b1011 << 60
 """The top four bits of the ids of its scans."""
@@ -134,7 +134,7 @@ class TreeRebuilder:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._making: TreeRebuild | Summed | None = None
+        self._making: TreeRebuild | CollectionDigests | None = None
         self._scans = 0
         self._scan = 0
         """The scan that is awaited; 0: none."""
@@ -197,7 +197,7 @@ class TreeRebuilder:
             growth.finish(replica.batch)
             self._making = None
 
-    def _give_up(self, making: TreeRebuild | Summed) -> None:
+    def _give_up(self, making: TreeRebuild | CollectionDigests) -> None:
         self._making = None
         if isinstance(making, TreeRebuild):
             making.give_up()

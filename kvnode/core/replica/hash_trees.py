@@ -35,6 +35,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import TREE_RING, TREE_STEP
 from kvnode.core.keys import LIFE_MARK, Partition, StorageKey, keyspace_of
+from kvnode.core.replica.chunk_digests import ChunkDigests
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in
 from kvnode.core.replica.leaves import LEAF_BITS, Observer, no_leaves, pack, unpack, xor_of
 from kvnode.core.replica.leaves import LEAVES as LEAVES
@@ -42,7 +43,6 @@ from kvnode.core.replica.leaves import fingerprint as fingerprint
 from kvnode.core.replica.leaves import fingerprint_of_any as fingerprint_of_any
 from kvnode.core.replica.record_count import Census
 from kvnode.core.ring.topology import Topology
-from kvnode.core.spans.run_sums import RunSums
 
 FORMAT = 1
 GROUPS = 32
@@ -111,7 +111,7 @@ class Trees:
         self._sorted_at = 0
         """The epoch by whose n of each keyspace records are in their trees."""
         self.observer: Observer | None = None
-        self.sums = RunSums()
+        self.sums = ChunkDigests()
         self.census = Census()
 
     def follow(self, topology: Topology) -> None:

@@ -1,6 +1,6 @@
 /* What kvnode.core.replica.common_writes.lone does in Python, `verify` and `told` of
    kvnode.core.versions.record, for records of one version, and contexts without single dots
-   (kvnode.core.versions.context), and kvnode.core.ranges.slices.sliced_by_text: each function gives the same, bit for bit, or None (is_sound: False)
+   (kvnode.core.versions.context), and kvnode.core.scan.slices.sliced_by_text: each function gives the same, bit for bit, or None (is_sound: False)
    where the Python text is to decide.
 
    Little-endian machines only. The layout is that of kvnode.core.versions.layout. */
@@ -465,7 +465,7 @@ static PyObject *opened(PyObject *module, PyObject *const *args, Py_ssize_t coun
     return made;
 }
 
-/* ---- slices of the store, for listings (kvnode.core.ranges.slices) ---- */
+/* ---- slices of the store, for listings (kvnode.core.scan.slices) ---- */
 
 enum { TOKEN = 8, UNDECIDED = 1 };
 static const char HIDDEN[] = "\0\xffkvnode.part\0\xff";  /* as in kvnode.core.keys */

@@ -1,7 +1,7 @@
 """Pages of listings, for clients: what a ListRequest means, and what its answer says; and what a
 RestoreRequest brings back of them.
 
-    position   u64 the keyspace's life | the place: see kvnode.core.spans.messages
+    position   u64 the keyspace's life | the place: see kvnode.core.scan_messages
     cursor     the position, encrypted (kvnode.runtime.clients.cursors)
                or u8 format 1 | the position, as version 0.2.0 writes and reads it
 
@@ -20,11 +20,18 @@ from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from kvnode.core.bounds import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.spans.messages import ClientList, ClientLists, Listed, ListResult, Span, What
-from kvnode.core.spans.naming import all_entries_of, behind_all, entries_of, keys_of
+from kvnode.core.scan_messages import (
+    ClientList,
+    ClientLists,
+    KeyRange,
+    ListedKey,
+    ListResult,
+    ScanDetail,
+)
 from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
 from kvnode.runtime.clients.validation import Refused, Validator
@@ -38,7 +45,7 @@ _PURPOSE = b"keys"
 _LIFE = struct.Struct(">Q")
 _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
 """More than any storage key has: escaping at most doubles a key."""
-_WHATS = tuple(What)
+_WHATS = tuple(ScanDetail)
 
 
 class Listings:
@@ -84,9 +91,9 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
     what = _WHATS[request.what]
     span = _span(get.keyspace, request, what)
     if request.with_entries:
-        if what is not What.COLLECTIONS or request.collection:
+        if what is not ScanDetail.COLLECTIONS or request.collection:
             raise Refused("with_entries needs LIST_COLLECTIONS and no collection")
-        what = What.ITEMS
+        what = ScanDetail.ITEMS
     if request.cursor:
         span = _behind(validator, get.keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
@@ -117,9 +124,9 @@ async def encode_in_steps(
 
 def _begun(
     validator: Validator, request: ClientList, result: ListResult
-) -> tuple[kv_pb2.ListResponse, Sequence[Listed]]:
+) -> tuple[kv_pb2.ListResponse, Sequence[ListedKey]]:
     """Return an answer without its rows, and these."""
-    if request.what is What.COLLECTIONS:
+    if request.what is ScanDetail.COLLECTIONS:
         result = _of_collections(result)
     response = kv_pb2.ListResponse(count=result.total)
     if result.place:
@@ -136,34 +143,34 @@ def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
     return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)
 
 
-def _within(span: Span, place: bytes) -> bytes:
+def _within(span: KeyRange, place: bytes) -> bytes:
     """Return an equivalent place that names no key outside the span."""
     # The scan of one collection, which is the only span with an end, meets no other keys.
     return place if span.end else next_in_range(place, span.head)
 
 
-def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Listed]) -> None:
+def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[ListedKey]) -> None:
     add, what = response.entries.add, request.what
     match what:
-        case What.KEYS:
+        case ScanDetail.KEYS:
             for row in rows:
                 add().key = called(row.key)  # half the time of an argument
-        case What.ITEMS:
+        case ScanDetail.ITEMS:
             for row in rows:
                 entry = add()
                 _tell_item(entry, row)
                 if request.span.is_entries_only:
                     entry.collection = decode_key(row.key).partition_part
-        case What.RECORDS:
+        case ScanDetail.RECORDS:
             for row in rows:
                 entry = add()
                 entry.key, entry.value = called(row.key), saved(row.key, row.value)
                 if sort_part_at(row.key) < len(row.key):
                     entry.collection = decode_key(row.key).partition_part
-        case What.COLLECTIONS:
+        case ScanDetail.COLLECTIONS:
             for row in rows:
                 add().key = decode_key(row.key).partition_part
-        case What.COUNT:
+        case ScanDetail.COUNT:
             pass  # it has no rows
         case _:
             assert_never(what)
@@ -202,7 +209,7 @@ def writes_of(
     return writes, expired
 
 
-def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: What) -> Span:
+def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: ScanDetail) -> KeyRange:
     if request.collection:
         return entries_of(
             keyspace,
@@ -216,15 +223,15 @@ def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: What) -> Span:
         raise Refused(
             "keys are in no order: start, end and reverse are for entries of a collection"
         )
-    if what is What.COLLECTIONS:
+    if what is ScanDetail.COLLECTIONS:
         return all_entries_of(keyspace, prefix=request.prefix)
-    return keys_of(keyspace, prefix=request.prefix, is_plain=what is not What.RECORDS)
+    return keys_of(keyspace, prefix=request.prefix, is_plain=what is not ScanDetail.RECORDS)
 
 
 def _of_collections(result: ListResult) -> ListResult:
     """Return the first entry of each collection in a page, which then ends behind the last one: the
     next looks at nothing more of it."""
-    firsts: dict[bytes, Listed] = {}
+    firsts: dict[bytes, ListedKey] = {}
     for row in result.listed:
         begin = sort_part_at(row.key)
         if begin < len(row.key):
@@ -236,7 +243,7 @@ def _of_collections(result: ListResult) -> ListResult:
     return ListResult(result.id, tuple(firsts.values()), len(firsts), place)
 
 
-def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: Span) -> Span:
+def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRange) -> KeyRange:
     """Return what is left of a span. Raises: Refused."""
     if cursor.startswith(SEALED):
         position = validator.cursors.open(cursor, purpose=_PURPOSE)
@@ -255,7 +262,7 @@ def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: Span)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)
 
 
-def _tell_item(entry: kv_pb2.ListEntry, row: Listed) -> None:
+def _tell_item(entry: kv_pb2.ListEntry, row: ListedKey) -> None:
     entry.key = called(row.key)
     entry.value, entry.context = row.value, row.context
     entry.timestamp, entry.expires_ms = row.timestamp, row.expires_ms

@@ -32,7 +32,7 @@ from kvnode.core.quorum.refusals import CLOCK_IS_OFF
 from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
-from kvnode.core.spans.messages import ListResult
+from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Figure
 from kvnode.runtime.admin.failed_jobs import JobMetrics

@@ -25,7 +25,7 @@ from kvnode.core.background_messages import (
     Tell,
 )
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
-from kvnode.core.spans.messages import AskSlice, TellSlice
+from kvnode.core.scan_messages import SliceRequest, SliceResponse
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.slice_codec import (
     decode_slice,
@@ -45,7 +45,7 @@ class BadExchange(Exception):
     """These columns are no asks or tells of a peer."""
 
 
-def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | AskSlice]) -> None:
+def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | SliceRequest]) -> None:
     """Put asks into a frame."""
     for ask in asks:
         match ask:
@@ -66,19 +66,19 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | AskSlice]) 
                 columns.take_over.add(
                     id=question, partition=partition, report=report, proven=is_proven
                 )
-            case AskSlice():
+            case SliceRequest():
                 encode_slice_ask(columns.keys.add(), ask)
             case _:
                 assert_never(ask)
 
 
-def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | AskSlice]:
+def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | SliceRequest]:
     """Return the asks of a frame.
 
     Raises:
         BadExchange: columns that do not fit one another.
     """
-    asks: list[Ask | AskSlice] = []
+    asks: list[Ask | SliceRequest] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.root, roots.floors, roots.proven)
         lines = tuple(PartitionRoot(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
@@ -97,7 +97,7 @@ def _decode_keys_ask(row: peer_pb2.AskKeys) -> KeysRequest:
     return KeysRequest(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
 
 
-def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | TellSlice]) -> None:
+def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | SliceResponse]) -> None:
     """Put tells into a frame."""
     for tell in tells:
         match tell:
@@ -124,19 +124,19 @@ def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | TellSli
                     record=tell.records,
                     serves=tell.is_busy,
                 )
-            case TellSlice():
+            case SliceResponse():
                 encode_slice(columns.slices.add(), tell)
             case _:
                 assert_never(tell)
 
 
-def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | TellSlice]:
+def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
     """Return the tells of a frame.
 
     Raises:
         BadExchange: columns that do not fit one another, or say what there is not.
     """
-    tells: list[Tell | TellSlice] = []
+    tells: list[Tell | SliceResponse] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report)
         answers = tuple(
@@ -160,7 +160,7 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | TellSlice]:
     return tells
 
 
-def payload(message: Ask | Tell | AskSlice | TellSlice) -> int:
+def payload(message: Ask | Tell | SliceRequest | SliceResponse) -> int:
     """Return about how many bytes a message takes in a frame."""
     match message:
         case RootsRequest(_, lines):
@@ -174,13 +174,13 @@ def payload(message: Ask | Tell | AskSlice | TellSlice) -> int:
         case KeysResponse():
             size = sum(map(len, message.keys)) + 8 * len(message.hashes)
             return size + sum(map(len, message.records))
-        case TellSlice():
+        case SliceResponse():
             return (
                 sum(map(len, message.keys))
                 + 16 * len(message.keys)
                 + sum(map(len, message.records))
             )
-        case HashesRequest() | KeysRequest() | AskSlice():
+        case HashesRequest() | KeysRequest() | SliceRequest():
             return 64
         case _:
             assert_never(message)

@@ -33,7 +33,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.ring.topology import Member, NodeId
-from kvnode.core.spans.messages import TellSlice, refuse_slice
+from kvnode.core.scan_messages import SliceResponse, refuse_slice
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.access.visitors import HERE
 from kvnode.runtime.duplex import converse
@@ -383,7 +383,7 @@ def refused_by_epoch(
 
 def _shortened(message: PeerMessage) -> PeerMessage:
     """Return what to say in the place of a reply that finds no room."""
-    if isinstance(message, TellSlice):
+    if isinstance(message, SliceResponse):
         return refuse_slice(message, Status.REFUSED_LOAD)
     if not isinstance(message, ReplicaReadReply):
         return message

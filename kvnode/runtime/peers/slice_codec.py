@@ -11,14 +11,14 @@ from __future__ import annotations
 from kvnode.core.bounds import SLICE_KEYS
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import Status
-from kvnode.core.spans.messages import AskSlice, Span, TellSlice
+from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import FOREVER
 from kvproto import peer_pb2
 
 _STATUSES = tuple(Status)
 
 
-def encode_slice_ask(row: peer_pb2.AskKeys, ask: AskSlice) -> None:
+def encode_slice_ask(row: peer_pb2.AskKeys, ask: SliceRequest) -> None:
     """Fill a row with an ask."""
     span = ask.span
     row.id, row.partition, row.start, row.end = ask.id, ask.partition, span.start, span.end
@@ -29,10 +29,10 @@ def encode_slice_ask(row: peer_pb2.AskKeys, ask: AskSlice) -> None:
     row.slice.brief, row.slice.entries_only = ask.is_brief, span.is_entries_only
 
 
-def decode_slice_ask(row: peer_pb2.AskKeys) -> AskSlice:
+def decode_slice_ask(row: peer_pb2.AskKeys) -> SliceRequest:
     """Return the ask of a row."""
     said = row.slice
-    span = Span(
+    span = KeyRange(
         row.start,
         row.end,
         said.head,
@@ -40,7 +40,7 @@ def decode_slice_ask(row: peer_pb2.AskKeys) -> AskSlice:
         is_reverse=said.reverse,
         is_entries_only=said.entries_only,
     )
-    return AskSlice(
+    return SliceRequest(
         row.id,
         Partition(row.partition),
         span,
@@ -52,7 +52,7 @@ def decode_slice_ask(row: peer_pb2.AskKeys) -> AskSlice:
     )
 
 
-def encode_slice(row: peer_pb2.TellSlice, tell: TellSlice) -> None:
+def encode_slice(row: peer_pb2.TellSlice, tell: SliceResponse) -> None:
     """Fill a row with what an owner tells."""
     row.id, row.status, row.place, row.looked = tell.id, tell.status, tell.place, tell.looked
     row.key.extend(tell.keys)
@@ -63,7 +63,7 @@ def encode_slice(row: peer_pb2.TellSlice, tell: TellSlice) -> None:
     row.digest = tell.digest
 
 
-def decode_slice(row: peer_pb2.TellSlice) -> TellSlice:
+def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
     """Return what a row tells.
 
     Raises:
@@ -78,7 +78,7 @@ def decode_slice(row: peer_pb2.TellSlice) -> TellSlice:
     if row.status >= len(_STATUSES):
         raise ValueError(f"{row.status} is no status of a slice")
     keys = tuple(map(StorageKey, row.key))
-    return TellSlice(
+    return SliceResponse(
         row.id,
         _STATUSES[row.status],
         keys,

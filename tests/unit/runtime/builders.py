@@ -20,7 +20,7 @@ from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Resu
 from kvnode.core.node import Node
 from kvnode.core.replica.floors import Floors
 from kvnode.core.ring.topology import NodeId, Topology
-from kvnode.core.spans.messages import ListResult
+from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import server_options

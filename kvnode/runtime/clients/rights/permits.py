@@ -27,7 +27,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
-from kvnode.core.spans.messages import ClientList
+from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.visitors import ANYBODY, HERE, Visitor
 from kvnode.runtime.clients.lists import list_of

@@ -12,7 +12,7 @@ from kvclient.entry_walk import EntryWalk
 from kvclient.errors import InvalidRequest
 from kvclient.listing import Walk, write_cursor
 from kvnode.core.keys import encode_key
-from kvnode.core.spans.messages import ListResult
+from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients import lists
 from kvnode.runtime.clients.validation import Refused
 from kvproto import kv_pb2

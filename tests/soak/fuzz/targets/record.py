@@ -13,9 +13,9 @@ from itertools import pairwise
 
 from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
-from kvnode.core.ranges.slices import sliced_by_text
 from kvnode.core.replica.common_writes import lone
-from kvnode.core.spans.messages import Span
+from kvnode.core.scan.slices import sliced_by_text
+from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records
 from kvnode.core.versions.duplicates import Named, remember
 from kvnode.core.versions.dvvset import Context, Dot
@@ -84,7 +84,7 @@ def _check_reading(key, data):
     for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
         found = records.compiled("sliced")([(key, data)], head, is_plain)
         if found is not None and is_storage_key(key):
-            span = Span(b"", b"", head, is_plain)
+            span = KeyRange(b"", b"", head, is_plain)
             assert found == sliced_by_text([(key, data)], span, is_alone=False)
 
 

@@ -12,7 +12,7 @@ from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import PeerMessage
-from kvnode.core.spans import run_sums
+from kvnode.core.replica import chunk_digests
 from tests.support.sides import BITS, Side, Sides, three_owners
 from tests.unit.core.antientropy.test_exchange import SWEEP_S, assert_equal, fill, of
 
@@ -22,7 +22,7 @@ ENTRIES = [encode_key("default", b"room", b"%05d" % number) for number in range(
 
 @pytest.fixture(autouse=True)
 def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_sums, "RUN", 128)
+    monkeypatch.setattr(chunk_digests, "RUN", 128)
     monkeypatch.setattr(range_cursor, "FEW", 2)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.range_cursor import FEW, RangeCursor
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.spans.run_sums import end_of
+from kvnode.core.replica.chunk_digests import end_of
 
 ROOM = encode_key("default", b"room")
 

@@ -10,7 +10,7 @@ import pytest
 from kvnode.core.bounds import PAGE_KEYS
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.spans.messages import ClientList, Listed, ListResult, What
+from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDetail
 from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
@@ -77,8 +77,8 @@ def test_bad_input_is_refused_by_name(bad: dict[str, Any], why: str) -> None:
 
 def test_entries_are_told_by_their_own_names() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
-    rows = (Listed(key, b"v", b"c", 3, 4, 1), Listed(entry))
-    told = encode_page(validator(), asked(what=What.ITEMS), ListResult(1, rows, 2, b""))
+    rows = (ListedKey(key, b"v", b"c", 3, 4, 1), ListedKey(entry))
+    told = encode_page(validator(), asked(what=ScanDetail.ITEMS), ListResult(1, rows, 2, b""))
     assert [each.key for each in told.entries] == [b"k", b"entry"]
     first = told.entries[0]
     assert (first.value, first.context, first.timestamp, first.expires_ms) == (b"v", b"c", 3, 4)
@@ -86,20 +86,20 @@ def test_entries_are_told_by_their_own_names() -> None:
 
 
 def test_collections_are_told_once_each_and_a_page_ends_behind_the_last() -> None:
-    request = asked(what=What.COLLECTIONS)
+    request = asked(what=ScanDetail.COLLECTIONS)
     keys = [
         encode_key("default", b"plain"),
         encode_key("default", b"room", b"1"),
         encode_key("default", b"room", b"2"),
         encode_key("default", b"hall", b"1"),
     ]
-    rows = tuple(map(Listed, keys))
+    rows = tuple(map(ListedKey, keys))
 
     told = encode_page(validator(), request, ListResult(1, rows, 4, keys[-1] + b"\x00"))
 
     assert [each.key for each in told.entries] == [b"room", b"hall"]
     assert told.count == 2
-    start = asked(what=What.COLLECTIONS, cursor=told.next).span.start
+    start = asked(what=ScanDetail.COLLECTIONS, cursor=told.next).span.start
     assert start == encode_key("default", b"hall")[:-1] + b"\x02"
     assert not encode_page(validator(), request, ListResult(1, rows, 4, b"")).next
     assert encode_page(validator(), request, ListResult(1, rows[:1], 1, keys[0])).next
@@ -108,8 +108,11 @@ def test_collections_are_told_once_each_and_a_page_ends_behind_the_last() -> Non
 def test_what_records_tell_is_written_as_it_was() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     several = record(version("a1", ms=1, key=key), version("b1", ms=2, key=key))
-    rows = Listed(key, encode(key, several)), Listed(entry, encode(entry, record(tombstone("a1"))))
-    told = encode_page(validator(), asked(what=What.RECORDS), ListResult(1, rows, 2, b""))
+    rows = (
+        ListedKey(key, encode(key, several)),
+        ListedKey(entry, encode(entry, record(tombstone("a1")))),
+    )
+    told = encode_page(validator(), asked(what=ScanDetail.RECORDS), ListResult(1, rows, 2, b""))
     request = kv_pb2.RestoreRequest(keyspace="siblings", entries=told.entries)
 
     writes, expired = writes_of(validator(), request, 1_000, now_ms=WALL_MS)
@@ -153,7 +156,7 @@ def test_a_page_is_asked_for_by_a_unary_call() -> None:
                 await call("Put", request, kv_pb2.PutResponse)
             page = await call("List", kv_pb2.ListRequest(), kv_pb2.ListResponse)
             assert sorted(entry.key for entry in page.entries) == [b"a", b"b"]
-            records = kv_pb2.ListRequest(what=What.RECORDS)
+            records = kv_pb2.ListRequest(what=ScanDetail.RECORDS)
             page = await call("List", records, kv_pb2.ListResponse)
             back = kv_pb2.RestoreRequest(entries=page.entries)
             assert not (await call("Restore", back, kv_pb2.RestoreResponse)).expired
@@ -166,7 +169,7 @@ def test_a_page_is_asked_for_by_a_unary_call() -> None:
             assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
             site.clients._answers.take(1 << 40)  # what others have not read yet
             with pytest.raises(grpc.aio.AioRpcError) as failed:
-                await call("List", kv_pb2.ListRequest(what=What.ITEMS), kv_pb2.ListResponse)
+                await call("List", kv_pb2.ListRequest(what=ScanDetail.ITEMS), kv_pb2.ListResponse)
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             site.clients.drain()
             with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -186,8 +189,8 @@ def test_a_restored_value_without_expiry_gets_no_default_ttl() -> None:
 
 def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:
     request = asked(what=kv_pb2.LIST_COLLECTIONS, with_entries=True)
-    assert (request.what, request.span.is_entries_only) == (What.ITEMS, True)
-    row = Listed(encode_key("default", b"ro\x00om", b"entry"), b"value")
+    assert (request.what, request.span.is_entries_only) == (ScanDetail.ITEMS, True)
+    row = ListedKey(encode_key("default", b"ro\x00om", b"entry"), b"value")
     [entry] = encode_page(validator(), request, ListResult(1, (row,), 1, b"")).entries
     assert (entry.collection, entry.key, entry.value) == (b"ro\x00om", b"entry", b"value")
     for fields in ({}, {"what": kv_pb2.LIST_COLLECTIONS, "collection": b"room"}):

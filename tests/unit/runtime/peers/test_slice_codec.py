@@ -8,7 +8,7 @@ from kvnode.core.background_messages import Ask, KeysRequest, Tell
 from kvnode.core.bounds import SLICE_KEYS
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.messages import Status
-from kvnode.core.spans.messages import AskSlice, Span, TellSlice
+from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import FOREVER
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
@@ -22,23 +22,23 @@ from kvproto import peer_pb2
 
 KEY = encode_key("default", b"\x00k")
 TOP = (1 << 64) - 1
-SPAN = Span(b"12345678", b"", b"default\x00\x01", is_plain=True)
+SPAN = KeyRange(b"12345678", b"", b"default\x00\x01", is_plain=True)
 DOWN = SPAN._replace(is_reverse=True)
 ENTRIES = SPAN._replace(is_plain=False, is_entries_only=True)
-ASKS: list[Ask | AskSlice] = [
+ASKS: list[Ask | SliceRequest] = [
     KeysRequest(1, Partition(2), b"a", b"b", 3),
-    AskSlice(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
-    AskSlice(
+    SliceRequest(TOP, Partition(255), SPAN, 512, 1 << 20, with_records=True, is_alone=False),
+    SliceRequest(
         2, Partition(0), SPAN._replace(is_reverse=True), 1, 0, with_records=False, is_alone=True
     ),
-    AskSlice(3, Partition(0), SPAN, 512, 0, with_records=False, is_alone=False, is_brief=True),
-    AskSlice(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_alone=False),
+    SliceRequest(3, Partition(0), SPAN, 512, 0, with_records=False, is_alone=False, is_brief=True),
+    SliceRequest(4, Partition(0), ENTRIES, 512, 0, with_records=True, is_alone=False),
 ]
-TELLS: list[Tell | TellSlice] = [
-    TellSlice(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),
-    TellSlice(2, Status.UNPROVEN, (KEY, KEY), (1, 2), (0, FOREVER), (), b"", 2),
-    TellSlice(3, Status.REFUSED_EPOCH, (), (), (), (), b"start"),
-    TellSlice(4, Status.DONE, (), (), (), (), b"", 512, TOP),
+TELLS: list[Tell | SliceResponse] = [
+    SliceResponse(TOP, Status.DONE, (KEY,), (TOP,), (FOREVER,), (b"record",), b"place", 9),
+    SliceResponse(2, Status.UNPROVEN, (KEY, KEY), (1, 2), (0, FOREVER), (), b"", 2),
+    SliceResponse(3, Status.REFUSED_EPOCH, (), (), (), (), b"start"),
+    SliceResponse(4, Status.DONE, (), (), (), (), b"", 512, TOP),
 ]
 
 

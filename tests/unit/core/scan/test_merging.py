@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Status
-from kvnode.core.spans.merging import merge, merge_records
-from kvnode.core.spans.messages import TellSlice
+from kvnode.core.scan.merging import merge, merge_records
+from kvnode.core.scan_messages import SliceResponse
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, DamagedRecord, decode, encode
 from tests.unit.core.builders import record, version
 
@@ -20,12 +20,12 @@ States = dict[int, tuple[int, int]]
 """By number of a key: its fingerprint and until when there is a value."""
 
 
-def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -> TellSlice:
+def tell(states: States, *, upto: int | None = None, is_reverse: bool = False) -> SliceResponse:
     numbers = sorted(states, reverse=is_reverse)
     if upto is not None:
         numbers = [n for n in numbers if (n >= upto if is_reverse else n <= upto)]
     place = b"" if upto is None else KEYS[upto] if is_reverse else KEYS[upto] + b"\x00"
-    return TellSlice(
+    return SliceResponse(
         1, Status.DONE,
         tuple(KEYS[n] for n in numbers), tuple(states[n][0] for n in numbers),
         tuple(states[n][1] for n in numbers), (), place, len(numbers),
@@ -70,10 +70,10 @@ def test_records_that_differ_are_joined_and_damage_is_no_record() -> None:
     key = encode_key("default", b"k")
     one, other = (encode(key, record(version(name, key=key))) for name in ("a1", "b1"))
 
-    def holding(*records: bytes, state: int = 0) -> TellSlice:
+    def holding(*records: bytes, state: int = 0) -> SliceResponse:
         count = len(records)
         states = (state,) * count
-        return TellSlice(1, Status.DONE, (key,) * count, states, (0,) * count, records, b"")
+        return SliceResponse(1, Status.DONE, (key,) * count, states, (0,) * count, records, b"")
 
     merged = merge_records([holding(one), holding(other, state=1), holding()])
     assert merged.place == b""

@@ -5,38 +5,42 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.bounds import PAGE_BYTES, PAGE_KEYS, PAGE_US, SLICE_KEYS, SLICES_AT_ONCE
+from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, Status
-from kvnode.core.ranges.page import Page, Part
-from kvnode.core.spans.messages import ClientList, Listed, Span, TellSlice, What
-from kvnode.core.spans.naming import entries_of, keys_of
+from kvnode.core.scan.page import PagePart, ScanPage
+from kvnode.core.scan_messages import ClientList, KeyRange, ListedKey, ScanDetail, SliceResponse
 from tests.unit.core.builders import DEFAULT, NOW, SECOND_US, at
 
 BITS = 8
 EVERY = keys_of(DEFAULT)
 
 
-def page(span: Span = EVERY, **changes: object) -> Page:
-    request = ClientList(7, DEFAULT, span, What.KEYS, 2, PAGE_KEYS, at(5 * SECOND_US))
-    return Page(4, request._replace(**changes), NOW)  # type: ignore[arg-type]
+def page(span: KeyRange = EVERY, **changes: object) -> ScanPage:
+    request = ClientList(7, DEFAULT, span, ScanDetail.KEYS, 2, PAGE_KEYS, at(5 * SECOND_US))
+    return ScanPage(4, request._replace(**changes), NOW)  # type: ignore[arg-type]
 
 
 def take(
-    made: Page, *rows: Listed, looked: int = 0, place: bytes = b"", why: Failure | None = None
+    made: ScanPage,
+    *rows: ListedKey,
+    looked: int = 0,
+    place: bytes = b"",
+    why: Failure | None = None,
 ) -> None:
     """Have each part of the next step tell these rows."""
-    made.parts = [Part(partition, span, (1, 2, 3)) for partition, span in made.next_parts(BITS)]
+    made.parts = [PagePart(partition, span, (1, 2, 3)) for partition, span in made.next_parts(BITS)]
     for part in made.parts:
-        tell = TellSlice(1, Status.DONE, (), (), (), (), b"", looked)
+        tell = SliceResponse(1, Status.DONE, (), (), (), (), b"", looked)
         part.told, part.place, part.failure = {1: tell}, place, why
         part.looked = looked
         part.rows = {row.key: row for row in rows}
     made.take_step()
 
 
-def rows(count: int, *, size: int = 0) -> list[Listed]:
+def rows(count: int, *, size: int = 0) -> list[ListedKey]:
     keys = sorted(encode_key("default", b"%d" % number) for number in range(count))
-    return [Listed(key, bytes(size)) for key in keys]
+    return [ListedKey(key, bytes(size)) for key in keys]
 
 
 def test_where_partitions_hold_little_many_are_asked_for_at_a_time() -> None:
@@ -70,7 +74,7 @@ def test_a_page_ends_at_its_limit_and_the_next_begins_there(limit: int) -> None:
 
 
 def test_a_page_ends_once_it_holds_enough_bytes() -> None:
-    made = page(what=What.ITEMS)
+    made = page(what=ScanDetail.ITEMS)
     take(made, *rows(9, size=PAGE_BYTES // 2))
     assert made.result().total == 2
 
@@ -84,7 +88,7 @@ def test_a_page_ends_after_a_while_however_little_it_has() -> None:
 
 
 def test_a_count_goes_on_past_any_limit() -> None:
-    made = page(what=What.COUNT, limit=1)
+    made = page(what=ScanDetail.COUNT, limit=1)
     take(made, *rows(9))
     assert not made.is_over(NOW)
     assert made.count == 9
@@ -92,8 +96,8 @@ def test_a_count_goes_on_past_any_limit() -> None:
 
 def test_a_failure_ends_a_page_before_what_failed() -> None:
     made, some = page(), rows(3)
-    made.parts = [part] = [Part(p, span, (1, 2)) for p, span in made.next_parts(BITS)]
-    part.told = {1: TellSlice(1, Status.DONE, (), (), (), (), b"")}
+    made.parts = [part] = [PagePart(p, span, (1, 2)) for p, span in made.next_parts(BITS)]
+    part.told = {1: SliceResponse(1, Status.DONE, (), (), (), (), b"")}
     part.rows = dict.fromkeys([row.key for row in some])
     part.rows[some[0].key] = some[0]
     why = Failure(1, ErrorCode.CORRUPT_DATA, Outcome.NONE, "damaged", 0, ())

@@ -6,8 +6,8 @@ import pytest
 
 from kvnode.core.bounds import SUMMED_MAX
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.spans import run_sums
-from kvnode.core.spans.run_sums import RunSums, begins_run, differing
+from kvnode.core.replica import chunk_digests
+from kvnode.core.replica.chunk_digests import ChunkDigests, begins_run, differing
 
 ROOM = encode_key("default", b"room")
 
@@ -18,11 +18,11 @@ def entry(number: int) -> StorageKey:
 
 @pytest.fixture(autouse=True)
 def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_sums, "RUN", 8)
+    monkeypatch.setattr(chunk_digests, "RUN", 8)
 
 
-def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> RunSums:
-    sums = RunSums()
+def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> ChunkDigests:
+    sums = ChunkDigests()
     assert sums.told(start) is None
     summed = sums.next()
     summed.ask()
@@ -81,7 +81,7 @@ def test_a_doubt_about_a_range_ends_all_that_is_known_of_it() -> None:
         sums = grown(RECORDS)
         sums.forget(start, end)
         assert (sums.told(ROOM) is None) is is_gone
-    growing = RunSums()
+    growing = ChunkDigests()
     growing.told(ROOM)
     growing.next()
     growing.forget(b"", None)
@@ -91,7 +91,7 @@ def test_a_doubt_about_a_range_ends_all_that_is_known_of_it() -> None:
 def test_no_more_than_some_are_kept() -> None:
     """Those that were asked for last."""
     rooms = [encode_key("default", b"%d" % number) for number in range(SUMMED_MAX + 1)]
-    sums = RunSums()
+    sums = ChunkDigests()
     for room in rooms:
         sums.told(room)
         sums.next().on_slice({}, covered=None)

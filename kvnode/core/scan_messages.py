@@ -3,7 +3,7 @@
 Places are storage keys, or lie between two of them. A range goes from `start` to before `end`; an
 `end` that is empty is past all keys. Told in order, a range is told up to a *place*: where whoever
 goes on begins; in reverse, before which.
-Test: tests/unit/core/ranges/test_slices.py. Left out: columns of the wire (kvnode.runtime).
+Test: tests/unit/core/scan/test_slices.py. Left out: columns of the wire (kvnode.runtime).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.ring.topology import Keyspace
 
 
-class What(IntEnum):
+class ScanDetail(IntEnum):
     """What is told of each key. Numbers of the wire."""
 
     KEYS = 0
@@ -32,7 +32,7 @@ class What(IntEnum):
     """Keys of collections that have any entry."""
 
 
-class Span(NamedTuple):
+class KeyRange(NamedTuple):
     """A range, and which of the keys in it are meant."""
 
     start: bytes
@@ -47,12 +47,12 @@ class Span(NamedTuple):
     """Only entries of collections. Replicas of 0.2.0 ignore this; the coordinator also filters."""
 
 
-class AskSlice(NamedTuple):
+class SliceRequest(NamedTuple):
     """Tell what you hold in a part of a range, in order."""
 
     id: int
     partition: Partition
-    span: Span
+    span: KeyRange
     limit: int
     """Records to look at, at most."""
     room: int
@@ -64,8 +64,8 @@ class AskSlice(NamedTuple):
     """Another owner has told this part: a digest will do."""
 
 
-class TellSlice(NamedTuple):
-    """The answer to AskSlice: columns, in its order."""
+class SliceResponse(NamedTuple):
+    """The answer to SliceRequest: columns, in its order."""
 
     id: int
     status: Status
@@ -82,12 +82,12 @@ class TellSlice(NamedTuple):
     looked: int = 0
     """At so many records, those of other keyspaces included."""
     digest: int = 0
-    """In place of all columns, if they were not asked for: see kvnode.core.spans.merging."""
+    """In place of all columns, if they were not asked for: see kvnode.core.scan.merging."""
 
 
-def refuse_slice(ask: AskSlice | TellSlice, status: Status) -> TellSlice:
+def refuse_slice(ask: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
     """Return the answer that tells nothing, and why: to an ask, or in the place of a longer one."""
-    return TellSlice(ask.id, status, (), (), (), (), b"")
+    return SliceResponse(ask.id, status, (), (), (), (), b"")
 
 
 class ClientList(NamedTuple):
@@ -95,8 +95,8 @@ class ClientList(NamedTuple):
 
     id: int
     keyspace: Keyspace
-    span: Span
-    what: What
+    span: KeyRange
+    what: ScanDetail
     r: int
     limit: int
     """Keys, at most."""
@@ -105,7 +105,7 @@ class ClientList(NamedTuple):
     """Items are told without contexts."""
 
 
-class Listed(NamedTuple):
+class ListedKey(NamedTuple):
     """A key that is there, and what was asked of it."""
 
     key: StorageKey
@@ -121,7 +121,7 @@ class ListResult(NamedTuple):
     """A page."""
 
     id: int
-    listed: tuple[Listed, ...]
+    listed: tuple[ListedKey, ...]
     total: int
     place: bytes
     """Where the next one begins; empty: this was the last."""

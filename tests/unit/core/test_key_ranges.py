@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import encode_key, has_head, is_plain, sort_part_at
-from kvnode.core.spans.naming import entries_of, keys_of
 from tests.unit.core.builders import DEFAULT
 
 _AWKWARD = st.lists(st.sampled_from([b"\x00", b"\x01", b"\xff", b"a"]), max_size=4).map(b"".join)

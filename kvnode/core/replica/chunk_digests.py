@@ -13,7 +13,7 @@ that both have. Where many are missing, the sums are grown anew.
 
 Laws: the sum of a run is that of a scan of its records, in any history; nothing is told before all
 is known; of two collections with other records some sums differ; what is kept is bounded.
-Tests: tests/unit/core/spans/test_run_sums.py, tests/property/test_run_sum_laws.py.
+Tests: tests/unit/core/replica/test_chunk_digests.py, tests/property/test_run_sum_laws.py.
 Source: the chunks of rsync and of Merkle search trees (SRDS 2019) are found likewise.
 Left out: reading the slices (kvnode.core.background), when to compare
 (kvnode.core.antientropy.exchange).
@@ -42,7 +42,7 @@ Runs = Mapping[StorageKey, int]
 """Where each run begins, in order, and its sum."""
 
 
-class Summed:
+class CollectionDigests:
     """The sums of one collection, growing or known."""
 
     __slots__ = (
@@ -116,16 +116,16 @@ class Summed:
         self._last = max(self._last, key)
 
 
-class RunSums:
+class ChunkDigests:
     """The collections of one node whose sums are known, or will be."""
 
     __slots__ = ("_by_token", "_wanted", "are_any", "growing")
 
     def __init__(self) -> None:
-        self._by_token: dict[bytes, Summed] = {}
+        self._by_token: dict[bytes, CollectionDigests] = {}
         """Those that are known; last the one that was asked for last."""
         self._wanted: dict[StorageKey, None] = {}
-        self.growing: Summed | None = None
+        self.growing: CollectionDigests | None = None
         self.are_any = False
         """Whether changes may concern one: asked with each write."""
 
@@ -152,12 +152,12 @@ class RunSums:
             if summed is not None and key.startswith(summed.start):
                 summed.on_change(key, before, after)
 
-    def next(self) -> Summed:
+    def next(self) -> CollectionDigests:
         """Return the one that grows: the next slice is its."""
         if self.growing is None:
             start = next(iter(self._wanted))
             del self._wanted[start]
-            self._grow(Summed(start))
+            self._grow(CollectionDigests(start))
         assert self.growing is not None
         return self.growing
 
@@ -188,7 +188,7 @@ class RunSums:
         growing = self.growing
         self._grow(None if growing is None or is_in(growing.start) else growing)
 
-    def _grow(self, summed: Summed | None) -> None:
+    def _grow(self, summed: CollectionDigests | None) -> None:
         self.growing = summed
         self.are_any = summed is not None or bool(self._by_token)
 

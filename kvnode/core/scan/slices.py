@@ -1,14 +1,14 @@
 """The owner's part of a listing: a slice of what is held, as it lies in the store.
 
-    AskSlice -> Scans of the store, one a turn -> TellSlice, once what it shows is durable
+    SliceRequest -> Scans of the store, one a turn -> SliceResponse, once what it shows is durable
 
 For each key it tells a fingerprint of its state, and until when there is a value; to whom another
 owner has told that, a digest of it all.
 
 Laws: a key is told, or lies behind the place; one at least is looked at, so that whoever goes on
 comes to the end; only a bounded number of scans is under way. An owner in doubt says so.
-Tests: tests/unit/core/ranges/test_slices.py.
-Left out: what several owners' slices come to (kvnode.core.spans.merging).
+Tests: tests/unit/core/scan/test_slices.py.
+Left out: what several owners' slices come to (kvnode.core.scan.merging).
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from kvnode.core.keys import (
 from kvnode.core.messages import NodeNumber, Outbox, Scan, Scanned, Status
 from kvnode.core.replica.leaves import fingerprint, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
-from kvnode.core.spans.merging import digest_of
-from kvnode.core.spans.messages import AskSlice, Span, TellSlice, refuse_slice
+from kvnode.core.scan.merging import digest_of
+from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse, refuse_slice
 from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, lasts_until, verify
 
 _compiled = compiled("sliced")
@@ -45,7 +45,7 @@ def is_slice(number: int) -> bool:
     return number >> 60 == SLICE_ID >> 60
 
 
-class Slices:
+class SliceReader:
     """The slices that one node is reading for others, and for itself."""
 
     __slots__ = ("_asked", "_last", "_replica")
@@ -53,10 +53,10 @@ class Slices:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._last = 0
-        self._asked: dict[int, tuple[NodeNumber, AskSlice, TellSlice]] = {}
+        self._asked: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse]] = {}
         """By the id of the scan under way: who asks for what is left, and what was read so far."""
 
-    def on_ask(self, peer: NodeNumber, ask: AskSlice, out: Outbox) -> None:
+    def on_ask(self, peer: NodeNumber, ask: SliceRequest, out: Outbox) -> None:
         """A node lists what is held here."""
         bits = self._replica.topology.partition_bits
         if not 0 <= ask.partition < 1 << bits or len(self._asked) >= SLICES_MAX:
@@ -88,7 +88,9 @@ class Slices:
         else:
             self._scan(peer, left, told, out)
 
-    def _scan(self, peer: NodeNumber, ask: AskSlice, before: TellSlice, out: Outbox) -> None:
+    def _scan(
+        self, peer: NodeNumber, ask: SliceRequest, before: SliceResponse, out: Outbox
+    ) -> None:
         self._last += 1
         number, span = SLICE_ID | self._last, ask.span
         self._asked[number] = (peer, ask, before)
@@ -98,7 +100,7 @@ class Slices:
         out.scans.append(scan)
 
 
-def _rest(ask: AskSlice, tell: TellSlice) -> AskSlice | None:
+def _rest(ask: SliceRequest, tell: SliceResponse) -> SliceRequest | None:
     """Return what is left of an ask after some of its answer; None: nothing."""
     limit = ask.limit - tell.looked
     if not tell.place or limit <= 0:
@@ -108,13 +110,13 @@ def _rest(ask: AskSlice, tell: TellSlice) -> AskSlice | None:
     return ask._replace(span=span, limit=limit, room=ask.room - sum(map(len, tell.records)))
 
 
-def _brief(told: TellSlice) -> TellSlice:
+def _brief(told: SliceResponse) -> SliceResponse:
     nothing = refuse_slice(told, told.status)
     return nothing._replace(place=told.place, looked=told.looked, digest=digest_of(told.states))
 
 
-def _joined(first: TellSlice, then: TellSlice) -> TellSlice:
-    return TellSlice(
+def _joined(first: SliceResponse, then: SliceResponse) -> SliceResponse:
+    return SliceResponse(
         then.id,
         then.status,
         first.keys + then.keys,
@@ -127,8 +129,8 @@ def _joined(first: TellSlice, then: TellSlice) -> TellSlice:
 
 
 def tell_of(
-    ask: AskSlice, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
-) -> TellSlice:
+    ask: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
+) -> SliceResponse:
     """Return what a slice of the store says; `is_whole`: nothing follows it in its part."""
     place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
     meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
@@ -136,7 +138,7 @@ def tell_of(
     if ask.with_records and (count := _fitting(rows, ask.room)) < len(rows):
         rows, states, lasts = rows[:count], states[:count], lasts[:count]
         place = _behind(rows[-1][0], ask.span) if rows else ask.span.start
-    return TellSlice(
+    return SliceResponse(
         ask.id,
         status,
         tuple([key for key, _ in rows]),
@@ -151,14 +153,16 @@ def tell_of(
 _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, ...]]
 
 
-def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: Span, *, is_alone: bool) -> _Sliced:
+def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
     """Return what a listing is about: keys with their records, their fingerprints, and until when
     each has a value."""
     found: _Sliced | None = None if is_alone else _compiled(pairs, span.head, span.is_plain)
     return sliced_by_text(pairs, span, is_alone=is_alone) if found is None else found
 
 
-def sliced_by_text(pairs: Sequence[tuple[bytes, bytes]], span: Span, *, is_alone: bool) -> _Sliced:
+def sliced_by_text(
+    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool
+) -> _Sliced:
     """Return the same, whatever the records are."""
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
@@ -186,7 +190,7 @@ def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
         return fingerprint_of_any(key, b""), UNDECIDED
 
 
-def _behind(key: bytes, span: Span) -> bytes:
+def _behind(key: bytes, span: KeyRange) -> bytes:
     """Return where whoever goes on after a key begins: past its whole collection, if the span
     includes no entry of that collection."""
     if span.is_reverse:

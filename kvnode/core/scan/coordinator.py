@@ -10,7 +10,7 @@ page ends before it, so that what was found is told, and the next page fails by 
 Laws: each page is answered once, before its deadline; what a write was acknowledged for before a
 page began is in it, or behind its place; while clients are served, one that runs for long is at
 work at a time, in short steps with rests between.
-Tests: tests/unit/core/ranges/test_pages.py; as whole clusters: tests/sim/test_listing.py.
+Tests: tests/unit/core/scan/test_coordinator.py; as whole clusters: tests/sim/test_listing.py.
 Source: docs/read-path.md. Left out: what owners tell (slices), and what that comes to (merging).
 """
 
@@ -40,11 +40,11 @@ from kvnode.core.messages import (
 from kvnode.core.pacing import page_rests_until
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.refusals import CLOCK_IS_OFF
-from kvnode.core.ranges.page import Page, Part
-from kvnode.core.ranges.slices import Slices
 from kvnode.core.replica.replica import Replica
-from kvnode.core.spans.merging import merge, merge_records
-from kvnode.core.spans.messages import ClientList, ClientLists, Listed, TellSlice, What
+from kvnode.core.scan.merging import merge, merge_records
+from kvnode.core.scan.page import PagePart, ScanPage
+from kvnode.core.scan.slices import SliceReader
+from kvnode.core.scan_messages import ClientList, ClientLists, ListedKey, ScanDetail, SliceResponse
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.context import seal_context, seal_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
@@ -65,7 +65,7 @@ def is_list(number: int) -> bool:
     return number >> 60 == LIST_ID >> 60
 
 
-class Pages:
+class ScanCoordinator:
     """The pages that one node makes."""
 
     __slots__ = (
@@ -75,19 +75,19 @@ class Pages:
 
     def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
         self._replica = replica
-        self.slices = Slices(replica)
+        self.slices = SliceReader(replica)
         """What this node tells others, and itself."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
-        self._pages: dict[Page, None] = {}
-        self._parts: dict[int, tuple[Page, Part]] = {}
+        self._pages: dict[ScanPage, None] = {}
+        self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
         """What is being asked, by the id of its questions."""
-        self._reads: dict[int, tuple[Part, StorageKey]] = {}
+        self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
         """Keys that are being read."""
-        self._unread: deque[tuple[Part, StorageKey]] = deque()
+        self._unread: deque[tuple[PagePart, StorageKey]] = deque()
         """Those that are next."""
         self._last_read = 0
-        self._waiting: deque[Page] = deque()
+        self._waiting: deque[ScanPage] = deque()
         """Pages whose next step waits for a rest to end."""
         self._rests_until = Instant(0)
         self._is_busy = False
@@ -112,14 +112,14 @@ class Pages:
     def on_lists(self, event: ClientLists) -> None:
         """A client asks for pages."""
         for request in event.lists:
-            page = Page(event.session, self._renewed(request), self._now)
+            page = ScanPage(event.session, self._renewed(request), self._now)
             if (refusal := self._refusal(request)) is not None:
                 self._out.pages.append((SessionId(event.session), refusal))
                 continue
             self._pages[page] = None
             self._go_on(page)
 
-    def on_tell(self, node: NodeNumber, tell: TellSlice | Any) -> None:
+    def on_tell(self, node: NodeNumber, tell: SliceResponse | Any) -> None:
         """An owner tells of a part, or an old one of something else."""
         page, part = self._parts.get(tell.id, (None, None))
         if page is None or part is None or not part.is_awaiting(node):
@@ -173,7 +173,7 @@ class Pages:
 
     # ---- steps of a page -----------------------------------------------------------------
 
-    def _go_on(self, page: Page) -> None:
+    def _go_on(self, page: ScanPage) -> None:
         if page.is_over(self._now):
             self._answer(page)
         elif self._must_rest(page):
@@ -183,7 +183,7 @@ class Pages:
         else:
             self._ask_parts(page)
 
-    def _must_rest(self, page: Page) -> bool:
+    def _must_rest(self, page: ScanPage) -> bool:
         if page.is_small or not self._is_busy:
             return False
         return self._now < self._rests_until or self._is_one_working()
@@ -191,12 +191,12 @@ class Pages:
     def _is_one_working(self) -> bool:
         return any(page.parts and not page.is_small for page in self._pages)
 
-    def _ask_parts(self, page: Page) -> None:
+    def _ask_parts(self, page: ScanPage) -> None:
         topology, request = self._replica.topology, page.request
         page.step_began = self._now
         page.step_keys = SLICE_BUSY if self._is_busy else SLICE_KEYS
         page.parts = [
-            Part(partition, span, topology.row(partition, request.keyspace.n))
+            PagePart(partition, span, topology.row(partition, request.keyspace.n))
             for partition, span in page.next_parts(topology.partition_bits)
         ]
         for part in page.parts:
@@ -205,7 +205,7 @@ class Pages:
         for part in page.parts:
             self._look(page, part)
 
-    def _look(self, page: Page, part: Part) -> None:
+    def _look(self, page: ScanPage, part: PagePart) -> None:
         """See what becomes of a part, now that something was said or is missing."""
         if part.id not in self._parts:
             return
@@ -217,7 +217,7 @@ class Pages:
             del self._parts[part.id]
             self._look_at_step(page)
 
-    def _look_at_step(self, page: Page) -> None:
+    def _look_at_step(self, page: ScanPage) -> None:
         if not page.parts or not all(part.is_done for part in page.parts):
             return
         page.take_step()
@@ -225,14 +225,14 @@ class Pages:
             self._rests_until = page_rests_until(page.step_began, self._now)
         self._go_on(page)
 
-    def _answer(self, page: Page) -> None:
+    def _answer(self, page: ScanPage) -> None:
         self._drop_parts(page)
         del self._pages[page]
         has_news = page.has_moved and not (page.failure and page.failure.code in _LASTING)
         result = page.result() if has_news or page.failure is None else page.failure
         self._out.pages.append((SessionId(page.session), result))
 
-    def _drop_parts(self, page: Page) -> None:
+    def _drop_parts(self, page: ScanPage) -> None:
         for part in page.parts:
             self._parts.pop(part.id, None)
         page.parts = []
@@ -241,7 +241,7 @@ class Pages:
 
     # ---- owners --------------------------------------------------------------------------
 
-    def _ask_on(self, page: Page, part: Part) -> bool:
+    def _ask_on(self, page: ScanPage, part: PagePart) -> bool:
         """Ask more owners, until r may well tell; say whether r can."""
         suspects, r = self._coordinator.suspects, page.request.r
         waits = [node for node in part.asks if part.is_awaiting(node)]
@@ -256,16 +256,16 @@ class Pages:
             self._ask(page, part, node)
         return True
 
-    def _ask(self, page: Page, part: Part, node: NodeNumber) -> None:
+    def _ask(self, page: ScanPage, part: PagePart, node: NodeNumber) -> None:
         gone = {*self._coordinator.suspects, *part.failed}
         self._out.send(node, page.ask(part, node, gone=gone))
 
     def _is_linked(self, node: NodeNumber) -> bool:
         return node == self._replica.number or node in self._coordinator.reachable
 
-    def _why_void(self, node: NodeNumber, tell: TellSlice | Any, request: ClientList) -> str:
+    def _why_void(self, node: NodeNumber, tell: SliceResponse | Any, request: ClientList) -> str:
         """Return why what a node says does not count towards r; empty: it does."""
-        if not isinstance(tell, TellSlice):
+        if not isinstance(tell, SliceResponse):
             return _OLD
         if tell.status is not Status.DONE:
             return tell.status.name.lower()
@@ -277,10 +277,10 @@ class Pages:
 
     # ---- what they told ------------------------------------------------------------------
 
-    def _merge(self, page: Page, part: Part) -> None:
+    def _merge(self, page: ScanPage, part: PagePart) -> None:
         request = page.request
         tells = list(part.told.values())[: request.r]
-        if request.what is What.RECORDS:
+        if request.what is ScanDetail.RECORDS:
             self._merge_records(page, part, tells)
             return
         merged = merge(tells, now_ms=self._wall_ms, is_reverse=request.span.is_reverse)
@@ -291,18 +291,20 @@ class Pages:
         every = merged.keys.items()
         if request.span.is_entries_only:  # Replicas of 0.2.0 also return other keys.
             every = {key: is_agreed for key, is_agreed in every if is_entry(key)}.items()
-        if request.what is What.ITEMS:
+        if request.what is ScanDetail.ITEMS:
             part.rows = {
                 key: self._listed(request, key, records.get(key, b"")) if is_agreed else None
                 for key, is_agreed in every
             }
         else:
-            part.rows = {key: Listed(key) if is_agreed else None for key, is_agreed in every}
+            part.rows = {key: ListedKey(key) if is_agreed else None for key, is_agreed in every}
         page.trim(part)
         self._unread.extend((part, key) for key, row in part.rows.items() if row is None)
         self._read_on()
 
-    def _merge_records(self, page: Page, part: Part, tells: Sequence[TellSlice]) -> None:
+    def _merge_records(
+        self, page: ScanPage, part: PagePart, tells: Sequence[SliceResponse]
+    ) -> None:
         try:
             merged = merge_records(tells, is_reverse=page.request.span.is_reverse)
         except DamagedRecord as exc:
@@ -314,19 +316,19 @@ class Pages:
             part.failure = self._failed(page.request, ErrorCode.CORRUPT_DATA, f"a record: {exc}")
             return
         part.place = merged.place
-        part.rows = {key: Listed(key, record) for key, record in merged.records.items()}
+        part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
 
-    def _listed(self, request: ClientList, key: StorageKey, record: bytes) -> Listed | None:
+    def _listed(self, request: ClientList, key: StorageKey, record: bytes) -> ListedKey | None:
         """Return a value on which owners agree; None: it has to be read."""
         if (found := told(key, record)) is not None:  # nearly always
             is_bare = request.is_bare
             context = b"" if is_bare else seal_vector(self._cluster_key, key, found.vector)
-            return Listed(key, found.value, context, found.timestamp, found.expires_ms)
+            return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)
         with suppress(DamagedRecord):
             held = decode(key, record)
             (version,) = held.versions
             context = seal_context(self._cluster_key, key, held.context)
-            return Listed(key, version.value, context, version.timestamp, version.expires_ms)
+            return ListedKey(key, version.value, context, version.timestamp, version.expires_ms)
         return None
 
     # ---- keys that are read one by one ---------------------------------------------------
@@ -365,7 +367,7 @@ class Pages:
             self._look_at_step(page)
         self._read_on()
 
-    def _page_of(self, part: Part) -> Page | None:
+    def _page_of(self, part: PagePart) -> ScanPage | None:
         """Return the page that a part belongs to, if it still does."""
         return next((page for page in self._pages if part in page.parts), None)
 
@@ -380,7 +382,7 @@ class Pages:
             return self._failed(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
         return None
 
-    def _unreached(self, request: ClientList, part: Part) -> Failure:
+    def _unreached(self, request: ClientList, part: PagePart) -> Failure:
         said = dict.fromkeys(part.told, "listed") | part.failed
         replies = [ReplyReport(each, said.get(each, "unreached"), 0) for each in part.owners]
         text = f"{len(part.told)} of {request.r} owners of a part can list it"

@@ -9,12 +9,12 @@ import pytest
 from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.bounds import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.messages import ClientOps, ErrorCode, Failure, ReplicaRead, SessionId
-from kvnode.core.ranges.pages import is_list
 from kvnode.core.ring.changes import DropKeyspace, changed
-from kvnode.core.spans.messages import AskSlice, Listed, ListResult, TellSlice, What
-from kvnode.core.spans.naming import all_entries_of, entries_of, keys_of
+from kvnode.core.scan.coordinator import is_list
+from kvnode.core.scan_messages import ListedKey, ListResult, ScanDetail, SliceRequest, SliceResponse
 from kvnode.core.versions.record import decode, encode
 from tests.support.listers import Cores
 from tests.unit.core.builders import DEFAULT, SIBLINGS, get, record, tombstone, topology, version
@@ -31,7 +31,7 @@ def cores(count: int = 3) -> Cores:
     return made
 
 
-def names(listed: list[Listed]) -> list[bytes]:
+def names(listed: list[ListedKey]) -> list[bytes]:
     return [decode_key(row.key).partition_part for row in listed]
 
 
@@ -56,7 +56,9 @@ def test_every_key_is_told_once_in_the_order_of_the_store(limit: int) -> None:
 def test_an_empty_keyspace_is_listed_in_few_steps() -> None:
     cluster = Cores(replace_partitions(1_024))
     assert cluster.listed(EVERY) == []
-    asked = [message for _, to, message in cluster.sent if isinstance(message, AskSlice) and to > 0]
+    asked = [
+        message for _, to, message in cluster.sent if isinstance(message, SliceRequest) and to > 0
+    ]
     assert len(asked) == 2 * 1_024
     assert all(is_list(ask.id) for ask in asked)
 
@@ -67,26 +69,26 @@ def replace_partitions(partitions: int):  # type: ignore[no-untyped-def]
     return replace(made, partitions=partitions, owner_numbers=rows)
 
 
-@pytest.mark.parametrize("what", [What.KEYS, What.ITEMS, What.RECORDS])
+@pytest.mark.parametrize("what", [ScanDetail.KEYS, ScanDetail.ITEMS, ScanDetail.RECORDS])
 @pytest.mark.parametrize("is_old", [False, True])
 def test_one_owner_tells_what_others_confirm(
-    what: What, is_old: bool, monkeypatch: pytest.MonkeyPatch
+    what: ScanDetail, is_old: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_old:  # it tells all columns, whatever it is asked for
-        monkeypatch.setattr("kvnode.core.ranges.slices._brief", lambda told: told)
+        monkeypatch.setattr("kvnode.core.scan.slices._brief", lambda told: told)
     cluster = cores()
     listed = cluster.listed(EVERY, what=what)
     assert [row.key for row in listed] == sorted(KEYS)
-    tells = [tell for _, _, tell in cluster.sent if isinstance(tell, TellSlice)]
+    tells = [tell for _, _, tell in cluster.sent if isinstance(tell, SliceResponse)]
     assert sum(len(tell.keys) for tell in tells) == (2 if is_old else 1) * len(KEYS)
-    assert sum(len(tell.records) for tell in tells) == (what is not What.KEYS) * len(KEYS)
+    assert sum(len(tell.records) for tell in tells) == (what is not ScanDetail.KEYS) * len(KEYS)
     assert reads(cluster) == []
 
 
 def test_contexts_are_told_to_who_wants_them() -> None:
     cluster = cores()
     for is_bare in (False, True):
-        items = cluster.listed(EVERY, what=What.ITEMS, is_bare=is_bare)
+        items = cluster.listed(EVERY, what=ScanDetail.ITEMS, is_bare=is_bare)
         assert {bool(row.context) for row in items} == {not is_bare}
 
 
@@ -94,7 +96,7 @@ def test_what_is_told_twice_by_one_owner_is_no_word_of_another() -> None:
     cluster = cores()
     cluster.store(KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
     cluster.is_doubling = True
-    found = {row.key: row.value for row in cluster.listed(EVERY, what=What.ITEMS)}
+    found = {row.key: row.value for row in cluster.listed(EVERY, what=ScanDetail.ITEMS)}
     assert found == {key: b"new" if key == KEYS[0] else b"a1" for key in KEYS}
 
 
@@ -115,7 +117,7 @@ def test_a_key_on_which_owners_differ_is_told_as_a_get_would() -> None:
     cluster.store(gone, record(version("a3", key=gone)), 1)
     cluster.store(gone, record(tombstone("a4", 5, key=gone)), 2, 3)
     cluster.store(new, record(version("a1", key=new)))
-    items = cluster.listed(EVERY, what=What.ITEMS)
+    items = cluster.listed(EVERY, what=ScanDetail.ITEMS)
     assert {row.key: row.value for row in items} == {old: b"new", new: b"a1"}
     assert {*reads(cluster)} == {old, gone}
 
@@ -126,9 +128,9 @@ def test_concurrent_values_are_decided_by_votes_or_left_to_the_reader() -> None:
     for key in (voted, left):
         rivals = version("a1", b"a", key=key), version("b1", b"b", key=key)
         cluster.store(key, record(*rivals, votes=((1, "a1"), (2, "a1"), (3, "b1"))))
-    [row] = cluster.listed(EVERY, what=What.ITEMS)
+    [row] = cluster.listed(EVERY, what=ScanDetail.ITEMS)
     assert (row.value, row.confidence) == (b"a", 1)
-    [row] = cluster.listed(keys_of(SIBLINGS), what=What.ITEMS, keyspace=SIBLINGS)
+    [row] = cluster.listed(keys_of(SIBLINGS), what=ScanDetail.ITEMS, keyspace=SIBLINGS)
     assert row.confidence == 4
 
 
@@ -146,13 +148,15 @@ def test_plain_keys_tell_of_no_collections_and_fill_no_page() -> None:
     cluster.store(KEYS[0], record(version("a2", b"new", 5, key=KEYS[0])), 2, 3)
     entry = encode_key("default", b"room", b"entry")
     cluster.store(entry, record(version("a1", key=entry)))
-    assert cluster.listed(all_entries_of(DEFAULT), what=What.COLLECTIONS) == [Listed(entry)]
+    assert cluster.listed(all_entries_of(DEFAULT), what=ScanDetail.COLLECTIONS) == [
+        ListedKey(entry)
+    ]
     assert reads(cluster) == []
 
 
 def test_a_count_tells_no_keys() -> None:
     cluster = cores()
-    cluster.page(EVERY, what=What.COUNT)
+    cluster.page(EVERY, what=ScanDetail.COUNT)
     assert cluster.answers == [ListResult(7, (), 300, b"")]
 
 
@@ -173,7 +177,7 @@ def test_others_are_asked_in_the_place_of_who_is_gone_or_silent() -> None:
 def test_no_key_is_read_because_who_was_to_tell_the_records_is_silent() -> None:
     cluster = cores(5)
     cluster.deaf.add(3)
-    cluster.page(EVERY, what=What.ITEMS)
+    cluster.page(EVERY, what=ScanDetail.ITEMS)
     cluster.silence(3)
     [page] = cluster.answers
     assert isinstance(page, ListResult)
@@ -210,7 +214,9 @@ def test_an_older_node_is_told_by_its_answer_and_named() -> None:
     cluster.deaf |= {2, 3}
     cluster.page(EVERY)
     for _ in range(2):
-        asked = [(to, ask) for _, to, ask in cluster.sent if to != 1 and isinstance(ask, AskSlice)]
+        asked = [
+            (to, ask) for _, to, ask in cluster.sent if to != 1 and isinstance(ask, SliceRequest)
+        ]
         for node, ask in asked:
             keys = KeysResponse(
                 ask.id, is_known=True, keys=(), hashes=(), is_last=True, covered=b""
@@ -259,7 +265,7 @@ def test_records_are_told_as_the_join_of_what_owners_hold() -> None:
     cluster.store(gone, record(tombstone("a1", key=gone)))
     span = keys_of(DEFAULT, is_plain=False)
     records = {
-        row.key: decode(row.key, row.value) for row in cluster.listed(span, what=What.RECORDS)
+        row.key: decode(row.key, row.value) for row in cluster.listed(span, what=ScanDetail.RECORDS)
     }
     assert records[gone] == record(tombstone("a1", key=gone))
     assert [each.value for each in records[key].versions] == [b"a1", b"b1"]
@@ -272,7 +278,7 @@ def test_a_damaged_record_is_told_by_another_owner() -> None:
         data = encode(key, record(version("a1", key=key)))
         cluster.stores[1].apply([(Family.RECORDS, key, data[:-1] + b"?")])
     span = keys_of(DEFAULT, is_plain=False)
-    found = cluster.listed(span, what=What.RECORDS)
+    found = cluster.listed(span, what=ScanDetail.RECORDS)
     assert {row.value[-2:] for row in found} == {b"a1"}
     assert len(found) == 300
 
@@ -282,8 +288,10 @@ def test_hardly_more_is_read_than_is_told() -> None:
     for number in range(6_000):
         key = encode_key("default", b"%d" % number)
         cluster.store(key, record(version("a1", key=key)))
-    assert len(cluster.listed(EVERY, what=What.ITEMS)) == 6_000
-    looked = sum(message.looked for _, _, message in cluster.sent if isinstance(message, TellSlice))
+    assert len(cluster.listed(EVERY, what=ScanDetail.ITEMS)) == 6_000
+    looked = sum(
+        message.looked for _, _, message in cluster.sent if isinstance(message, SliceResponse)
+    )
     assert 12_000 <= looked < 13_500
 
 
@@ -373,7 +381,7 @@ def test_a_page_rests_before_it_is_told_wherever_the_next_is_asked_for() -> None
 def test_while_clients_are_served_less_is_asked_for_at_a_time() -> None:
     def most(cluster: Cores) -> int:
         cluster.page(EVERY)
-        asks = [ask for _, _, ask in cluster.sent if isinstance(ask, AskSlice)]
+        asks = [ask for _, _, ask in cluster.sent if isinstance(ask, SliceRequest)]
         return max(ask.limit for ask in asks if not ask.is_brief)
 
     assert most(cores()) == SLICE_KEYS

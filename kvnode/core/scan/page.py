@@ -11,8 +11,8 @@ records per missing key as the previous step needed for each key that it found.
 
 Laws: what a page tells lies before its place, and nothing that it does not tell does; it holds no
 more than the bounds of kvnode.core.bounds allow, whatever is stored; each step brings it on.
-Tests: tests/unit/core/ranges/test_page.py.
-Left out: who is asked, and when (kvnode.core.ranges.pages).
+Tests: tests/unit/core/scan/test_page.py.
+Left out: who is asked, and when (kvnode.core.scan.coordinator).
 """
 
 from __future__ import annotations
@@ -32,15 +32,15 @@ from kvnode.core.bounds import (
 )
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
 from kvnode.core.messages import Failure, GetResult, Instant, NodeNumber
-from kvnode.core.spans.merging import digest_of
-from kvnode.core.spans.messages import (
-    AskSlice,
+from kvnode.core.scan.merging import digest_of
+from kvnode.core.scan_messages import (
     ClientList,
-    Listed,
+    KeyRange,
+    ListedKey,
     ListResult,
-    Span,
-    TellSlice,
-    What,
+    ScanDetail,
+    SliceRequest,
+    SliceResponse,
 )
 from kvnode.core.versions.resolve import Confidence
 
@@ -52,7 +52,7 @@ _GROWTH = 16
 """After a step that found no key, the next one reads this many times as many records."""
 
 
-class Held(NamedTuple):
+class SizeEstimate(NamedTuple):
     """What partitions hold, as far as the last ones tell."""
 
     keys: int
@@ -60,7 +60,7 @@ class Held(NamedTuple):
     """Bytes of records, if these were told."""
 
 
-class Part:
+class PagePart:
     """A stretch of a range within one partition."""
 
     __slots__ = (
@@ -68,20 +68,20 @@ class Part:
         "told",
     )  # fmt: skip
 
-    def __init__(self, partition: Partition, span: Span, owners: Sequence[NodeNumber]) -> None:
+    def __init__(self, partition: Partition, span: KeyRange, owners: Sequence[NodeNumber]) -> None:
         self.id = 0
         self.partition = partition
         self.span = span
         self.owners = owners
-        self.asks: dict[NodeNumber, AskSlice] = {}
+        self.asks: dict[NodeNumber, SliceRequest] = {}
         """What each owner was last asked."""
-        self.told: dict[NodeNumber, TellSlice] = {}
+        self.told: dict[NodeNumber, SliceResponse] = {}
         """What each holds: of who has told the same digest, what the first one has told."""
         self.looked = 0
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
         """Owners that were asked and do not count, and why."""
-        self.rows: dict[StorageKey, Listed | None] | None = None
+        self.rows: dict[StorageKey, ListedKey | None] | None = None
         """What there is, in order, once enough has been heard; None: being read."""
         self.place = b""
         """Up to which it is known then; empty: to the end of the part."""
@@ -96,17 +96,17 @@ class Part:
         return self.rows is not None and None not in self.rows.values()
 
     @property
-    def held(self) -> Held:
+    def held(self) -> SizeEstimate:
         """What its owners have looked at."""
         sizes = (sum(map(len, tell.records)) for tell in self.told.values())
-        return Held(self.looked, max(sizes, default=0))
+        return SizeEstimate(self.looked, max(sizes, default=0))
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Say whether an owner was asked and has not said anything."""
         return node in self.asks and node not in self.told and node not in self.failed
 
     @property
-    def known(self) -> Span:
+    def known(self) -> KeyRange:
         """The stretch that the first owner has told: of which others are asked."""
         place = next((tell.place for tell in self.told.values()), b"")
         if not place:
@@ -115,7 +115,7 @@ class Part:
             return self.span._replace(start=place)
         return self.span._replace(end=place)
 
-    def take_tell(self, node: NodeNumber, tell: TellSlice) -> bool:
+    def take_tell(self, node: NodeNumber, tell: SliceResponse) -> bool:
         """Note what an owner holds; False: something else than the first, so it has to tell all."""
         self.looked = max(self.looked, tell.looked)
         ask = self.asks[node]
@@ -155,14 +155,14 @@ class Part:
         self.rows = dict(islice(self.rows.items(), count))
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
-    def take_read(self, key: StorageKey, result: GetResult, what: What) -> None:
+    def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail) -> None:
         """Put what a get found in its place, or nothing, as a get would say."""
         assert self.rows is not None
         left = result.detail if result.confidence == Confidence.SIBLINGS else None
         if result.value is None and (left is None or all(s.is_tombstone for s in left.siblings)):
             del self.rows[key]
-        elif what is What.ITEMS:
-            self.rows[key] = Listed(
+        elif what is ScanDetail.ITEMS:
+            self.rows[key] = ListedKey(
                 key,
                 result.value or b"",
                 result.context,
@@ -171,10 +171,10 @@ class Part:
                 result.confidence,
             )
         else:
-            self.rows[key] = Listed(key)
+            self.rows[key] = ListedKey(key)
 
 
-class Page:
+class ScanPage:
     """A page in progress."""
 
     __slots__ = (
@@ -194,11 +194,11 @@ class Page:
         self.step_began = now
         self.step_keys = SLICE_KEYS
         """How many records are looked at in a step."""
-        self.parts: list[Part] = []
-        self.listed: list[Listed] = []
+        self.parts: list[PagePart] = []
+        self.listed: list[ListedKey] = []
         self.count = 0
         self._bytes = 0
-        self._held = Held(0, 0)
+        self._held = SizeEstimate(0, 0)
         self._records_per_key = 1.0
         """How many records the next step expects to read for each key that it finds."""
         self.width = 1
@@ -242,12 +242,12 @@ class Page:
         """Say whether it is to be answered now that a step is done."""
         return self.is_through or self.is_full or self.failure is not None or now >= self._soft_end
 
-    def next_parts(self, bits: int) -> list[tuple[Partition, Span]]:
+    def next_parts(self, bits: int) -> list[tuple[Partition, KeyRange]]:
         """Return what to ask for next."""
         span = self.request.span
         if span.is_reverse:
             return [(partition_of_key(StorageKey(span.start), bits), span._replace(end=self.place))]
-        found: list[tuple[Partition, Span]] = []
+        found: list[tuple[Partition, KeyRange]] = []
         partition = partition_of_key(StorageKey(self.place), bits)
         for each in range(partition, min(partition + self.width, 1 << bits)):
             first, last = partition_bounds(Partition(each), bits)
@@ -270,14 +270,14 @@ class Page:
         """How many bytes of records each part may tell."""
         return min(SLICE_BYTES, 2 * SLICE_BYTES // self.width)
 
-    def ask(self, part: Part, node: NodeNumber, *, gone: Set[NodeNumber]) -> AskSlice:
+    def ask(self, part: PagePart, node: NodeNumber, *, gone: Set[NodeNumber]) -> SliceRequest:
         """Return what an owner is asked of a part; from those that are `gone` nothing may come."""
         what = self.request.what
         is_brief = bool(part.told) and node not in part.asks
         # One full copy will do: the others' fingerprints say whether theirs are equal.
         is_told = any(ask.with_records for each, ask in part.asks.items() if each not in gone)
-        is_full = what is What.RECORDS or (what is What.ITEMS and not is_told)
-        ask = part.asks[node] = AskSlice(
+        is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not is_told)
+        ask = part.asks[node] = SliceRequest(
             part.id,
             part.partition,
             part.known,
@@ -294,7 +294,9 @@ class Page:
         # A part that was cut, or begun before, has more than this shows: so what was known fades.
         keys, size = (7 * each // 8 for each in self._held)
         held = [part.held for part in self.parts]
-        self._held = Held(max(keys, *(h.keys for h in held)), max(size, *(h.size for h in held)))
+        self._held = SizeEstimate(
+            max(keys, *(h.keys for h in held)), max(size, *(h.size for h in held))
+        )
         # An empty part counts as one record, so that steps also grow across empty partitions.
         looked = sum(max(1, each.keys) for each in held)
         found = sum(len(part.rows or ()) for part in self.parts)
@@ -304,9 +306,9 @@ class Page:
         # A single part has room for a record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
 
-    def trim(self, part: Part) -> None:
+    def trim(self, part: PagePart) -> None:
         """Drop the rows of a part that exceed the limit of the page."""
-        if self.request.what is not What.COUNT:
+        if self.request.what is not ScanDetail.COUNT:
             part.trim(self._room)
 
     def result(self) -> ListResult:
@@ -317,7 +319,7 @@ class Page:
     @property
     def _room(self) -> int:
         """How many more keys it may tell."""
-        if self.request.what is What.COUNT:
+        if self.request.what is ScanDetail.COUNT:
             return SLICE_KEYS
         return min(self.request.limit, PAGE_KEYS) - len(self.listed)
 
@@ -327,12 +329,12 @@ class Page:
         most = SLICE_KEYS if self.is_small else self.step_keys
         return max(1, min(most, int(self._room * self._records_per_key)))
 
-    def _width_for(self, held: Held) -> int:
+    def _width_for(self, held: SizeEstimate) -> int:
         """Return of how many parts a step has room for all that they hold."""
         keys = self._step_records // (held.keys + 1)
         return max(1, min(SLICES_AT_ONCE, keys, SLICE_BYTES // (held.size + 1)))
 
-    def _take(self, part: Part) -> bool:
+    def _take(self, part: PagePart) -> bool:
         """Add what a part tells; say whether that was all of it, and there is room for more."""
         span, is_reverse = part.span, part.span.is_reverse
         self.failure = part.failure
@@ -349,23 +351,23 @@ class Page:
         self.place = part.place or (span.start if is_reverse else span.end)
         return not part.place and not self.is_full
 
-    def _room_for(self, rows: Sequence[tuple[StorageKey, Listed | None]]) -> int:
+    def _room_for(self, rows: Sequence[tuple[StorageKey, ListedKey | None]]) -> int:
         """Return how many of these go into the page."""
-        if self.request.what is What.COUNT:
+        if self.request.what is ScanDetail.COUNT:
             return len(rows)
         room = max(0, self._room)
         # Before each of them: the last one may be larger than what is left.
         before = accumulate([_size(row) for _, row in rows[:room]], initial=self._bytes)
         return sum([size < PAGE_BYTES for size in before][:-1])
 
-    def _add(self, rows: Sequence[tuple[StorageKey, Listed | None]]) -> None:
+    def _add(self, rows: Sequence[tuple[StorageKey, ListedKey | None]]) -> None:
         self.count += len(rows)
-        if self.request.what is not What.COUNT:
+        if self.request.what is not ScanDetail.COUNT:
             listed = [row for _, row in rows if row is not None]
             assert len(listed) == len(rows)  # a part that is done has read all of them
             self.listed += listed
             self._bytes += sum(map(_size, listed))
 
 
-def _size(row: Listed | None) -> int:
+def _size(row: ListedKey | None) -> int:
     return 0 if row is None else len(row.key) + len(row.value) + len(row.context)

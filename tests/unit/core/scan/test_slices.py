@@ -6,12 +6,12 @@ import pytest
 
 from kvnode.core.background_messages import BackgroundRequests
 from kvnode.core.bounds import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
+from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_bounds, partition_of_key
 from kvnode.core.messages import Outbox, Scanned, Status
-from kvnode.core.ranges.slices import Slices, is_slice, tell_of
-from kvnode.core.spans.merging import digest_of
-from kvnode.core.spans.messages import AskSlice, Span, TellSlice
-from kvnode.core.spans.naming import entries_of, keys_of
+from kvnode.core.scan.merging import digest_of
+from kvnode.core.scan.slices import SliceReader, is_slice, tell_of
+from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import DELETED, FOREVER, UNDECIDED, encode
 from kvproto import parts
 from tests.support.listers import Cores
@@ -20,8 +20,8 @@ from tests.unit.core.builders import DEFAULT, record, tombstone, topology, versi
 EVERY = keys_of(DEFAULT)
 
 
-def ask(span: Span = EVERY, **changes: object) -> AskSlice:
-    asked = AskSlice(
+def ask(span: KeyRange = EVERY, **changes: object) -> SliceRequest:
+    asked = SliceRequest(
         9, Partition(0), span, SLICE_KEYS, SLICE_BYTES, with_records=False, is_alone=False
     )
     return asked._replace(**changes)  # type: ignore[arg-type]
@@ -31,7 +31,7 @@ def pair(key: StorageKey, *, size: int = 0) -> tuple[bytes, bytes]:
     return key, encode(key, record(version("a1", bytes(size), key=key)))
 
 
-def told(asked: AskSlice, *pairs: tuple[bytes, bytes], is_whole: bool = True) -> TellSlice:
+def told(asked: SliceRequest, *pairs: tuple[bytes, bytes], is_whole: bool = True) -> SliceResponse:
     return tell_of(asked, sorted(pairs), Status.DONE, is_whole=is_whole)
 
 
@@ -80,7 +80,7 @@ def test_who_is_to_be_brief_tells_a_digest_of_the_same() -> None:
     cluster.hear(1, BackgroundRequests(2, (whole, whole._replace(is_brief=True))))
     cluster.hear(2, BackgroundRequests(1, (whole._replace(is_brief=True),)))
     cluster.run()
-    full, brief, other = (tell for _, _, tell in cluster.sent if isinstance(tell, TellSlice))
+    full, brief, other = (tell for _, _, tell in cluster.sent if isinstance(tell, SliceResponse))
     assert (brief.keys, brief.states, brief.place) == ((), (), b"")
     assert brief.looked == full.looked == other.looked > 0
     assert brief.digest == digest_of(full.states) != other.digest
@@ -113,7 +113,7 @@ def test_who_goes_on_after_a_collection_begins_behind_it() -> None:
 
 def test_what_was_written_just_now_is_told_once_it_is_durable() -> None:
     replica, out = Cores(topology()).nodes[1].replica, Outbox()
-    slices, key = Slices(replica), encode_key("default", b"key")
+    slices, key = SliceReader(replica), encode_key("default", b"key")
     replica._unsynced.add(key, 7)
     for _ in range(2):
         slices.on_ask(2, ask(partition=partition_of_key(key, 4)), out)
@@ -123,7 +123,7 @@ def test_what_was_written_just_now_is_told_once_it_is_durable() -> None:
 
 
 def test_a_scan_stays_within_its_partition_and_their_number_is_bounded() -> None:
-    slices, out = Slices(Cores(topology()).nodes[1].replica), Outbox()
+    slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
     key = encode_key("default", b"key")
     partition = partition_of_key(key, 4)
     slices.on_ask(2, ask(partition=partition, limit=1 << 30), out)
@@ -131,24 +131,24 @@ def test_a_scan_stays_within_its_partition_and_their_number_is_bounded() -> None
     assert (scan.start, scan.end, scan.limit) == (*partition_bounds(partition, 4), SLICE_STEP)
     assert is_slice(scan.id)
     slices.on_scanned(Scanned(scan.id, [pair(key)]), out)
-    assert [tell.keys for tell in out.peers[2] if isinstance(tell, TellSlice)] == [(key,)]
+    assert [tell.keys for tell in out.peers[2] if isinstance(tell, SliceResponse)] == [(key,)]
     out.peers.clear()
     for _ in range(SLICES_MAX):
         slices.on_ask(2, ask(partition=Partition(15)), out)
     assert out.peers == {}
     slices.on_ask(2, ask(), out)
     slices.on_ask(2, ask(partition=Partition(16)), out)
-    assert [tell.status for tell in out.peers[2] if isinstance(tell, TellSlice)] == 2 * [
+    assert [tell.status for tell in out.peers[2] if isinstance(tell, SliceResponse)] == 2 * [
         Status.REFUSED_LOAD
     ]
 
 
 def test_what_cannot_be_read_is_an_abstention() -> None:
-    slices, out = Slices(Cores(topology()).nodes[1].replica), Outbox()
+    slices, out = SliceReader(Cores(topology()).nodes[1].replica), Outbox()
     slices.on_ask(2, ask(), out)
     slices.on_scanned(Scanned(out.scans[0].id, None), out)
     [tell] = out.peers[2]
-    assert isinstance(tell, TellSlice)
+    assert isinstance(tell, SliceResponse)
     assert tell.status is Status.ABSTAINED
 
 
@@ -162,6 +162,6 @@ def test_a_long_slice_is_read_turn_by_turn(is_reverse: bool) -> None:
     span = entries_of(DEFAULT, b"room", is_reverse=is_reverse)
     listed = [row.key for row in cluster.listed(span)]
     assert listed == (keys[::-1] if is_reverse else keys)
-    tells = [message for _, _, message in cluster.sent if isinstance(message, TellSlice)]
+    tells = [message for _, _, message in cluster.sent if isinstance(message, SliceResponse)]
     assert {len(tell.keys) for tell in tells if not tell.digest} == {SLICE_KEYS, 10}
     assert {tell.looked for tell in tells} == {SLICE_KEYS, 10}

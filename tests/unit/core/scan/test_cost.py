@@ -7,9 +7,9 @@ import itertools
 import pytest
 
 from kvnode.core.bounds import PAGE_READS, SLICE_STEP
+from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import encode_key
-from kvnode.core.spans.messages import AskSlice, TellSlice, What
-from kvnode.core.spans.naming import all_entries_of, entries_of, keys_of
+from kvnode.core.scan_messages import ScanDetail, SliceRequest, SliceResponse
 from tests.support.listers import Cores
 from tests.unit.core.builders import DEFAULT, record, tombstone, topology, version
 
@@ -53,7 +53,7 @@ def sent(cluster, kind):
 
 
 def slices(cluster):
-    return len({ask.id for ask in sent(cluster, AskSlice)})
+    return len({ask.id for ask in sent(cluster, SliceRequest)})
 
 
 @both_directions
@@ -63,7 +63,7 @@ def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
     for before, limit in ((0, 1), (0, 10), (0, 200), (9, 10), (199, 200)):
         first = keys[199 - before]
         rest = span._replace(end=first + b"\x00") if is_reverse else span._replace(start=first)
-        found = first_page(cluster, rest, what=What.ITEMS, limit=limit)
+        found = first_page(cluster, rest, what=ScanDetail.ITEMS, limit=limit)
         assert found == (keys[199 - before : 199] + keys[4_199:])[:limit]
         assert slices(cluster) <= 6, (before, limit)
 
@@ -72,7 +72,7 @@ def test_a_limit_behind_4000_dead_entries_takes_few_slices(is_reverse):
 def test_a_limit_without_dead_entries_reads_only_that_many_records(is_reverse):
     cluster, span, keys = queue([live] * 100, is_reverse=is_reverse)
     assert first_page(cluster, span, limit=3) == keys[:3]
-    assert [tell.looked for tell in sent(cluster, TellSlice)] == [3, 3]
+    assert [tell.looked for tell in sent(cluster, SliceResponse)] == [3, 3]
 
 
 @both_directions
@@ -121,8 +121,8 @@ def test_a_backup_seeks_past_a_large_collection_of_another_keyspace():
         entry = encode_key("other", name, b"%d" % number)
         cluster.store(entry, live(entry))
     span = keys_of(DEFAULT, is_plain=False)
-    assert first_page(cluster, span, what=What.RECORDS) == [key]
-    assert 1 < max(tell.looked for tell in sent(cluster, TellSlice)) <= SLICE_STEP + 1
+    assert first_page(cluster, span, what=ScanDetail.RECORDS) == [key]
+    assert 1 < max(tell.looked for tell in sent(cluster, SliceResponse)) <= SLICE_STEP + 1
 
 
 def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
@@ -130,6 +130,6 @@ def test_one_page_returns_the_entries_of_many_collections_and_no_plain_keys():
     entries = sorted(encode_key("default", b"%d" % number, b"row") for number in range(300))
     for key in (*entries, *(encode_key("default", b"%d" % number) for number in range(300))):
         cluster.store(key, live(key))
-    assert first_page(cluster, all_entries_of(DEFAULT), what=What.ITEMS) == entries
+    assert first_page(cluster, all_entries_of(DEFAULT), what=ScanDetail.ITEMS) == entries
     assert slices(cluster) == 16
-    assert sum(len(tell.records) for tell in sent(cluster, TellSlice)) == len(entries)
+    assert sum(len(tell.records) for tell in sent(cluster, SliceResponse)) == len(entries)

@@ -9,7 +9,7 @@ One owner tells a part; of the others a digest of the same part will do, unless 
 
 Laws: what r owners tell is told up to the first of their places; a key that any of them holds
 alive is among what is agreed or to be read; the order of owners changes nothing.
-Tests: tests/unit/core/spans/test_merging.py. Left out: who is asked (kvnode.core.ranges.page).
+Tests: tests/unit/core/scan/test_merging.py. Left out: who is asked (kvnode.core.scan.page).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeVar
 import mmh3
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.spans.messages import TellSlice
+from kvnode.core.scan_messages import SliceResponse
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import sync
 from kvnode.core.versions.payloads import prevailing, with_payloads
@@ -32,7 +32,7 @@ V = TypeVar("V")
 _SEED = 0x736C6963  # "slic"
 
 
-class Merged(NamedTuple):
+class MergedSlice(NamedTuple):
     """One part, as r owners tell it."""
 
     keys: dict[StorageKey, bool]
@@ -47,14 +47,14 @@ def digest_of(states: Sequence[int]) -> int:
     return low or 1
 
 
-def merge(tells: Sequence[TellSlice], *, now_ms: int, is_reverse: bool = False) -> Merged:
+def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = False) -> MergedSlice:
     """Return what slices of the same part say together, as of cluster time `now_ms`."""
     first = tells[0]
     place = first_place(tells, is_reverse=is_reverse)
     if all(_columns(tell) == _columns(first) for tell in tells[1:]):
         pairs = zip(first.keys, first.lasts, strict=True)
         found = {key: lasts != UNDECIDED for key, lasts in pairs if _may_be_there(lasts, now_ms)}
-        return Merged(_up_to(place, found, is_reverse=is_reverse), place)
+        return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
     known: dict[StorageKey, list[tuple[int, int]]] = {}
     for tell in tells:
         for key, state, lasts in zip(tell.keys, tell.states, tell.lasts, strict=True):
@@ -64,7 +64,7 @@ def merge(tells: Sequence[TellSlice], *, now_ms: int, is_reverse: bool = False) 
         for key in sorted(known, reverse=is_reverse)
         if any(_may_be_there(lasts, now_ms) for _, lasts in known[key])
     }
-    return Merged(_up_to(place, found, is_reverse=is_reverse), place)
+    return MergedSlice(_up_to(place, found, is_reverse=is_reverse), place)
 
 
 class MergedRecords(NamedTuple):
@@ -74,7 +74,7 @@ class MergedRecords(NamedTuple):
     place: bytes
 
 
-def merge_records(tells: Sequence[TellSlice], *, is_reverse: bool = False) -> MergedRecords:
+def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -> MergedRecords:
     """Return all records that slices of the same part tell: as one owner holds them, where all tell
     the same state, votes aside; else the join of what they hold.
 
@@ -93,7 +93,7 @@ def merge_records(tells: Sequence[TellSlice], *, is_reverse: bool = False) -> Me
     return MergedRecords({key: _record_of(key, told) for key, told in chosen.items()}, place)
 
 
-def first_place(tells: Sequence[TellSlice], *, is_reverse: bool) -> bytes:
+def first_place(tells: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
     """Return up to where all slices tell everything; empty: to the end of the part."""
     places = [tell.place for tell in tells if tell.place]
     if not places:
@@ -101,11 +101,11 @@ def first_place(tells: Sequence[TellSlice], *, is_reverse: bool) -> bytes:
     return max(places) if is_reverse else min(places)
 
 
-def _columns(tell: TellSlice) -> tuple[object, ...]:
+def _columns(tell: SliceResponse) -> tuple[object, ...]:
     return tell.keys, tell.states, tell.lasts
 
 
-def _sound(tell: TellSlice) -> dict[StorageKey, bytes]:
+def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
     """Return the records of a slice. Raises: DamagedRecord."""
     records = dict(zip(tell.keys, tell.records, strict=True))
     for key, data in records.items():

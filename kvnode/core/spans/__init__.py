@@ -1,1 +1,0 @@
-"""Spans of keys as values: how they are named, asked for, and told by several owners."""
