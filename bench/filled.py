@@ -20,8 +20,8 @@ from kvnode.bench.workload import key_at, thread_of, values
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import trees_of
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
@@ -96,7 +96,7 @@ def _batches(
     topology: Topology, written: Iterator[tuple[StorageKey, Dot, Encoded]]
 ) -> Iterator[WriteBatch]:
     """Yield the writes of a store: records, and the trees and floors that speak of them."""
-    trees, floors = trees_of(topology), Floors()
+    trees, floors = trees_of(topology), NodeClock()
     while some := list(islice(written, _BATCH)):
         batch = WriteBatch()
         for key, dot, encoded in some:

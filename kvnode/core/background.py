@@ -33,8 +33,8 @@ from kvnode.core.messages import (
     NodeNumber,
 )
 from kvnode.core.reaping.reaper import Reaper
-from kvnode.core.replica.copied import take_copy
 from kvnode.core.replica.replica import Replica
+from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 
 

@@ -26,7 +26,7 @@ class Family(IntEnum):
     RECORDS = 0
     """Encoded records by storage key: partition order (see kvnode.core.keys)."""
     FLOORS = 1
-    """What has been seen, by (partition, actor): see kvnode.core.replica.floors."""
+    """What has been seen, by (partition, actor): see kvnode.core.replica.node_clock."""
     META = 2
     """Small facts about this node, by name: its topology, its start numbers and its peers', what it
     has promised, which partitions are in doubt, how many records there are, what was cleaned up."""

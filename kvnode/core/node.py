@@ -69,11 +69,11 @@ from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.rebalance.rebalancer import Rebalancer
-from kvnode.core.replica.common_writes.runs import take_common
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.floors import Floors
-from kvnode.core.replica.hash_trees import Trees
-from kvnode.core.replica.proofs import Proving
+from kvnode.core.replica.fast_path.ack_ranges import take_common
+from kvnode.core.replica.hash_trees import HashTrees
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan.coordinator import ScanCoordinator, is_list
@@ -114,10 +114,10 @@ class Node:
         topology: Topology,
         limits: Limits,
         cluster_key: bytes,
-        floors: Floors,
+        floors: NodeClock,
         hints: Hints,
-        trees: Trees | None = None,
-        proving: Proving | None = None,
+        trees: HashTrees | None = None,
+        proving: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
         agreement: Proposer | None = None,
         job_failures: JobFailures | None = None,

@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.replica.floors, against a plain set of dots."""
+"""The laws of kvnode.core.replica.node_clock, against a plain set of dots."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
-from kvnode.core.replica.floors import Floors, Seen
+from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.versions.dvvset import Dot
 
 dots = st.tuples(
@@ -19,8 +19,8 @@ arrivals = st.lists(dots, max_size=80)
 Arrivals = list[tuple[Partition, Dot]]
 
 
-def after(arrived: Arrivals) -> Floors:
-    floors = Floors()
+def after(arrived: Arrivals) -> NodeClock:
+    floors = NodeClock()
     for partition, dot in arrived:
         floors.add(partition, dot)
         floors.check()
@@ -50,13 +50,13 @@ def test_the_order_of_arrival_does_not_matter(arrived: Arrivals, chance: object)
 
 @given(arrivals, arrivals)
 def test_what_was_saved_is_what_is_loaded(first: Arrivals, more: Arrivals) -> None:
-    floors = Floors()
+    floors = NodeClock()
     disk: dict[bytes, bytes] = {}
     for arrived in (first, more):
         for partition, dot in arrived:
             floors.add(partition, dot)
         disk |= saved(floors)
-    loaded = Floors()
+    loaded = NodeClock()
     loaded.load(sorted(disk.items()))
     loaded.check()
     assert saved(after([*first, *more])) == disk
@@ -104,7 +104,7 @@ def test_a_dropped_partition_is_forgotten_alone(arrived: Arrivals) -> None:
 def test_taking_over_is_having_seen_both(first: Arrivals, second: Arrivals, more: Arrivals) -> None:
     """In any order, and whatever comes in between: as if all dots had been here."""
     mine, theirs = after(first), after(second)
-    reports = {p: Seen.decode(theirs.report(p)) for p in map(Partition, range(3))}
+    reports = {p: ClockReport.decode(theirs.report(p)) for p in map(Partition, range(3))}
     for partition, dot in more:
         mine.add(partition, dot)
     for _ in range(2):
@@ -119,13 +119,13 @@ def test_taking_over_is_having_seen_both(first: Arrivals, second: Arrivals, more
 def test_a_report_is_read_as_it_was_written(arrived: Arrivals) -> None:
     floors = after(arrived)
     for partition in map(Partition, range(3)):
-        told = Seen.decode(floors.report(partition))
+        told = ClockReport.decode(floors.report(partition))
         assert told.floors == {place[1]: floor for place, floor in floors if place[0] == partition}
         for dot in (Dot(actor, counter) for actor in (1, 2) for counter in range(1, 42)):
             assert told.has_seen(dot) is floors.has_seen(partition, dot)
 
 
-def saved(floors: Floors) -> dict[bytes, bytes]:
+def saved(floors: NodeClock) -> dict[bytes, bytes]:
     batch = WriteBatch()
     floors.save(batch)
     assert all(family is Family.FLOORS for family, _, _ in batch.changes)

@@ -1,4 +1,4 @@
-"""The law of kvnode.core.replica.common_writes: it comes to what the general way comes to."""
+"""The law of kvnode.core.replica.fast_path: it comes to what the general way comes to."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from kvnode.core.key_ranges import keys_of
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientPut, Instant, ReplicaWrite, ReplicaWriteReply, WriteKind
-from kvnode.core.replica.common_writes import lone
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.fast_path import encoded
 from kvnode.core.replica.local_write import LocalWrite
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.scan.slices import sliced_by_text
 from kvnode.core.versions.context import (
@@ -104,7 +104,7 @@ steps = st.lists(
 def played(kind: type[Replica], history: list[Step]) -> list[object]:
     """Return all that three owners have stored, turn by turn, and what they know."""
     owners = [
-        kind(number, number, topology(), Clock(max_skew_ms=60_000), Floors())
+        kind(number, number, topology(), Clock(max_skew_ms=60_000), NodeClock())
         for number in (1, 2, 3)
     ]
     stores: list[dict[bytes, bytes | None]] = [{KEY: None} for _ in owners]
@@ -163,30 +163,30 @@ def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> Non
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
         written, dot = request._replace(seen=seen), Dot(place + 1, number)
-        kept = lone.renewed(written, held, dot, place + 1)
-        assert kept == lone.renewed_by_text(written, held, dot, place + 1)
+        kept = encoded.renewed(written, held, dot, place + 1)
+        assert kept == encoded.renewed_by_text(written, held, dot, place + 1)
         if kept is not None:
             for before in (held, None, kept.record):
                 for owner in (0, place + 1, 9):
-                    taken = lone.taken(KEY, before, kept.record, owner)
-                    assert taken == lone.taken_by_text(KEY, before, kept.record, owner)
+                    taken = encoded.taken(KEY, before, kept.record, owner)
+                    assert taken == encoded.taken_by_text(KEY, before, kept.record, owner)
                     if taken is not None:
-                        again = lone.taken(KEY, before, taken.record, owner + 3)
-                        assert again == lone.taken_by_text(KEY, before, taken.record, owner + 3)
+                        again = encoded.taken(KEY, before, taken.record, owner + 3)
+                        assert again == encoded.taken_by_text(KEY, before, taken.record, owner + 3)
             held = kept.record
 
 
 @given(st.integers(0, 400), st.integers(0, 7), st.integers(0, 9))
 def test_what_is_compiled_takes_nothing_that_is_damaged(place: int, bit: int, cut: int) -> None:
-    kept = lone.renewed(put(ms=5), None, Dot(1, 1), 1)
+    kept = encoded.renewed(put(ms=5), None, Dot(1, 1), 1)
     assert kept is not None
-    newer = lone.renewed(put("x", ms=6), kept.record, Dot(1, 2), 1)
+    newer = encoded.renewed(put("x", ms=6), kept.record, Dot(1, 2), 1)
     assert newer is not None
     data = bytearray(newer.record)
     data[place % len(data)] ^= 1 << bit
     for spoilt in (bytes(data), newer.record[: -1 - cut], newer.record + bytes(cut + 1)):
-        assert lone.taken(KEY, kept.record, spoilt, 2) is None
-        assert lone.taken(KEY, spoilt, newer.record, 2) is None
+        assert encoded.taken(KEY, kept.record, spoilt, 2) is None
+        assert encoded.taken(KEY, spoilt, newer.record, 2) is None
 
 
 @given(
@@ -212,7 +212,7 @@ def test_contexts_are_sealed_and_opened_the_same_by_what_is_compiled(
 def test_readers_are_told_the_same_by_what_is_compiled(
     request: ClientPut, place: int, bit: int
 ) -> None:
-    kept = lone.renewed(request, None, Dot(1, 1), 1)
+    kept = encoded.renewed(request, None, Dot(1, 1), 1)
     assert kept is not None
     assert told(KEY, kept.record) == told_by_text(KEY, kept.record)
     assert told(KEY, kept.record) is not None

@@ -39,7 +39,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.write import WriteOp
 from kvnode.core.quorum.writes import Writes
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.hlc import Clock
@@ -102,7 +102,7 @@ class Life:
 
     def __post_init__(self) -> None:
         clock = Clock(max_skew_ms=60_000)
-        self.replica = Replica(self.number, self.number, self.topology, clock, Floors())
+        self.replica = Replica(self.number, self.number, self.topology, clock, NodeClock())
         self.hints = Hints(bytes_max=1 << 24)
         self.stand_in = StandIn(self.replica, self.hints)
         self.desk = Coordinator(

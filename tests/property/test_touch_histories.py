@@ -15,7 +15,7 @@ import pytest
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut, ReplicaWrite, WriteKind
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.counting import Unheard
@@ -49,7 +49,7 @@ class World:
     def __post_init__(self) -> None:
         for number in OWNERS:
             clock = Clock(max_skew_ms=60_000)
-            self.owners[number] = Replica(number, number, topology(), clock, Floors())
+            self.owners[number] = Replica(number, number, topology(), clock, NodeClock())
             self.stored[number] = None
 
     def held(self, owner: int) -> Record:

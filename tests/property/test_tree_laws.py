@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
-from kvnode.core.replica.hash_trees import LEAVES, Trees
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import record, version
 
@@ -30,18 +30,18 @@ turns = st.lists(st.lists(changes, max_size=5), max_size=60)
 
 def walked(records: Records, least_n: int) -> list[list[int]]:
     """What a fresh walk over all records gives."""
-    trees = Trees(BITS, N_OF)
+    trees = HashTrees(BITS, N_OF)
     for key, data in sorted(records.items()):
         trees.note(key, None, data)
     return shown(trees, least_n)
 
 
-def shown(trees: Trees, least_n: int) -> list[list[int]]:
+def shown(trees: HashTrees, least_n: int) -> list[list[int]]:
     trees.check()
     return [trees.leaves(Partition(p), least_n, 0, LEAVES) for p in range(1 << BITS)]
 
 
-def apply(trees: Trees, records: Records, change: tuple[StorageKey, int]) -> None:
+def apply(trees: HashTrees, records: Records, change: tuple[StorageKey, int]) -> None:
     key, at = change
     new = STATES[key, at] if at else None
     trees.note(key, records.get(key), new)
@@ -51,7 +51,7 @@ def apply(trees: Trees, records: Records, change: tuple[StorageKey, int]) -> Non
         records[key] = new
 
 
-def save(trees: Trees, disk: dict[bytes, bytes]) -> None:
+def save(trees: HashTrees, disk: dict[bytes, bytes]) -> None:
     batch = WriteBatch()
     trees.save(batch)
     write(disk, batch)
@@ -75,14 +75,14 @@ def test_trees_are_what_a_walk_over_the_records_gives_also_after_restarts(
     with patch("kvnode.core.replica.hash_trees.TREE_RING", ring):
         disk: dict[bytes, bytes] = {}
         records: Records = {}
-        trees = Trees(BITS, N_OF)
+        trees = HashTrees(BITS, N_OF)
         save(trees, disk)
         for turn, wanted in enumerate(history):
             for change in wanted:
                 apply(trees, records, change)
             save(trees, disk)
             if turn in restarts:
-                trees = Trees(BITS, N_OF)
+                trees = HashTrees(BITS, N_OF)
                 assert trees.load(sorted(disk.items())) or not records
         for least_n in (1, 3):
             assert shown(trees, least_n) == walked(records, least_n)
@@ -94,7 +94,7 @@ def test_what_is_rebuilt_under_writes_is_what_a_walk_gives(
     history: list[list[tuple[StorageKey, int]]], limit: int, chance: object
 ) -> None:
     records: Records = {}
-    trees = Trees(BITS, N_OF)
+    trees = HashTrees(BITS, N_OF)
     for change in history.pop() if history else []:
         apply(trees, records, change)
     trees.doubt(Partition(0))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber
-from kvnode.core.replica.conflict_log import ConflictLog, Entry, decode_entry
+from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
 from kvnode.core.replica.hash_trees import LEAVES, fingerprint
 from kvnode.core.replica.proofs import note_doubt
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
@@ -307,7 +307,7 @@ class Host(Driver):
         log.load(len(self._all(Family.CONFLICTS)), self._all(Family.CONFLICT_LOG))
         return log
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[ConflictLogEntry]:
         """Return the conflict log."""
         return [decode_entry(*pair) for pair in self._all(Family.CONFLICT_LOG)]
 

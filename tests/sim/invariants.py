@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, decode_key, keyspace_of
 from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import (
@@ -248,7 +248,7 @@ def _mended(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None])
     """Return what an owner that holds the first of these is left with once the others were brought
     to it in turn, by repairs."""
     clock = Clock(max_skew_ms=cluster.limits.max_skew_ms)
-    owner = Replica(cluster.owners(key)[0], 1, cluster.topology, clock, Floors())
+    owner = Replica(cluster.owners(key)[0], 1, cluster.topology, clock, NodeClock())
     mine, *others = stored
     owner.begin({key: mine}, frozenset(), cluster.wall_ms)
     for theirs in filter(None, others):

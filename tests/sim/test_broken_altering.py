@@ -14,7 +14,7 @@ from kvnode.core.keys import encode_key
 from kvnode.core.messages import Event, PeerRequests
 from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.replica.proofs import Proving
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.ring.changes import AlterKeyspace
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
@@ -39,7 +39,7 @@ TWO = Keyspace(name="two", n=2, r=2, w=2, sloppy=False)
 
 def what_others_saw_is_believed() -> Sequence[Place]:
     """Who gets to own one more keyspace takes what it never held of it for superseded."""
-    return [(Proving, "gains", lambda self, topology: ())]
+    return [(UnprovenPartitions, "gains", lambda self, topology: ())]
 
 
 def who_stays_is_not_compared() -> Sequence[Place]:

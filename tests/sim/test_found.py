@@ -24,7 +24,7 @@ from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.replica import Replica
-from kvnode.core.replica.tombstones import Reaped
+from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.runtime.lifecycle import startup
 from kvnode.runtime.peers.identity import Identity
@@ -423,7 +423,7 @@ def _start_numbers_tell_all() -> list[Place]:
 
 
 def _what_was_reaped_is_forgotten() -> list[Place]:
-    return [(Reaped, "outranks", lambda self, version: False)]
+    return [(ReapedRecord, "outranks", lambda self, version: False)]
 
 
 Scenario = Callable[[int], None]

@@ -38,7 +38,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     "exchange": (
         "core/antientropy/exchange", "core/antientropy/exchange_runner", "core/antientropy/schedule",
         "core/replica/hash_trees", "core/background_messages", "core/antientropy/responder",
-        "core/antientropy/key_repair", "core/replica/floors", "core/antientropy/progress",
+        "core/antientropy/key_repair", "core/replica/node_clock", "core/antientropy/progress",
     ),
     "what is stored": (
         "core/versions/record", "core/keys", "core/versions/context", "core/batch",

@@ -25,7 +25,7 @@ from kvnode.core.messages import (
     TopologyChanged,
 )
 from kvnode.core.node import Node
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import (
     ClientList,
@@ -72,7 +72,7 @@ class Cores:
             topology=self.topology,
             limits=Limits(),
             cluster_key=CLUSTER_KEY,
-            floors=Floors(),
+            floors=NodeClock(),
             hints=Hints(bytes_max=1 << 20),
         )
 

@@ -25,8 +25,8 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Scan,
 )
-from kvnode.core.replica.conflict_log import ConflictLog, Entry, decode_entry
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, decode_entry
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology, Transfer
 from kvnode.core.versions.dvvset import EMPTY, Record
@@ -61,7 +61,7 @@ class Owner:
         log.load(len(self.family(Family.CONFLICTS)), self.family(Family.CONFLICT_LOG))
         actor = 100 * self.number + self.lives
         clock = Clock(max_skew_ms=self.limits.max_skew_ms)
-        self.replica = Replica(self.number, actor, self.members, clock, Floors(), conflicts=log)
+        self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
         self.pruner = Pruner(self.replica, self.limits)
         self.settling = Settling(self.replica, self.limits, lambda node: node not in self.absent)
 
@@ -72,7 +72,7 @@ class Owner:
         data = self.store.get((Family.RECORDS, key))
         return decode(key, data) if data else EMPTY
 
-    def log(self) -> list[Entry]:
+    def log(self) -> list[ConflictLogEntry]:
         return [decode_entry(*pair) for pair in self.family(Family.CONFLICT_LOG)]
 
     def turn(self, act: Callable[[Outbox], None], wall_ms: int, *keys: StorageKey) -> Outbox:

@@ -32,9 +32,9 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.floors import Floors
-from kvnode.core.replica.hash_trees import Trees, fingerprint
-from kvnode.core.replica.proofs import Proving
+from kvnode.core.replica.hash_trees import HashTrees, fingerprint
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
@@ -75,10 +75,10 @@ class Side:
         self.records = self._store.families[Family.RECORDS]
         self.writes = 0
         """Records that merging changed."""
-        self.floors = Floors()
+        self.floors = NodeClock()
         n_of = {keyspace.name: keyspace.n for keyspace in topology.keyspaces}
-        self.trees = Trees(BITS, n_of)
-        self.proving = Proving(number, topology)
+        self.trees = HashTrees(BITS, n_of)
+        self.proving = UnprovenPartitions(number, topology)
         self.heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self.topology = topology
         self.holdings = Holdings(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.bounds import VOTES_MAX
-from kvnode.core.replica.common_writes import lone
+from kvnode.core.replica.fast_path import encoded
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import HEAD, VOTE, VOTE_HEAD, core_end
@@ -62,7 +62,7 @@ def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
 
 def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
     write = put(seen=Context({7: 0}))
-    assert lone.renewed(write, None, Dot(1, 1), 1) == lone.renewed_by_text(
+    assert encoded.renewed(write, None, Dot(1, 1), 1) == encoded.renewed_by_text(
         write, None, Dot(1, 1), 1
     )
 
@@ -77,14 +77,14 @@ def with_votes(*owners):
 def test_the_fast_path_neither_accepts_nor_creates_a_record_with_too_many_votes():
     with pytest.raises(DamagedRecord):
         verify(KEY, with_votes(*range(VOTES_MAX + 1)))
-    assert lone.taken(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
-    assert lone.taken(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
+    assert encoded.taken(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
+    assert encoded.taken(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
 
 
 @pytest.mark.parametrize("owner", [1, 2, 4])
 def test_c_and_python_agree_on_votes_that_are_out_of_order(owner):
     sent = with_votes(3, 1)
-    assert lone.taken(KEY, None, sent, owner) == lone.taken_by_text(KEY, None, sent, owner)
+    assert encoded.taken(KEY, None, sent, owner) == encoded.taken_by_text(KEY, None, sent, owner)
 
 
 def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
@@ -92,4 +92,4 @@ def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
     sent = bytearray(encode(KEY, record(version("c1"), seen=Context({1: 5, 2: 1, 3: 1}))))
     sent[HEAD.size + 16] = 1
     sent = resealed(KEY, bytes(sent))
-    assert lone.taken(KEY, held, sent, 1) == lone.taken_by_text(KEY, held, sent, 1)
+    assert encoded.taken(KEY, held, sent, 1) == encoded.taken_by_text(KEY, held, sent, 1)

@@ -44,7 +44,7 @@ from kvnode.core.antientropy.range_cursor import Range, RangeCursor
 from kvnode.core.keys import Partition, StorageKey, is_entry
 from kvnode.core.replica.chunk_digests import differing as differing_runs
 from kvnode.core.replica.chunk_digests import end_of, room_of
-from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, Trees
+from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, HashTrees
 from kvnode.core.ring.topology import Topology
 
 PAGE = 128
@@ -173,7 +173,7 @@ class ExchangeStats:
 
 
 def exchange(
-    trees: Trees,
+    trees: HashTrees,
     view: SharedRanges,
     tally: ExchangeStats,
     *,
@@ -233,7 +233,7 @@ def exchange(
 
 
 def _narrow(
-    trees: Trees, way: RangeCursor, room: StorageKey, tally: ExchangeStats, *, is_patient: bool
+    trees: HashTrees, way: RangeCursor, room: StorageKey, tally: ExchangeStats, *, is_patient: bool
 ) -> Generator[Step, Any, None]:
     """Skip the chunks of a large collection whose digests are equal on both sides.
 
@@ -294,7 +294,7 @@ def _token(edge: bytes | None) -> int:
     return 1 << 64 if edge is None else int.from_bytes(edge[:8], "big")
 
 
-def _ranges(trees: Trees, view: SharedRanges) -> Generator[Step, Any, list[Range]]:
+def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[Range]]:
     """Return the ranges of keys in which the two sides differ."""
     partition, least_n = view.partition, view.least_n
     theirs: Sequence[int] = yield FetchHashes(())

@@ -36,9 +36,15 @@ from kvnode.core.background_messages import (
 from kvnode.core.batch import Family, is_end
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import NodeNumber, Outbox, Scan
-from kvnode.core.replica.floors import BadReport, Floors, Seen
-from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS, LEAVES, Trees, fingerprint_of_any
-from kvnode.core.replica.proofs import Proving
+from kvnode.core.replica.hash_trees import (
+    GROUP_LEAVES,
+    GROUPS,
+    LEAVES,
+    HashTrees,
+    fingerprint_of_any,
+)
+from kvnode.core.replica.node_clock import BadClockReport, ClockReport, NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
@@ -55,9 +61,9 @@ class Holdings(NamedTuple):
     number: NodeNumber
     last_own: Callable[[Partition], Dot]
     """The last dot that this life has issued in a partition."""
-    trees: Trees
-    floors: Floors
-    proving: Proving
+    trees: HashTrees
+    floors: NodeClock
+    proving: UnprovenPartitions
     topology: Callable[[], Topology]
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
@@ -86,10 +92,10 @@ class Holdings(NamedTuple):
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
-        """A complete exchange allows to take over what the peer had seen. Raises: BadReport."""
+        """A complete exchange allows to take over what the peer had seen. Raises: BadClockReport."""
         if view.may_take:
             own = self.last_own(view.partition)
-            self.floors.raise_to(view.partition, Seen.decode(report), own=own)
+            self.floors.raise_to(view.partition, ClockReport.decode(report), own=own)
 
 
 class PeerClocks(NamedTuple):
@@ -307,14 +313,14 @@ class ExchangeResponder:
             return
         try:
             self._holdings.take_over(view, ask.report)
-        except BadReport as exc:
+        except BadClockReport as exc:
             self.alarms.append(f"node {peer} sent a report of floors that cannot be: {exc}")
             return
         self._on_peer_floors(peer, view, PeerClocks(ask.report, ask.is_proven))
 
 
 def page_of(
-    pairs: Sequence[tuple[bytes, bytes]], trees: Trees, view: SharedRanges, *, limit: int
+    pairs: Sequence[tuple[bytes, bytes]], trees: HashTrees, view: SharedRanges, *, limit: int
 ) -> KeyPage:
     """Return a slice as a listing: the records that both sides own."""
     hashes = {}

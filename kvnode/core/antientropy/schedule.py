@@ -41,7 +41,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox
-from kvnode.core.replica.floors import BadReport
+from kvnode.core.replica.node_clock import BadClockReport
 from kvnode.core.request_ids import Questions
 from kvnode.core.timer_wheel import earliest
 
@@ -368,7 +368,7 @@ class ExchangeSchedule:
         if begun.report != heard.report:
             try:
                 holdings.take_over(view, heard.report)
-            except BadReport:
+            except BadClockReport:
                 self.progress.on_refused(begun.peer, view.partition)
                 return
             is_proven = holdings.proving.is_proven(view.partition)

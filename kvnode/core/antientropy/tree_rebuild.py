@@ -25,7 +25,7 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.chunk_digests import CollectionDigests
-from kvnode.core.replica.hash_trees import LEAVES, Trees, fingerprint_of_any
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees, fingerprint_of_any
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import note_tombstone
 
@@ -41,14 +41,14 @@ _BEHIND_ALL = b"\xff" * 9
 
 
 class TreeRebuild:
-    """One partition's trees, growing. Changes come through `Trees.observer`."""
+    """One partition's trees, growing. Changes come through `HashTrees.observer`."""
 
     __slots__ = (
         "_changed", "_cursor", "_end", "_is_void", "_leaves", "_start", "_trees", "is_waiting",
         "partition",
     )  # fmt: skip
 
-    def __init__(self, trees: Trees, partition: Partition) -> None:
+    def __init__(self, trees: HashTrees, partition: Partition) -> None:
         assert not trees.is_known(partition)
         self.partition = partition
         self._trees = trees

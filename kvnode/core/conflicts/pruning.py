@@ -31,7 +31,7 @@ from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import entry_of
-from kvnode.core.replica.replica import Replica, Unreadable
+from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Dot, Record, find
@@ -129,7 +129,7 @@ class Pruner:
             return None
         try:
             return replica.held(key) or b""
-        except Unreadable:
+        except UnreadableRecord:
             return None
 
     def _is_plausible(self, time_ms: int, wall_ms: int) -> bool:

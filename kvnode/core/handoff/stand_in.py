@@ -30,8 +30,8 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.replica.local_write import LocalWrite
-from kvnode.core.replica.replica import Replica, TooMany, Unreadable
-from kvnode.core.replica.unsynced import Unsynced
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import Record, Version, accept, clashes, find_write, sync
 from kvnode.core.versions.hlc import Timestamp
@@ -49,7 +49,7 @@ class StandIn:
     def __init__(self, replica: Replica, hints: Hints) -> None:
         self._replica = replica
         self._hints = hints
-        self._unsynced = Unsynced()
+        self._unsynced = UnsyncedKeys()
         self._last_own: dict[StorageKey, tuple[Timestamp, int]] = {}
         """The newest stamp and the last counter of each key that this life wrote itself: what it
         handed over is no longer here, and must not be buried by a later write of the same actor."""
@@ -95,7 +95,7 @@ class StandIn:
         attempt.
 
         Raises:
-            Unreadable, TooMany, HintsFull: nothing was changed.
+            Unreadable, RecordLimitExceeded, HintsFull: nothing was changed.
         """
         key = request.key
         mine = self._held(key, (owner,))
@@ -116,11 +116,11 @@ class StandIn:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
         try:
             return self._take(request)
-        except Unreadable:
+        except UnreadableRecord:
             return ReplicaWriteReply(request.id, Status.ABSTAINED, _NOTHING)
         except HintsFull:
             return ReplicaWriteReply(request.id, Status.REFUSED_FULL, _NOTHING)
-        except (DamagedRecord, TooMany) as exc:
+        except (DamagedRecord, RecordLimitExceeded) as exc:
             self._replica.alarms.append(f"refused a hint of another node: {exc}")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
@@ -132,7 +132,7 @@ class StandIn:
             return ReplicaReadReply(request.id, Status.DONE, _NOTHING, False)
         try:
             held = self._held(request.key, self.owners_of(request.key))
-        except Unreadable:
+        except UnreadableRecord:
             return ReplicaReadReply(request.id, Status.ABSTAINED, _NOTHING, False)
         data = encode(request.key, held) if held.versions and fits(held) else _NOTHING
         return ReplicaReadReply(request.id, Status.DONE, data, False)
@@ -187,7 +187,7 @@ class StandIn:
 
     def _keep(self, owner: NodeNumber, key: StorageKey, record: Record, *, w: int) -> Encoded:
         if not fits(record):
-            raise TooMany(measure(record))
+            raise RecordLimitExceeded(measure(record))
         encoded = self._hints.keep(owner, key, record, w=w)
         self._unsynced.add(key, self._replica.turn)
         return encoded
@@ -196,4 +196,4 @@ class StandIn:
         try:
             return self._hints.held(key, owners)
         except UnreadableHint as exc:
-            raise Unreadable from exc
+            raise UnreadableRecord from exc

@@ -17,8 +17,8 @@ from kvnode.core.integrity.scrub import Scrub, is_scrub
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaReadReply
-from kvnode.core.replica.fetched import Unreadable
-from kvnode.core.replica.replica import Replica, TooMany
+from kvnode.core.replica.fetched import UnreadableRecord
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.dvvset import Record
 
@@ -118,5 +118,5 @@ class Integrity:
     def _replace(self, key: StorageKey, state: Record) -> None:
         try:
             self._replica.replace_damaged(key, state)
-        except (TooMany, Unreadable) as exc:
+        except (RecordLimitExceeded, UnreadableRecord) as exc:
             self._replica.alarms.append(f"a damaged record cannot be replaced: {exc}")

@@ -25,7 +25,7 @@ from contextlib import suppress
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import ClientDigest, ClientGet, DigestResult, GetResult, SessionId
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.replica.replica import Replica, Unreadable
+from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import open_watermark, seal_context, seal_vector
 from kvnode.core.versions.counted import shown
@@ -60,7 +60,7 @@ class Direct:
         try:
             told = replica.told(key)
             result = self._found(get) if told is None else self._plain(get, told)
-        except Unreadable:
+        except UnreadableRecord:
             return False
         if result is None or (get.watermark and not self._has_passed(get)):
             return False
@@ -104,7 +104,7 @@ class Direct:
         for number, key, keyspace, epoch in asks:
             digest = NO_DIGEST
             if self._vouches(key, keyspace, epoch):
-                with suppress(Unreadable):
+                with suppress(UnreadableRecord):
                     digest = replica.digest(key) or _NOTHING_HELD
             told = _new(DigestResult, (number, digest))
             answer(session, told, durable=replica.is_dirty(key))

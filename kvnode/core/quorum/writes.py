@@ -38,7 +38,7 @@ from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.quorum.write import WriteOp, by_need, lacking
 from kvnode.core.replica.local_write import LocalWrite
-from kvnode.core.replica.replica import Replica, TooMany, Unreadable
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.context import seal_context
 from kvnode.core.versions.counter import NotCountable
 from kvnode.core.versions.counting import Unheard, told
@@ -170,14 +170,14 @@ class Writes:
             return
         try:
             local = self._replica.coordinate(request, ops.now)
-        except Unreadable:
+        except UnreadableRecord:
             if len(holders) == 1 and not request.is_explicit and self._give_up(request.key):
                 self._coordinate(origin, request, holders)
             else:
                 self._pass_on(origin, request, holders, _UNREADABLE)
         except Unheard:
             self.counters.ask_first(origin, request)
-        except (NotCountable, TooMany) as exc:
+        except (NotCountable, RecordLimitExceeded) as exc:
             self._refuse_for_good(origin, request, exc)
         else:
             durable = self._replica.is_dirty(request.key)
@@ -209,11 +209,11 @@ class Writes:
             return True
         try:
             local = self._stand_in.coordinate(request, slot)
-        except Unreadable:
+        except UnreadableRecord:
             self._answer_not_applied(origin, request, _UNREADABLE)
         except HintsFull:
             self._answer_not_applied(origin, request, _NO_SPACE)
-        except (NotCountable, TooMany) as exc:
+        except (NotCountable, RecordLimitExceeded) as exc:
             self._refuse_for_good(origin, request, exc)
         else:
             self._send_out(origin, request, holders, local, slot=slot, durable=True)
@@ -392,9 +392,9 @@ class Writes:
         self._ops.answer(origin, refused(request, *why))
 
     def _refuse_for_good(
-        self, origin: int, request: ClientPut, exc: NotCountable | TooMany
+        self, origin: int, request: ClientPut, exc: NotCountable | RecordLimitExceeded
     ) -> None:
         text = str(exc)
-        if isinstance(exc, TooMany):
+        if isinstance(exc, RecordLimitExceeded):
             text = f"read the key and merge first: it would have {exc}"
         self._answer_not_applied(origin, request, (ErrorCode.INVALID_REQUEST, text))

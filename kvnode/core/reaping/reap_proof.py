@@ -19,7 +19,7 @@ from kvnode.core.antientropy.exchange import SharedRanges
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import NodeNumber
-from kvnode.core.replica.floors import BadReport, Lack, Seen
+from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
 
@@ -31,7 +31,7 @@ class ReapBlocker(NamedTuple):
     is_heard: bool
     """It has reported its floors, since the partition has these owners."""
     is_proven: bool
-    lacks: tuple[Lack, ...]
+    lacks: tuple[MissingDots, ...]
     """What its floors do not cover of the record's context."""
 
 
@@ -44,7 +44,7 @@ class ReapProof:
         self._replica = replica
         self._holdings = holdings
         self._heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
-        self._seen: dict[bytes, Seen] = {}
+        self._seen: dict[bytes, ClockReport] = {}
         """Reports as they were read, until whoever asks much of them clears it."""
 
     def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
@@ -97,15 +97,15 @@ class ReapProof:
         heard = self._heard.get((node, partition))
         return heard is not None and heard.is_proven
 
-    def _seen_by(self, node: NodeNumber, partition: Partition) -> Seen:
+    def _seen_by(self, node: NodeNumber, partition: Partition) -> ClockReport:
         """Return what another owner has seen. Costs O(actors), once for each report."""
         report = self._heard[node, partition].report
         seen = self._seen.get(report)
         if seen is None:
             try:
-                seen = Seen.decode(report)
-            except BadReport:
-                seen = Seen({}, {})  # covers nothing
+                seen = ClockReport.decode(report)
+            except BadClockReport:
+                seen = ClockReport({}, {})  # covers nothing
             self._seen[report] = seen
         return seen
 

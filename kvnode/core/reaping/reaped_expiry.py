@@ -23,7 +23,7 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import NodeNumber
 from kvnode.core.replica.replica import Replica
-from kvnode.core.replica.tombstones import Reaped, due_of, reaped_of
+from kvnode.core.replica.tombstones import ReapedRecord, due_of, reaped_of
 
 
 class ReapedExpiry:
@@ -103,7 +103,7 @@ class ReapedExpiry:
         else:
             del self._kept[partition]
 
-    def _is_forgettable(self, partition: Partition, reaped: Reaped) -> bool:
+    def _is_forgettable(self, partition: Partition, reaped: ReapedRecord) -> bool:
         """Say whether no member keeps a hint from before a record was reaped."""
         kept, last = self._nothing_kept, self._replica.questions.last
         changed = self._changed.get(partition, 0)

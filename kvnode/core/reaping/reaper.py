@@ -54,8 +54,8 @@ from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
 from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.reaping.reaped_expiry import ReapedExpiry
-from kvnode.core.replica.floors import Lack
-from kvnode.core.replica.replica import Replica, Unreadable
+from kvnode.core.replica.node_clock import MissingDots
+from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import due_at, key_at
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
@@ -356,7 +356,7 @@ class Reaper(ReapProof):
             return
         try:
             record = self._replica.peek(key)
-        except Unreadable:
+        except UnreadableRecord:
             self._leave(partition, name, self._replica.number, 0, 0)  # the scrub's work
             return
         if not record.versions or not self.is_over(record, self._wall_ms):
@@ -364,7 +364,7 @@ class Reaper(ReapProof):
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
         elif obstacles := self.obstacles(key, record):
-            lacks = obstacles[0].lacks or (Lack(0, 0, 0),)
+            lacks = obstacles[0].lacks or (MissingDots(0, 0, 0),)
             self._leave(partition, name, obstacles[0].node, lacks[0].actor, lacks[0].needed)
         elif self._is_owner(key):
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)

@@ -19,11 +19,11 @@ from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.dropped import dropped_in
 from kvnode.core.replica.fetched import Fetched
-from kvnode.core.replica.floors import Floors
-from kvnode.core.replica.hash_trees import LEAVES, Trees
-from kvnode.core.replica.proofs import Proving
-from kvnode.core.replica.tombstones import Reaped, Tombstones, memory_of, reaped_of
-from kvnode.core.replica.unsynced import Unsynced
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
+from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
+from kvnode.core.replica.unsynced import UnsyncedKeys
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.topology import Durability, Topology
 from kvnode.core.versions.dvvset import Dot, Record, prune
@@ -35,7 +35,7 @@ _OF_PARTITIONS = (Family.RECORDS, Family.CONFLICTS, Family.TOMBSTONES)
 """The families in which a partition is one range of keys."""
 
 
-class TooMany(Exception):
+class RecordLimitExceeded(Exception):
     """A record would hold more siblings or context entries than one may."""
 
 
@@ -63,9 +63,9 @@ class Changes(Fetched):
     def __init__(
         self,
         topology: Topology,
-        floors: Floors,
-        trees: Trees,
-        proving: Proving,
+        floors: NodeClock,
+        trees: HashTrees,
+        proving: UnprovenPartitions,
         conflicts: ConflictLog,
         questions: Questions,
     ) -> None:
@@ -85,7 +85,7 @@ class Changes(Fetched):
         """What is known of records that were reaped."""
         self._known_everywhere: set[StorageKey] = set()
         """What this turn has reaped, and nobody brings anything older of."""
-        self._unsynced = Unsynced()
+        self._unsynced = UnsyncedKeys()
         self._periodic: frozenset[str] = frozenset()
         self.follow(topology)
 
@@ -176,7 +176,7 @@ class Changes(Fetched):
         nothing = record._replace(versions=(), votes=())
         self._store(key, nothing, was_open=is_open(record))
 
-    def reaped(self, key: StorageKey) -> Reaped | None:
+    def reaped(self, key: StorageKey) -> ReapedRecord | None:
         """Return what is known of a record that was reaped here. The turn must have fetched it."""
         if key in self._before:
             self.note_changes()
@@ -233,7 +233,7 @@ class Changes(Fetched):
     def replace_damaged(self, key: StorageKey, state: Record) -> None:
         """Put what other owners hold in the place of a damaged record; whatever is sound stays.
 
-        Raises: TooMany, as every write.
+        Raises: RecordLimitExceeded, as every write.
         """
         if not self.is_damaged(key):
             return
@@ -280,9 +280,9 @@ class Changes(Fetched):
 
     def _store(self, key: StorageKey, record: Record, *, was_open: bool) -> Encoded:
         """Store a record in place of one that was an open conflict (`is_open`), or was none;
-        returns its bytes, also of one without versions, which is removed. Raises: TooMany."""
+        returns its bytes, also of one without versions, which is removed. Raises: RecordLimitExceeded."""
         if not fits(record):
-            raise TooMany(measure(record))
+            raise RecordLimitExceeded(measure(record))
         encoded = encode(key, record)
         self._keep(key, encoded if record.versions else None)
         if self.is_dropped(key):

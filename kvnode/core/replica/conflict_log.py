@@ -38,7 +38,7 @@ class DamagedEntry(Exception):
     """These bytes are no entry of the log."""
 
 
-class Entry(NamedTuple):
+class ConflictLogEntry(NamedTuple):
     """One version that lost."""
 
     time_ms: int
@@ -54,12 +54,12 @@ class Entry(NamedTuple):
 
 def entry_of(
     record: Record, key: StorageKey, *, time_ms: int, winner: Dot, loser: Dot, rule: str
-) -> Entry:
+) -> ConflictLogEntry:
     """Return the entry for one loser of a record that holds both."""
     won, lost = find(record, winner), find(record, loser)
     assert won is not None and lost is not None
     votes = tuple(vote for vote in record.votes if vote.dot == loser)
-    return Entry(time_ms, key, winner, won.timestamp, rule, alone(lost, votes))
+    return ConflictLogEntry(time_ms, key, winner, won.timestamp, rule, alone(lost, votes))
 
 
 def alone(version: Version, votes: tuple[Vote, ...] = ()) -> Record:
@@ -67,7 +67,7 @@ def alone(version: Version, votes: tuple[Vote, ...] = ()) -> Record:
     return Record(Context({}, frozenset((version.dot,))), (version,), votes)
 
 
-def encode_entry(entry: Entry) -> tuple[bytes, bytes]:
+def encode_entry(entry: ConflictLogEntry) -> tuple[bytes, bytes]:
     """Return the entry's key and value."""
     (loser,) = entry.loser.versions
     rule = entry.rule.encode()
@@ -76,7 +76,7 @@ def encode_entry(entry: Entry) -> tuple[bytes, bytes]:
     return name, head + rule + encode(entry.key, entry.loser)
 
 
-def decode_entry(name: bytes, value: bytes) -> Entry:
+def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
     """Return the entry of a key and a value.
 
     Raises:
@@ -94,7 +94,7 @@ def decode_entry(name: bytes, value: bytes) -> Entry:
         raise DamagedEntry(f"entry of {len(value)} bytes: {exc}") from exc
     if len(loser.versions) != 1:
         raise DamagedEntry(f"{len(loser.versions)} versions in an entry")
-    return Entry(time_ms, key, Dot(actor, counter), Timestamp(timestamp), rule, loser)
+    return ConflictLogEntry(time_ms, key, Dot(actor, counter), Timestamp(timestamp), rule, loser)
 
 
 def key_of(name: bytes) -> StorageKey:
@@ -141,7 +141,7 @@ class ConflictLog:
             self.changes += 1
             self.open = max(0, self.open + change)
 
-    def add(self, batch: WriteBatch, entries: Iterable[Entry]) -> bool:
+    def add(self, batch: WriteBatch, entries: Iterable[ConflictLogEntry]) -> bool:
         """Put entries into the batch; returns whether there was room for all of them."""
         return self.add_encoded(batch, map(encode_entry, entries))
 

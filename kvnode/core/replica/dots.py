@@ -29,7 +29,7 @@ def new_actor(wall_ms: int, chance: int) -> int:
     return (wall_ms // 60_000) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
 
 
-class Issuer:
+class DotIssuer:
     """The counters of one actor, by partition."""
 
     __slots__ = ("_counters", "actor")

@@ -25,7 +25,7 @@ from kvnode.core.versions.record import (
 )
 
 
-class Unreadable(Exception):
+class UnreadableRecord(Exception):
     """What is held under a key cannot be read: abstain."""
 
 
@@ -109,7 +109,7 @@ class Fetched:
         if self._dropped and self.is_dropped(key):
             return None
         if key in self._unreadable:
-            raise Unreadable
+            raise UnreadableRecord
         return self._records[key]
 
     def _load(self, key: StorageKey) -> Record:
@@ -134,7 +134,7 @@ class Fetched:
                 raise self._note_damage(key, exc) from exc
         return data
 
-    def _note_damage(self, key: StorageKey, why: DamagedRecord) -> Unreadable:
+    def _note_damage(self, key: StorageKey, why: DamagedRecord) -> UnreadableRecord:
         self.alarms.append(f"a record here is damaged: {why}")
         self.damaged[key] = None
-        return Unreadable()
+        return UnreadableRecord()

@@ -41,7 +41,7 @@ from kvnode.core.replica.leaves import LEAF_BITS, Observer, no_leaves, pack, unp
 from kvnode.core.replica.leaves import LEAVES as LEAVES
 from kvnode.core.replica.leaves import fingerprint as fingerprint
 from kvnode.core.replica.leaves import fingerprint_of_any as fingerprint_of_any
-from kvnode.core.replica.record_count import Census
+from kvnode.core.replica.record_count import RecordCount
 from kvnode.core.ring.topology import Topology
 
 FORMAT = 1
@@ -67,12 +67,12 @@ def sizes_of(topology: Topology) -> dict[str, int]:
     return gone | {each.stored: each.copies for each in topology.keyspaces}
 
 
-def trees_of(topology: Topology) -> Trees:
+def trees_of(topology: Topology) -> HashTrees:
     """Return empty trees for the partitions and keyspaces of a topology."""
-    return Trees(topology.partition_bits, sizes_of(topology))
+    return HashTrees(topology.partition_bits, sizes_of(topology))
 
 
-class Trees:
+class HashTrees:
     """The trees of one node, in memory; changes are collected until `save` puts them in a batch."""
 
     __slots__ = (
@@ -112,7 +112,7 @@ class Trees:
         """The epoch by whose n of each keyspace records are in their trees."""
         self.observer: Observer | None = None
         self.sums = ChunkDigests()
-        self.census = Census()
+        self.census = RecordCount()
 
     def follow(self, topology: Topology) -> None:
         """Keyspaces have come or gone, or have another n: then all trees are rebuilt, else those of

@@ -19,9 +19,9 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.changes import TooMany
-from kvnode.core.replica.fetched import Unreadable
-from kvnode.core.replica.hash_trees import Trees
+from kvnode.core.replica.changes import RecordLimitExceeded
+from kvnode.core.replica.fetched import UnreadableRecord
+from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.versions.counted import is_counter
 from kvnode.core.versions.counting import Unheard
 from kvnode.core.versions.duplicates import Named
@@ -53,7 +53,7 @@ def named_by(request: ClientPut) -> Named:
 class Owner(Protocol):
     """Who holds the key."""
 
-    trees: Trees
+    trees: HashTrees
 
     @property
     def wall_ms(self) -> int:
@@ -77,7 +77,7 @@ class Owner(Protocol):
 
 def touch(owner: Owner, request: ClientPut, now: Instant) -> LocalWrite:
     """Touch a key. Raises: Unheard, if r owners are to tell (again) what they hold; Unreadable,
-    TooMany: nothing was changed."""
+    RecordLimitExceeded: nothing was changed."""
     key, found = request.key, request.found
     if found is None:
         raise Unheard
@@ -93,11 +93,11 @@ def touch(owner: Owner, request: ClientPut, now: Instant) -> LocalWrite:
 
 def _merge(owner: Owner, request: ClientPut, state: Record, now: Instant) -> None:
     if not fits(state):
-        raise TooMany(measure(state))
+        raise RecordLimitExceeded(measure(state))
     data = encode(request.key, state)
     message = ReplicaWrite(0, request.key, data, request.deadline_us, WriteKind.REPAIR, 0)
     if owner.on_write(message, now).status is not Status.DONE:
-        raise Unreadable
+        raise UnreadableRecord
 
 
 def _renewed(owner: Owner, request: ClientPut, held: Record) -> tuple[Record, Version | None]:

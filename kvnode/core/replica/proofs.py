@@ -33,7 +33,7 @@ UNPROVEN = b"unproven"
 """In Family.META: the partitions in doubt, as bits; no bits at all: every one of them."""
 
 
-class Proving:
+class UnprovenPartitions:
     """The partitions of one node in doubt."""
 
     __slots__ = (

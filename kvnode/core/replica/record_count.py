@@ -25,7 +25,7 @@ _KEPT = struct.Struct("<QQ")
 _ESTIMATED = 1 << 63
 
 
-class Census:
+class RecordCount:
     """The count of one node's records."""
 
     __slots__ = ("_saved", "is_estimate", "records")

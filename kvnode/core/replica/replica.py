@@ -28,15 +28,15 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.changes import TooMany as TooMany
-from kvnode.core.replica.common_writes.owner import Common
+from kvnode.core.replica.changes import RecordLimitExceeded as RecordLimitExceeded
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.dots import Issuer
-from kvnode.core.replica.fetched import Unreadable as Unreadable
-from kvnode.core.replica.floors import Floors
-from kvnode.core.replica.hash_trees import Trees, trees_of
+from kvnode.core.replica.dots import DotIssuer
+from kvnode.core.replica.fast_path.apply import FastPath
+from kvnode.core.replica.fetched import UnreadableRecord as UnreadableRecord
+from kvnode.core.replica.hash_trees import HashTrees, trees_of
 from kvnode.core.replica.local_write import LocalWrite, named_by, touch
-from kvnode.core.replica.proofs import Proving
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.sibling_limit import log_given_up, make_room
 from kvnode.core.replica.tombstones import superseded
 from kvnode.core.request_ids import Questions
@@ -85,7 +85,7 @@ from kvnode.core.versions.resolve import is_open
 _NOTHING = Encoded(b"")
 
 
-class Replica(Common):
+class Replica(FastPath):
     """The local records, floors and counters of one node in one life."""
 
     __slots__ = (
@@ -101,19 +101,22 @@ class Replica(Common):
         actor: int,
         topology: Topology,
         clock: Clock,
-        floors: Floors,
+        floors: NodeClock,
         *,
-        trees: Trees | None = None,
-        proving: Proving | None = None,
+        trees: HashTrees | None = None,
+        proving: UnprovenPartitions | None = None,
         conflicts: ConflictLog | None = None,
     ) -> None:
         """Begin a life with what earlier ones saved; none: a store that never held anything."""
-        trees, proving = trees or trees_of(topology), proving or Proving(number, topology)
+        trees, proving = (
+            trees or trees_of(topology),
+            proving or UnprovenPartitions(number, topology),
+        )
         conflicts = conflicts or ConflictLog(bytes_max=0)
         super().__init__(topology, floors, trees, proving, conflicts, Questions(actor))
         self.number = number
         self.clock = clock
-        self._issuer = Issuer(actor)
+        self._issuer = DotIssuer(actor)
         self.refuses = None
         self.has_reserve = True
         """Whether there is room for deletes where there is none for puts."""
@@ -169,7 +172,7 @@ class Replica(Common):
 
     def coordinate(self, request: ClientPut, now: Instant) -> LocalWrite:
         """Apply a client's write here, under a new dot, or find that of an earlier attempt. Raises:
-        Unreadable, TooMany, Unheard, NotCountable: nothing was changed."""
+        Unreadable, RecordLimitExceeded, Unheard, NotCountable: nothing was changed."""
         if not (request.is_increment or request.is_touch):
             kept = self.renew(request, now)
             if kept is not None:
@@ -216,9 +219,9 @@ class Replica(Common):
             if self.take(request):
                 return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)
             return self._merge(request)
-        except Unreadable:
+        except UnreadableRecord:
             return ReplicaWriteReply(request.id, Status.ABSTAINED, _NOTHING)
-        except (DamagedRecord, TooMany) as exc:
+        except (DamagedRecord, RecordLimitExceeded) as exc:
             self.alarms.append(f"refused a record of another node: {exc}")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
@@ -228,7 +231,7 @@ class Replica(Common):
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         try:
             data = self._read(request.key)
-        except Unreadable:
+        except UnreadableRecord:
             return ReplicaReadReply(request.id, Status.ABSTAINED, _NOTHING, False)
         passed = bool(request.watermark) and self.floors.has_passed(
             self._partition(request.key), open_watermark(request.watermark)

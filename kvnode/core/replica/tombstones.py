@@ -44,7 +44,7 @@ _NOBODY = Named(b"", is_explicit=True)
 """Stands for a write that has replaced others, and has no name of its own."""
 
 
-class Reaped(NamedTuple):
+class ReapedRecord(NamedTuple):
     """What is known of a record that was reaped."""
 
     stamp: Timestamp
@@ -56,8 +56,8 @@ class Reaped(NamedTuple):
 
     @classmethod
     def of(
-        cls, versions: Sequence[Version], asked: int = 0, *, before: Reaped | None = None
-    ) -> Reaped:
+        cls, versions: Sequence[Version], asked: int = 0, *, before: ReapedRecord | None = None
+    ) -> ReapedRecord:
         """Return what is to be known of a record that held these, and of one `before` it."""
         stamps = [version.timestamp for version in versions if not version.is_explicit]
         writes = [one for version in versions for one in _gone_with(version)]
@@ -77,7 +77,7 @@ def superseded(
     held: Sequence[Version],
     unmet: Sequence[Version],
     gone: Sequence[Version],
-    reaped: Reaped | None,
+    reaped: ReapedRecord | None,
     past_ms: int,
 ) -> list[Version]:
     """Return what was superseded of that which another node brings to an owner that may have reaped
@@ -217,16 +217,16 @@ def due_of(value: bytes) -> int:
     return due
 
 
-def memory_of(record: Record, asked: int, before: Reaped | None = None) -> bytes:
+def memory_of(record: Record, asked: int, before: ReapedRecord | None = None) -> bytes:
     """Return what stays in the index when this record is reaped, after this question, and one was
     `before` it."""
-    reaped = Reaped.of(record.versions, asked, before=before)
+    reaped = ReapedRecord.of(record.versions, asked, before=before)
     return _REAPED.pack(0, reaped.stamp, asked) + reaped.names
 
 
-def reaped_of(value: bytes | None) -> Reaped | None:
+def reaped_of(value: bytes | None) -> ReapedRecord | None:
     """Return what an entry says of a record that was reaped; None: there is none, or it was not."""
     if value is None or len(value) < _REAPED.size:
         return None
     _, stamp, asked = _REAPED.unpack_from(value)
-    return Reaped(Timestamp(stamp), asked, value[_REAPED.size :])
+    return ReapedRecord(Timestamp(stamp), asked, value[_REAPED.size :])

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 
 
-class Unsynced:
+class UnsyncedKeys:
     """Keys by the last turn that wrote them."""
 
     __slots__ = ("_order", "_turns")

@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, Event, PeerRequests
-from kvnode.core.replica.common_writes.lone import read
+from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.record import DamagedRecord, sound_digest, told, verify
 

@@ -1,4 +1,4 @@
-/* What kvnode.core.replica.common_writes.lone does in Python, `verify` and `told` of
+/* What kvnode.core.replica.fast_path.encoded does in Python, `verify` and `told` of
    kvnode.core.versions.record, for records of one version, and contexts without single dots
    (kvnode.core.versions.context), and kvnode.core.scan.slices.sliced_by_text: each function gives the same, bit for bit, or None (is_sound: False)
    where the Python text is to decide.

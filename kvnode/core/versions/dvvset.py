@@ -9,7 +9,7 @@ siblings stand beside it: without them its next write would bury what it never s
 
 A key that has been written in more lives of nodes than a context may name forgets the oldest. Every
 holder forgets the same ones, so repairs end. What a forgotten entry covered is known by the floors
-(kvnode.core.replica.floors); a reader may see it again from a node that was away for all those
+(kvnode.core.replica.node_clock); a reader may see it again from a node that was away for all those
 lives.
 
 Versions of a counter (kvnode.core.versions.counter) go by what they say and by nothing else: one is

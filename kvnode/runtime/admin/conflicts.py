@@ -36,8 +36,8 @@ from kvnode.core.messages import ConflictsRestored, ErrorCode, Event, SiblingRep
 from kvnode.core.node import Node
 from kvnode.core.quorum.explain import sibling_reports
 from kvnode.core.replica.conflict_log import (
+    ConflictLogEntry,
     DamagedEntry,
-    Entry,
     alone,
     decode_entry,
     encode_entry,
@@ -244,7 +244,7 @@ class Conflicts:
         return response
 
     def _add_settled(
-        self, response: kv_pb2.ListConflictsResponse, entry: Entry, record: Record
+        self, response: kv_pb2.ListConflictsResponse, entry: ConflictLogEntry, record: Record
     ) -> None:
         (loser,) = entry.loser.versions
         if find(record, loser.dot) is not None:
@@ -270,7 +270,7 @@ class Conflicts:
         conflict.winner_held = kept is not None
         response.conflicts.append(conflict)
 
-    def _entries_of(self, conflict: kv_pb2.Conflict) -> Iterator[Entry]:
+    def _entries_of(self, conflict: kv_pb2.Conflict) -> Iterator[ConflictLogEntry]:
         """Yield what the log has of a settled conflict. Raises: Refused."""
         asked = kv_pb2.GetRequest(keyspace=conflict.keyspace, key=conflict.key)
         if conflict.collection:
@@ -297,9 +297,11 @@ class Conflicts:
                 is_tombstone=lost.tombstone,
             )
             stamp = Timestamp(conflict.winner.timestamp)
-            yield Entry(conflict.settled_ms, get.key, winner, stamp, conflict.rule, alone(version))
+            yield ConflictLogEntry(
+                conflict.settled_ms, get.key, winner, stamp, conflict.rule, alone(version)
+            )
 
-    async def _keep(self, entries: Iterable[Entry]) -> bool:
+    async def _keep(self, entries: Iterable[ConflictLogEntry]) -> bool:
         """Have the log hold entries, durably; say whether there was room."""
         restored = ConflictsRestored([*map(encode_entry, entries)], next(self._ids))
         told: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -358,7 +360,7 @@ def _bytes(record: Record) -> int:
     return sum(len(version.value) for version in record.versions)
 
 
-def _entry(name: bytes, value: bytes) -> Entry | None:
+def _entry(name: bytes, value: bytes) -> ConflictLogEntry | None:
     try:
         return decode_entry(name, value)
     except DamagedEntry:

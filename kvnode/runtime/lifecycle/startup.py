@@ -27,8 +27,8 @@ from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
 from kvnode.core.paxos.proposer import Proposer
 from kvnode.core.paxos.recovery import RECOVERY
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import trees_of
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
 from kvnode.runtime.clock import wall_ms as this_wall_ms
@@ -208,8 +208,8 @@ def _has(engine: Engine, family: Family) -> bool:
     return bool(engine.scan(family, b"", None, 1))
 
 
-def _known_floors(engine: Engine) -> Floors:
-    floors = Floors()
+def _known_floors(engine: Engine) -> NodeClock:
+    floors = NodeClock()
     floors.load(scan_all(engine, Family.FLOORS))
     return floors
 

@@ -21,9 +21,9 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node
 from kvnode.core.replica.changes import Changes
-from kvnode.core.replica.common_writes import lone
+from kvnode.core.replica.fast_path import encoded
 from kvnode.core.replica.fetched import Fetched
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, Record
@@ -91,7 +91,7 @@ def _damage_is_absence() -> Sequence[Place]:
 
 _IN_TEXT = [
     (module, name, lambda *_: None)
-    for module, name in ((lone, "_taken"), (lone, "_renewed"), (records, "_is_sound"))
+    for module, name in ((encoded, "_taken"), (encoded, "_renewed"), (records, "_is_sound"))
 ]
 """Nothing is left to what is compiled, which cannot be broken."""
 
@@ -99,7 +99,7 @@ _IN_TEXT = [
 @mutant("checksums ignored", breaks="3-records-are-in-order", seed=41)
 def _no_checksums() -> Sequence[Place]:
     """Whatever bytes a disk gives are believed."""
-    return [(records, "_hash", lambda *_: 0), *_IN_TEXT, (lone, "_checksum", lambda *_: 0)]
+    return [(records, "_hash", lambda *_: 0), *_IN_TEXT, (encoded, "_checksum", lambda *_: 0)]
 
 
 @mutant("a node never doubts itself", breaks="5-damage-is-doubted", seed=2)
@@ -131,7 +131,7 @@ def _floors_kept() -> Sequence[Place]:
             delete(self, family, key)
 
     copied = (rebuild, "_COPIED", (*rebuild._COPIED, Family.FLOORS))
-    dropped = (Floors, "drop", lambda self, partition: None)
+    dropped = (NodeClock, "drop", lambda self, partition: None)
     return [copied, dropped, (WriteBatch, "delete", broken)]
 
 

@@ -24,7 +24,7 @@ from kvnode.core.quorum.write import WriteOp
 from kvnode.core.quorum.writes import Writes
 from kvnode.core.reaping.reaper import ReapBlocker, Reaper
 from kvnode.core.replica.changes import Changes
-from kvnode.core.replica.hash_trees import Trees
+from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import absent_from, decode
 from tests.sim.planted import Place, mutant
@@ -64,15 +64,15 @@ def _no_tombstone() -> Sequence[Place]:
 @mutant("trees skip tombstones", breaks="8-owners-equal", seed=2)
 def _trees_skip_tombstones() -> Sequence[Place]:
     """Owners that differ in a deletion alone have equal trees."""
-    note = Trees.note
+    note = HashTrees.note
 
     def alive(key: StorageKey, data: bytes | None) -> bytes | None:
         return None if data and _is_deleted(key, data) else data
 
-    def broken(self: Trees, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
+    def broken(self: HashTrees, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
         note(self, key, alive(key, old), alive(key, new))
 
-    return [(Trees, "note", broken)]
+    return [(HashTrees, "note", broken)]
 
 
 @mutant("an exchange that was broken off counts", breaks="1-nothing-vanishes", seed=59)

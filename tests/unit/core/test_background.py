@@ -15,7 +15,7 @@ from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.versions.record import encode
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import (
@@ -106,7 +106,7 @@ def test_a_slice_comes_to_the_answer_that_asked_for_it() -> None:
 def test_floors_are_taken_over_only_where_there_is_room_for_them() -> None:
     each = Jobs()
     partition = each.trees.partition_of(KEY)
-    theirs = Floors()
+    theirs = NodeClock()
     theirs.add(partition, dot("b1"))
     over = TakeOver(5, partition, theirs.report(partition), is_proven=True)
     line = PartitionRoot(partition, 0, 1, is_proven=True)

@@ -12,8 +12,8 @@ from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of, sto
 from kvnode.core.keyspace_cleanup import CLEANED, CleanupProgress, KeyspaceCleanup
 from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.hash_trees import trees_of
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferStage
@@ -53,7 +53,7 @@ class Store:
         self.begin_life(at)
 
     def begin_life(self, at: Topology) -> None:
-        floors, trees = Floors(), trees_of(at)
+        floors, trees = NodeClock(), trees_of(at)
         floors.load(scan_all(self.engine, Family.FLOORS))
         trees.load(scan_all(self.engine, Family.TREES))
         log = ConflictLog(bytes_max=1 << 20)

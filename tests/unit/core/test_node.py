@@ -46,8 +46,8 @@ from kvnode.core.messages import (
     TopologyChanged,
 )
 from kvnode.core.node import Node, Turn
-from kvnode.core.replica.floors import Floors, Seen
 from kvnode.core.replica.hash_trees import fingerprint
+from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
@@ -84,7 +84,7 @@ class Life:
             topology=topology(members),
             limits=Limits(),
             cluster_key=CLUSTER_KEY,
-            floors=Floors(),
+            floors=NodeClock(),
             hints=Hints(bytes_max=1 << 20),
             job_failures=job_failures,
         )
@@ -422,12 +422,12 @@ def test_what_is_told_of_floors_and_trees_is_of_one_instant_in_the_turn() -> Non
     life = Life()
     life.turn(PeerUp(2))
     partition = life.node.replica.trees.partition_of(KEY)
-    nothing = PartitionRoot(partition, 0, Floors().digest(partition), is_proven=True)
+    nothing = PartitionRoot(partition, 0, NodeClock().digest(partition), is_proven=True)
     ask = BackgroundRequests(2, [RootsRequest(9, (nothing,))])
     turn = life.turn(writes("a1"), ask)
     (told,) = [m for m in turn.out.held_peers[2] if isinstance(m, RootsResponse)]
     (answer,) = told.answers
-    assert Seen.decode(answer.report).has_seen(dot("a1"))
+    assert ClockReport.decode(answer.report).has_seen(dot("a1"))
     assert answer.verdict is RootComparison.DIFFER
 
 

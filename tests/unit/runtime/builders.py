@@ -18,7 +18,7 @@ from kvnode.core.handoff.hints import Hints
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
 from kvnode.core.node import Node
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import NodeId, Topology
 from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients.service import ClientService
@@ -48,7 +48,7 @@ def node(cluster: Topology | None = None, *, number: int = 1, **limits: Any) -> 
         topology=cluster or topology(),
         limits=Limits(**limits),
         cluster_key=CLUSTER_KEY,
-        floors=Floors(),
+        floors=NodeClock(),
         hints=Hints(bytes_max=1 << 20),
     )
 

@@ -22,7 +22,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.replica import fetched
-from kvnode.core.replica.common_writes import owner
+from kvnode.core.replica.fast_path import apply
 from kvnode.core.turns import foresight
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
@@ -311,7 +311,7 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
 
         return call
 
-    monkeypatch.setattr(owner, "renewed", noting(owner.renewed))
+    monkeypatch.setattr(apply, "renewed", noting(apply.renewed))
     told = noting(fetched.told)
     monkeypatch.setattr(fetched, "told", told)
     monkeypatch.setattr(foresight, "told", told)

@@ -1,7 +1,7 @@
 """The coordinator's part where operations come together: puts of keys with the same owners are
 written as one.
 
-Most puts of a frame are common ones (kvnode.core.replica.common_writes), of keys whose owners are
+Most puts of a frame are common ones (kvnode.core.replica.fast_path), of keys whose owners are
 all there. Each set of owners gets one bundle: a message each, an acknowledgement each. Whatever
 else a put may need, it goes by itself, from the beginning or from when that shows.
 

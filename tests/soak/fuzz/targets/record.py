@@ -13,7 +13,7 @@ from itertools import pairwise
 
 from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
-from kvnode.core.replica.common_writes import lone
+from kvnode.core.replica.fast_path import encoded as lone
 from kvnode.core.scan.slices import sliced_by_text
 from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records

@@ -9,7 +9,7 @@ from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysR
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
-from kvnode.core.replica.hash_trees import GROUP_LEAVES, Trees
+from kvnode.core.replica.hash_trees import GROUP_LEAVES, HashTrees
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
 from kvnode.core.versions.record import Encoded
@@ -35,7 +35,7 @@ class Ended:
     def __init__(self) -> None:
         topology = many_partitions()
         side = self.side = Side(1, topology, Limits())
-        holdings = side.holdings._replace(trees=Trees(5, {"default": 3}))
+        holdings = side.holdings._replace(trees=HashTrees(5, {"default": 3}))
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
         self.runs = ExchangeRunner(holdings, side.mender, Limits(), self._on_end, Questions(0))

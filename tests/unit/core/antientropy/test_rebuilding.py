@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.antientropy.tree_rebuild import SLICE, TreeRebuilder
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import encode
@@ -23,7 +23,7 @@ class Desk:
     """A node that makes things anew, and its store."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 9, topology(), Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(1, 9, topology(), Clock(max_skew_ms=60_000), NodeClock())
         self.replica.begin({}, frozenset(), WALL_MS)
         self.each = TreeRebuilder(self.replica)
 

@@ -19,7 +19,7 @@ from kvnode.core.background_messages import (
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.replica.hash_trees import Trees
+from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
@@ -191,7 +191,7 @@ class Asking:
     def __init__(self) -> None:
         self.topology = three_owners(nodes=2, bits=6)
         self.side = Side(1, self.topology, Limits())
-        trees = Trees(6, {"default": 3})
+        trees = HashTrees(6, {"default": 3})
         holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
             holdings, self.side.mender, Limits(), lambda *_: None, Questions(0)

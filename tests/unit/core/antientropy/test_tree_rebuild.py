@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import WriteBatch
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.replica.hash_trees import LEAVES, Trees
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from tests.unit.core.replica.test_hash_trees import ALIKE, BITS, key_of, partition, state
 
 PLACE = partition(key_of("0"))
@@ -13,7 +13,7 @@ NAMES = [str(n) for n in range(200) if partition(key_of(str(n))) == PLACE]
 KEYS = sorted(key_of(name) for name in NAMES)
 
 
-def grown(regrowth: TreeRebuild, trees: Trees) -> list[int]:
+def grown(regrowth: TreeRebuild, trees: HashTrees) -> list[int]:
     regrowth.finish(WriteBatch())
     trees.check()
     assert trees.observer is None
@@ -21,14 +21,14 @@ def grown(regrowth: TreeRebuild, trees: Trees) -> list[int]:
 
 
 def fresh(records: dict[StorageKey, bytes]) -> list[int]:
-    trees = Trees(BITS, ALIKE)
+    trees = HashTrees(BITS, ALIKE)
     for key, data in records.items():
         trees.note(key, None, data)
     return trees.leaves(PLACE, 1, 0, LEAVES)
 
 
-def begin() -> tuple[Trees, TreeRebuild]:
-    trees = Trees(BITS, ALIKE)
+def begin() -> tuple[HashTrees, TreeRebuild]:
+    trees = HashTrees(BITS, ALIKE)
     trees.doubt(PLACE)
     return trees, TreeRebuild(trees, PLACE)
 

@@ -6,7 +6,7 @@ from kvnode.core.conflicts.restoring import restore
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ConflictsRestored, Outbox, Status
-from kvnode.core.replica.conflict_log import Entry, alone, encode_entry
+from kvnode.core.replica.conflict_log import ConflictLogEntry, alone, encode_entry
 from tests.support.settlers import Owner
 from tests.unit.core.builders import WALL_MS, dot, owned_by, stamp, topology, version
 
@@ -15,12 +15,12 @@ MEMBERS = topology(5)
 OWNED = owned_by(MEMBERS, ME, is_owner=True)
 
 
-def entry(key: StorageKey = OWNED, ms: int = 0) -> Entry:
+def entry(key: StorageKey = OWNED, ms: int = 0) -> ConflictLogEntry:
     loser = alone(version("b1", key=key))
-    return Entry(WALL_MS + ms, key, dot("a1"), stamp(1), "most votes: 2 to 1", loser)
+    return ConflictLogEntry(WALL_MS + ms, key, dot("a1"), stamp(1), "most votes: 2 to 1", loser)
 
 
-def said(owner: Owner, *entries: Entry) -> bool:
+def said(owner: Owner, *entries: ConflictLogEntry) -> bool:
     """Return what the caller is told once the log is durable; nothing is said before."""
     event = ConflictsRestored([*map(encode_entry, entries)], 7)
     out = owner.turn(lambda out: restore(owner.replica, event, out), WALL_MS)

@@ -23,9 +23,9 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.local_write import LocalWrite
-from kvnode.core.replica.replica import Replica, TooMany, Unreadable
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
 from kvnode.core.versions.hlc import Clock
@@ -67,7 +67,7 @@ class Fallback:
 
     def __init__(self, *, bytes_max: int = ROOMY) -> None:
         clock = Clock(max_skew_ms=60_000)
-        self.replica = Replica(ME, 1, CLUSTER, clock, Floors())
+        self.replica = Replica(ME, 1, CLUSTER, clock, NodeClock())
         self.hints = Hints(bytes_max=bytes_max)
         self.stand_in = StandIn(self.replica, self.hints)
         self.store: dict[bytes, bytes] = {}
@@ -280,7 +280,7 @@ def test_one_sibling_too_many_is_refused() -> None:
     fallback.write(record(*(a(f"b{n}", ms=9) for n in range(1, SIBLINGS_MAX + 1))))
     before = dict(fallback.store)
     assert fallback.write(record(a("c1")), "c1").status is Status.REFUSED_INVALID
-    with pytest.raises(TooMany):
+    with pytest.raises(RecordLimitExceeded):
         fallback.coordinate("mine")
     assert fallback.store == before
 
@@ -296,7 +296,7 @@ def test_what_cannot_be_read_is_an_abstention(how: str) -> None:
     before = dict(fallback.store)
     assert fallback.write(record(a("b1")), "b1").status is Status.ABSTAINED
     assert fallback.read() == ReplicaReadReply(5, Status.ABSTAINED, Encoded(b""), False)
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         fallback.coordinate("mine")
     assert fallback.store == before
 

@@ -37,7 +37,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import open_context
@@ -81,7 +81,7 @@ class Desk:
     ) -> None:
         self.limits = replace(Limits(), **limits)
         self.replica = Replica(
-            ME, 1, topology(members), Clock(max_skew_ms=self.limits.max_skew_ms), Floors()
+            ME, 1, topology(members), Clock(max_skew_ms=self.limits.max_skew_ms), NodeClock()
         )
         self.hints = Hints(bytes_max=self.limits.hint_bytes)
         self.desk = Coordinator(

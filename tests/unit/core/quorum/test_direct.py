@@ -14,7 +14,7 @@ from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientDigest, DigestResult, GetResult, Outbox, SessionId
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.direct import NO_DIGEST
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import ReplicationSettings, Transfer, TransferStage
 from kvnode.core.versions.context import open_context
@@ -47,7 +47,7 @@ class Desk:
     def __init__(self, members: int = 3) -> None:
         limits = Limits()
         clock = Clock(max_skew_ms=limits.max_skew_ms)
-        self.replica = Replica(ME, 1, topology(members), clock, Floors())
+        self.replica = Replica(ME, 1, topology(members), clock, NodeClock())
         stand_in = StandIn(self.replica, Hints(bytes_max=1 << 20))
         self.coordinator = Coordinator(
             self.replica, stand_in, limits, cluster_key=CLUSTER_KEY, first_id=1

@@ -17,7 +17,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.write import ForwardOp
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import Clock
 from tests.unit.core.builders import NOW, WALL_MS, put, topology
@@ -30,7 +30,7 @@ class Desk:
     """Node 1 of three, which has sent a write on to node 2."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 1, CLUSTER, Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(1, 1, CLUSTER, Clock(max_skew_ms=60_000), NodeClock())
         self.ops = Operations(self.replica, first_id=0)
         self.ops.reachable |= {2, 3}
         self.ops.begin(Outbox(), NOW, WALL_MS)

@@ -33,7 +33,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
@@ -84,7 +84,7 @@ class Desk:
     """Node 1, each call one turn of it."""
 
     def __init__(self, cluster: Topology, *, away: Sequence[NodeNumber] = ()) -> None:
-        self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
         stand_in = StandIn(self.replica, self.hints)
         self.desk = Coordinator(

@@ -17,7 +17,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX, Operations
 from kvnode.core.quorum.write import WriteOp
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
@@ -42,7 +42,7 @@ RESULT = PutResult(8, b"", (), 0)
 
 
 def operations(*, up: tuple[NodeNumber, ...] = (), first_id: int = 0) -> Operations:
-    replica = Replica(ME, 1, CLUSTER, Clock(max_skew_ms=60_000), Floors())
+    replica = Replica(ME, 1, CLUSTER, Clock(max_skew_ms=60_000), NodeClock())
     ops = Operations(replica, first_id=first_id)
     ops.reachable |= {*up}
     return ops

@@ -36,7 +36,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.write import WriteOp
 from kvnode.core.quorum.writes import Writes
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.versions.dvvset import Record
@@ -80,7 +80,7 @@ class Desk:
         cluster: Topology = CLUSTER,
     ) -> None:
         self.key = key
-        self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
         self.stand_in = StandIn(self.replica, self.hints)
         self.desk = Coordinator(

@@ -8,7 +8,7 @@ from kvnode.core.background import Background
 from kvnode.core.keys import Partition
 from kvnode.core.limits import Limits
 from kvnode.core.reaping.reap_proof import ReapBlocker
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import Clock
@@ -23,7 +23,7 @@ DEAD = record(tombstone("b1"), seen=context("b1"))
 
 def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[ReapBlocker]:
     """Return what is in the way at a node that has seen all, by what the others report."""
-    floors = Floors()
+    floors = NodeClock()
     replica = Replica(ME, 9, TOPOLOGY, Clock(max_skew_ms=60_000), floors)
     partition = replica.trees.partition_of(KEY)
     floors.add(partition, dot("b1"))
@@ -37,7 +37,7 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
 
 
 def seen(*names: str) -> bytes:
-    floors = Floors()
+    floors = NodeClock()
     for name in names:
         floors.add(PLACE, dot(name))
     return floors.report(PLACE)

@@ -16,7 +16,7 @@ from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.reaping.reaper import ReapBlocker
-from kvnode.core.replica.floors import Floors, Lack
+from kvnode.core.replica.node_clock import MissingDots, NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_at, memory_of
 from kvnode.core.request_ids import Questions
@@ -47,7 +47,7 @@ class Grave:
     """Node 1 with a store that holds one record, and what it has heard of others' floors."""
 
     def __init__(self, held: Record = DEAD) -> None:
-        self.floors = Floors()
+        self.floors = NodeClock()
         self.replica = Replica(ME, 9, TOPOLOGY, Clock(max_skew_ms=60_000), self.floors)
         self.background = Background(self.replica, LIMITS, lambda node: True)
         self.reaping = self.background.reaping
@@ -75,7 +75,7 @@ class Grave:
         return self
 
     def hears(self, node: int, *names: str, is_proven: bool = True) -> Grave:
-        told = Floors()
+        told = NodeClock()
         for name in names:
             told.add(self.partition, dot(name))
         view = shared(TOPOLOGY, ME, node, self.partition)
@@ -181,7 +181,7 @@ def test_an_owner_that_has_said_nothing_is_in_the_way() -> None:
 
 
 def test_a_floor_that_does_not_cover_the_dot_or_the_context_is_in_the_way() -> None:
-    for names, lack in ((("a1", "b1"), Lack(1, 2, 1)), (("a1", "a2"), Lack(2, 1, 0))):
+    for names, lack in ((("a1", "b1"), MissingDots(1, 2, 1)), (("a1", "a2"), MissingDots(2, 1, 0))):
         node = Grave().sees(*ALL).hears(B, *ALL).hears(C, *names)
         assert node.walk()
         assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
@@ -190,7 +190,9 @@ def test_a_floor_that_does_not_cover_the_dot_or_the_context_is_in_the_way() -> N
 def test_this_node_s_own_floor_must_cover_it_too() -> None:
     node = Grave().sees("a1", "a2").hears(B, *ALL).hears(C, *ALL)
     assert node.walk()
-    assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(ME, True, True, (Lack(2, 1, 0),))]
+    assert node.reaping.obstacles(KEY, DEAD) == [
+        ReapBlocker(ME, True, True, (MissingDots(2, 1, 0),))
+    ]
 
 
 def test_this_node_s_own_floors_are_looked_up_and_not_reported(
@@ -198,7 +200,7 @@ def test_this_node_s_own_floors_are_looked_up_and_not_reported(
 ) -> None:
     """A report has an entry for every life that has written in the partition."""
     node = ripe()
-    monkeypatch.delattr(Floors, "report")
+    monkeypatch.delattr(NodeClock, "report")
     assert not node.walk()
 
 
@@ -332,7 +334,7 @@ def test_the_graves_of_an_older_store_are_queued_and_reaped() -> None:
 
 def test_owners_are_asked_what_they_have_seen_of_what_is_due() -> None:
     node = Grave().sees(*ALL)
-    told = Floors()
+    told = NodeClock()
     for name in ALL:
         told.add(node.partition, dot(name))
     report = told.report(node.partition)

@@ -10,10 +10,10 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key, partition_of_key
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.conflict_log import ConflictLog
-from kvnode.core.replica.fetched import Unreadable
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.hash_trees import fingerprint, trees_of
-from kvnode.core.replica.proofs import UNPROVEN, Proving
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.replica.tombstones import due_at, key_at, reaped_of
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.topology import (
@@ -49,9 +49,9 @@ def shelf() -> Changes:
     conflicts = ConflictLog(bytes_max=0)
     return Changes(
         TOPOLOGY,
-        Floors(),
+        NodeClock(),
         trees_of(TOPOLOGY),
-        Proving(1, TOPOLOGY),
+        UnprovenPartitions(1, TOPOLOGY),
         conflicts,
         Questions(9),
     )
@@ -173,7 +173,7 @@ def test_a_record_that_cannot_be_read_is_never_taken_for_an_absent_one() -> None
     each = shelf()
     each.begin({KEY: None}, frozenset((KEY,)), WALL_MS)
     for read in (each._read_raw, each._load, each._read):
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadableRecord):
             read(KEY)
     assert each.has_fetched(KEY)
 
@@ -182,7 +182,7 @@ def test_damage_is_an_alarm_and_unreadable() -> None:
     each = shelf()
     each.begin({KEY: Encoded(b"\x01\x02")}, frozenset(), WALL_MS)
     for read in (each._load, each._read):
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadableRecord):
             read(KEY)
     assert len(each.alarms) == 2
 
@@ -240,7 +240,7 @@ def moved(epoch: int, *, to: int = 1) -> Topology:
 
 def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
     """Begin another life, which knows the topology that was followed last."""
-    floors, proving = Floors(), Proving(1, followed)
+    floors, proving = NodeClock(), UnprovenPartitions(1, followed)
     floors.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
     each = Changes(followed, floors, trees, proving, log, Questions(10))
@@ -331,7 +331,7 @@ def test_what_could_not_be_read_of_it_is_absent_too() -> None:
     each.begin({}, frozenset((KEY, OTHER)), WALL_MS)
     each.clear(each.trees.partition_of(KEY))
     assert each._load(KEY) == EMPTY
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         each._load(OTHER)
 
 

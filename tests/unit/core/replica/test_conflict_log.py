@@ -9,8 +9,8 @@ from kvnode.core.bounds import LOGGED_NAMES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.conflict_log import (
     ConflictLog,
+    ConflictLogEntry,
     DamagedEntry,
-    Entry,
     decode_entry,
     encode_entry,
     end_before,
@@ -24,7 +24,9 @@ LOST = version("a1", b"lost", ms=1, expires_ms=WALL_MS + 9)
 STATE = record(LOST, version("b1", ms=2), votes=((1, "a1"), (2, "b1"), (3, "b1")))
 
 
-def entry(state: Record = STATE, loser: str = "a1", winner: str = "b1", ms: int = 0) -> Entry:
+def entry(
+    state: Record = STATE, loser: str = "a1", winner: str = "b1", ms: int = 0
+) -> ConflictLogEntry:
     return entry_of(
         state,
         KEY,

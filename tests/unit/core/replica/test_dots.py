@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvnode.core.keys import Partition
-from kvnode.core.replica.dots import Issuer, new_actor
+from kvnode.core.replica.dots import DotIssuer, new_actor
 from kvnode.core.versions.dvvset import Dot
 from tests.unit.core.builders import WALL_MS, put
 
@@ -11,7 +11,7 @@ HERE, THERE = Partition(3), Partition(4)
 
 
 def test_a_write_that_is_not_stored_leaves_no_gap() -> None:
-    issuer = Issuer(7)
+    issuer = DotIssuer(7)
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 1)
     issuer.spend(HERE, Dot(7, 1))
@@ -19,13 +19,13 @@ def test_a_write_that_is_not_stored_leaves_no_gap() -> None:
 
 
 def test_partitions_count_apart() -> None:
-    issuer = Issuer(7)
+    issuer = DotIssuer(7)
     issuer.spend(HERE, Dot(7, 1))
     assert issuer.seal_next(put(), THERE, memory=b"").dot == Dot(7, 1)
 
 
 def test_others_dots_and_older_ones_move_no_counter() -> None:
-    issuer = Issuer(7)
+    issuer = DotIssuer(7)
     issuer.spend(HERE, Dot(7, 5))
     issuer.spend(HERE, Dot(8, 9))
     issuer.spend(HERE, Dot(7, 2))

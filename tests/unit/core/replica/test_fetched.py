@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.replica.fetched import Fetched, Unreadable
+from kvnode.core.replica.fetched import Fetched, UnreadableRecord
 from kvnode.core.versions.dvvset import EMPTY
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, record, version
@@ -32,7 +32,7 @@ def test_what_is_sound_is_read_and_what_is_absent_is_empty() -> None:
 def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
     one = held(SPOILT)
     for _ in range(2):
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadableRecord):
             read(one, KEY)  # type: ignore[operator]
     assert list(one.damaged) == [KEY]
     assert one.alarms[0].startswith("a record here is damaged")
@@ -42,7 +42,7 @@ def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
 @pytest.mark.parametrize("read", [Fetched._load, Fetched._read])
 def test_what_cannot_be_read_raises_and_is_no_damaged_record(read: object) -> None:
     one = held(None, is_readable=False)
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         read(one, KEY)  # type: ignore[operator]
     assert one.damaged == {}
     assert not one.is_damaged(KEY)
@@ -51,7 +51,7 @@ def test_what_cannot_be_read_raises_and_is_no_damaged_record(read: object) -> No
 
 def test_a_new_turn_has_found_no_damage_yet() -> None:
     one = held(SPOILT)
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         one._read(KEY)
     one.begin_records({KEY: SOUND}, frozenset())
     assert one.damaged == {}

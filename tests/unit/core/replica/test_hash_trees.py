@@ -15,7 +15,7 @@ from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,
     GROUPS,
     LEAVES,
-    Trees,
+    HashTrees,
     fingerprint,
     trees_of,
 )
@@ -51,15 +51,15 @@ def partition(key: StorageKey) -> Partition:
     return partition_of_key(key, BITS)
 
 
-def holding(*names: str, n_of: dict[str, int] = ALIKE) -> Trees:
-    trees = Trees(BITS, n_of)
+def holding(*names: str, n_of: dict[str, int] = ALIKE) -> HashTrees:
+    trees = HashTrees(BITS, n_of)
     for name in names:
         trees.note(key_of(name), None, state(key_of(name), "a1"))
     trees.check()
     return trees
 
 
-def saved(trees: Trees) -> dict[bytes, bytes | None]:
+def saved(trees: HashTrees) -> dict[bytes, bytes | None]:
     batch = WriteBatch()
     trees.save(batch)
     trees.check()
@@ -74,14 +74,14 @@ def keep(disk: dict[bytes, bytes], changes: dict[bytes, bytes | None]) -> None:
             disk[key] = value
 
 
-def reloaded(disk: dict[bytes, bytes], n_of: dict[str, int] = ALIKE) -> Trees:
-    trees = Trees(BITS, n_of)
+def reloaded(disk: dict[bytes, bytes], n_of: dict[str, int] = ALIKE) -> HashTrees:
+    trees = HashTrees(BITS, n_of)
     assert trees.load(sorted(disk.items()))
     trees.check()
     return trees
 
 
-def view(trees: Trees, least_n: int = 1) -> list[tuple[int, list[int]]]:
+def view(trees: HashTrees, least_n: int = 1) -> list[tuple[int, list[int]]]:
     """Everything that trees tell of every partition."""
     ids = [Partition(number) for number in range(1 << BITS)]
     return [(trees.root(p, least_n), trees.leaves(p, least_n, 0, LEAVES)) for p in ids]
@@ -165,7 +165,7 @@ def test_the_last_leaf_of_the_last_partition_has_no_end() -> None:
 
 
 def test_a_view_shows_only_keyspaces_that_both_own() -> None:
-    trees = Trees(BITS, MIXED)
+    trees = HashTrees(BITS, MIXED)
     lone, shared = key_of("x", "single"), key_of("x")
     trees.note(lone, None, state(lone, "a1"))
     assert trees.root(partition(lone), 3) == 0
@@ -196,7 +196,7 @@ def test_a_turn_that_changed_no_tree_puts_nothing() -> None:
 
 def test_a_restart_finds_the_same_trees() -> None:
     disk: dict[bytes, bytes] = {}
-    trees = Trees(BITS, MIXED)
+    trees = HashTrees(BITS, MIXED)
     for name in "abcdefgh":
         for keyspace in MIXED:
             key = key_of(name, keyspace)
@@ -207,13 +207,13 @@ def test_a_restart_finds_the_same_trees() -> None:
 
 
 def test_a_store_older_than_the_trees_is_told_from_a_new_one() -> None:
-    assert not Trees(BITS, ALIKE).load([])
+    assert not HashTrees(BITS, ALIKE).load([])
     disk: dict[bytes, bytes] = {}
     keep(disk, saved(holding("x")))
-    assert Trees(BITS, ALIKE).load(sorted(disk.items()))
+    assert HashTrees(BITS, ALIKE).load(sorted(disk.items()))
 
 
-def rounds(trees: Trees, disk: dict[bytes, bytes], turns: int) -> int:
+def rounds(trees: HashTrees, disk: dict[bytes, bytes], turns: int) -> int:
     """Have turns change one of 40 keys each; return the most snapshots that one turn wrote."""
     most = 0
     for turn in range(turns):
@@ -231,7 +231,7 @@ def test_the_ring_goes_round_and_a_restart_still_finds_the_same_trees(
 ) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 64)
     disk: dict[bytes, bytes] = {}
-    trees = Trees(BITS, ALIKE)
+    trees = HashTrees(BITS, ALIKE)
     for _ in range(6):
         most = rounds(trees, disk, 50)
         assert view(reloaded(disk)) == view(trees)
@@ -243,7 +243,7 @@ def test_the_ring_goes_round_and_a_restart_still_finds_the_same_trees(
 def test_a_restarted_ring_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 64)
     disk: dict[bytes, bytes] = {}
-    trees = Trees(BITS, ALIKE)
+    trees = HashTrees(BITS, ALIKE)
     rounds(trees, disk, 30)
     for count in range(300):
         trees = reloaded(disk)
@@ -272,7 +272,7 @@ def test_a_turn_with_many_changes_takes_more_of_the_ring() -> None:
 def test_a_snapshot_is_small_while_few_leaves_are_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 16)
     disk: dict[bytes, bytes] = {}
-    rounds(Trees(BITS, ALIKE), disk, 60)
+    rounds(HashTrees(BITS, ALIKE), disk, 60)
     sizes = [len(value) for name, value in disk.items() if name[:1] == b"s"]
     assert sizes
     assert max(sizes) < 200

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.local_write import touch
-from kvnode.core.replica.replica import Replica, Unreadable
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import memory_of, reaped_of
 from kvnode.core.versions.counted import shown
 from kvnode.core.versions.counter import born_at
@@ -33,7 +33,7 @@ TOUCH = put(ms=5, expires_ms=LATER_MS, is_touch=True)
 
 def owner(held: Record | None = None) -> Replica:
     """Return node 1 in a turn that sees this of the key."""
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
     data = None if held is None else encode(KEY, held)
     replica.begin({KEY: data}, frozenset(), WALL_MS, tombstones={KEY: None})
     return replica
@@ -61,9 +61,9 @@ def test_what_this_owner_knows_to_be_superseded_is_asked_about_again() -> None:
 
 
 def test_what_cannot_be_read_is_not_touched() -> None:
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
     replica.begin({}, frozenset((KEY,)), WALL_MS, tombstones={KEY: None})
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         replica.coordinate(TOUCH._replace(found=record(version("b1"))), NOW)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition
-from kvnode.core.replica.proofs import UNPROVEN, Proving
+from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.ring.types import Row
 from tests.support.sides import three_owners
@@ -17,24 +17,24 @@ P, Q = Partition(0), Partition(1)
 ME, B, C = 1, 2, 3
 
 
-def proving(*keyspaces: Keyspace, nodes: int = 3) -> Proving:
-    return Proving(ME, three_owners(*keyspaces, nodes=nodes))
+def proving(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
+    return UnprovenPartitions(ME, three_owners(*keyspaces, nodes=nodes))
 
 
-def in_doubt(*keyspaces: Keyspace, nodes: int = 3) -> Proving:
+def in_doubt(*keyspaces: Keyspace, nodes: int = 3) -> UnprovenPartitions:
     found = proving(*keyspaces, nodes=nodes)
     found.doubt([P, Q])
     return found
 
 
 def complete(
-    each: Proving, peer: int, *, is_peer_proven: bool = True, partition: Partition = P
+    each: UnprovenPartitions, peer: int, *, is_peer_proven: bool = True, partition: Partition = P
 ) -> bool:
     doubt = each.doubt_of(partition)
     return each.on_complete(partition, peer, doubt=doubt, is_peer_proven=is_peer_proven)
 
 
-def saved(each: Proving) -> dict[bytes, bytes | None]:
+def saved(each: UnprovenPartitions) -> dict[bytes, bytes | None]:
     batch = WriteBatch()
     each.save(batch)
     assert all(family is Family.META for family, _, _ in batch.changes)
@@ -173,7 +173,7 @@ def test_without_a_mark_nothing_is_in_doubt() -> None:
 
 def test_a_topology_without_an_owner_that_was_waited_for_is_enough() -> None:
     topology = three_owners(nodes=4)
-    each = Proving(ME, topology)
+    each = UnprovenPartitions(ME, topology)
     owned = each.owned()
     each.doubt(owned)
     for partition in owned:
@@ -186,7 +186,7 @@ def test_a_topology_without_an_owner_that_was_waited_for_is_enough() -> None:
 
 def test_a_partition_that_is_owned_no_more_is_in_doubt_no_more() -> None:
     topology = three_owners(nodes=3)
-    each = Proving(ME, topology)
+    each = UnprovenPartitions(ME, topology)
     each.doubt([P, Q])
     each.follow(topology.with_members(topology.members[1:]))
     assert each.is_whole
@@ -212,8 +212,8 @@ def moving(stage: TransferStage, *, read: Row, other: Row, terms: dict[int, int]
 FILLING = moving(TransferStage.FILLING, read=(ME, B, C), other=(D, B, C), terms={D: 4})
 
 
-def newcomer(topology: Topology = FILLING) -> Proving:
-    each = Proving(D, topology)
+def newcomer(topology: Topology = FILLING) -> UnprovenPartitions:
+    each = UnprovenPartitions(D, topology)
     each.doubt([P])
     return each
 
@@ -251,7 +251,7 @@ def test_while_it_is_handed_over_the_old_owners_are_asked_too() -> None:
 
 def test_reads_miss_whom_they_ask_and_no_newcomer() -> None:
     assert not newcomer().is_missed
-    each = Proving(B, FILLING)
+    each = UnprovenPartitions(B, FILLING)
     assert not each.is_missed
     each.doubt([P])
     assert each.is_missed

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, encode_key
-from kvnode.core.replica.hash_trees import LEAVES, Trees
+from kvnode.core.replica.hash_trees import LEAVES, HashTrees
 from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import record, version
@@ -18,7 +18,7 @@ def state(at: int, key: bytes) -> bytes:
     return encode(key, record(version(f"a{at}", key=key)))  # type: ignore[arg-type]
 
 
-def saved(trees: Trees) -> tuple[dict[bytes, bytes], bytes | None]:
+def saved(trees: HashTrees) -> tuple[dict[bytes, bytes], bytes | None]:
     """Return the trees' entries of a turn's batch, and the count in it."""
     batch = WriteBatch()
     trees.save(batch)
@@ -28,7 +28,7 @@ def saved(trees: Trees) -> tuple[dict[bytes, bytes], bytes | None]:
 
 
 def test_a_key_counts_once_however_often_it_is_written() -> None:
-    trees, old = Trees(1, {"default": 3}), None
+    trees, old = HashTrees(1, {"default": 3}), None
     for at in range(1, 501):
         new = state(at, KEYS[0])
         trees.note(KEYS[0], old, new)
@@ -39,7 +39,7 @@ def test_a_key_counts_once_however_often_it_is_written() -> None:
 
 
 def test_records_are_counted_while_their_trees_are_not_known() -> None:
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     for partition in range(2):
         trees.doubt(partition)  # type: ignore[arg-type]
     for key in KEYS:
@@ -47,15 +47,15 @@ def test_records_are_counted_while_their_trees_are_not_known() -> None:
     assert trees.census.records == 5
 
 
-def loaded(entries: dict[bytes, bytes], count: bytes | None, *, estimate: int) -> Trees:
-    trees = Trees(1, {"default": 3})
+def loaded(entries: dict[bytes, bytes], count: bytes | None, *, estimate: int) -> HashTrees:
+    trees = HashTrees(1, {"default": 3})
     trees.load(entries.items())
     trees.recount(count, estimate=estimate)
     return trees
 
 
 def test_the_count_outlives_a_restart() -> None:
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     for key in KEYS:
         trees.note(key, None, state(1, key))
     entries, count = saved(trees)
@@ -66,7 +66,7 @@ def test_the_count_outlives_a_restart() -> None:
 
 def test_a_count_is_not_believed_once_records_changed_without_it() -> None:
     """As an older version of this program changes them."""
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     trees.note(KEYS[0], None, state(1, KEYS[0]))
     entries, count = saved(trees)
     trees.note(KEYS[1], None, state(1, KEYS[1]))
@@ -83,7 +83,7 @@ def test_a_new_store_has_no_records() -> None:
 
 
 def test_what_goes_as_a_whole_partition_leaves_an_estimate_which_says_so() -> None:
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     keys = [encode_key("default", b"%d" % each) for each in range(600)]
     for key in keys:
         trees.note(key, None, state(1, key))
@@ -96,7 +96,7 @@ def test_what_goes_as_a_whole_partition_leaves_an_estimate_which_says_so() -> No
 
 
 def test_a_partition_without_records_goes_without_a_trace() -> None:
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     trees.note(KEYS[0], None, state(1, KEYS[0]))
     empty = Partition(1 - trees.partition_of(KEYS[0]))
     trees.clear(empty)
@@ -105,7 +105,7 @@ def test_a_partition_without_records_goes_without_a_trace() -> None:
 
 
 def test_of_a_partition_whose_leaves_are_all_filled_its_share_goes() -> None:
-    trees = Trees(1, {"default": 3})
+    trees = HashTrees(1, {"default": 3})
     trees.census.records = 1_000_000
     for partition in map(Partition, range(2)):
         trees.know(partition, {3: [1] * LEAVES}, WriteBatch())

@@ -13,9 +13,9 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import Instant, ReplicaRead, ReplicaWriteReply, Status, WriteKind
-from kvnode.core.replica.floors import Floors
 from kvnode.core.replica.local_write import LocalWrite
-from kvnode.core.replica.replica import Replica, TooMany, Unreadable
+from kvnode.core.replica.node_clock import NodeClock
+from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import (
     EMPTY,
@@ -63,7 +63,7 @@ class Owner:
 
     replica: Replica = field(
         default_factory=lambda: Replica(
-            ME, ACTOR_A, topology(), Clock(max_skew_ms=60_000), Floors()
+            ME, ACTOR_A, topology(), Clock(max_skew_ms=60_000), NodeClock()
         )
     )
     store: dict[StorageKey, bytes] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class Owner:
 def test_a_key_can_be_written_in_any_number_of_lives() -> None:
     owner = Owner()
     for life in range(1, CONTEXT_ENTRIES_MAX + 20):
-        replica = Replica(ME, life, topology(), Clock(max_skew_ms=60_000), Floors())
+        replica = Replica(ME, life, topology(), Clock(max_skew_ms=60_000), NodeClock())
         owner = Owner(replica, owner.store)
         local = owner.coordinate(f"put {life}", ms=life)
         assert names(owner.held()) == names(local.record)
@@ -193,7 +193,7 @@ def test_a_write_on_what_cannot_be_read_changes_nothing() -> None:
     owner = Owner()
     owner.unreadable.add(KEY)
     owner.begin()
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         owner.replica.coordinate(put(), NOW)
     assert not owner.replica.end()
 
@@ -202,7 +202,7 @@ def test_a_damaged_record_is_not_written_through_and_raises_an_alarm() -> None:
     owner = Owner()
     owner.store[KEY] = b"\x01garbage"
     owner.begin()
-    with pytest.raises(Unreadable):
+    with pytest.raises(UnreadableRecord):
         owner.replica.coordinate(put(), NOW)
     assert not owner.replica.end()
     assert owner.replica.alarms == ["a record here is damaged: record of 8 bytes is cut short"]
@@ -215,7 +215,7 @@ def crowd(count: int = SIBLINGS_MAX) -> Record:
 def test_one_sibling_too_many_is_refused_and_its_dot_is_not_spent() -> None:
     owner = Owner().holding(crowd())
     owner.begin()
-    with pytest.raises(TooMany, match="129 siblings, 2 context entries"):
+    with pytest.raises(RecordLimitExceeded, match="129 siblings, 2 context entries"):
         owner.replica.coordinate(put(is_explicit=True), NOW)
     assert not owner.replica.end()
     assert owner.coordinate("later", ms=101, seen=context(f"b{SIBLINGS_MAX}")).version.dot == (
@@ -659,7 +659,7 @@ def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
     made, dropped, _ = lives_of_carts()
     key = cart(made)
     state = record(version("b1", key=key), version("c1", key=key))
-    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), Floors()))
+    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), NodeClock()))
     owner.keys = (key,)
     owner.holding(record(version("b1", key=key)), key)
     owner.replica.follow(dropped)
@@ -681,7 +681,7 @@ def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
 
 def test_what_a_later_life_holds_is_not_what_an_earlier_one_held() -> None:
     made, _, again = lives_of_carts()
-    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), Floors()))
+    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), NodeClock()))
     owner.keys = cart(made), cart(again)
     owner.coordinate(key=cart(made), value=b"old")
     owner.replica.follow(again)

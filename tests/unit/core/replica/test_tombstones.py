@@ -9,7 +9,7 @@ import pytest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import partition_bounds, partition_of_key
 from kvnode.core.replica.tombstones import (
-    Reaped,
+    ReapedRecord,
     Tombstones,
     due_at,
     due_of,
@@ -52,7 +52,7 @@ def test_an_explicit_delete_outranks_only_duplicates_of_what_it_covers() -> None
 
 @pytest.mark.parametrize(("ms", "is_outranked"), [(1, True), (2, False), (3, False)])
 def test_what_is_older_is_outranked(ms: int, is_outranked: bool) -> None:
-    assert Reaped(stamp(2), ASKED).outranks(version("c1", ms=ms)) is is_outranked
+    assert ReapedRecord(stamp(2), ASKED).outranks(version("c1", ms=ms)) is is_outranked
 
 
 def test_a_grave_is_not_taken_for_a_reaped_one_nor_the_other_way_round() -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.replica.unsynced import Unsynced
+from kvnode.core.replica.unsynced import UnsyncedKeys
 
 A, B = encode_key("default", b"a"), encode_key("default", b"b")
 
 
-def having(*writes: tuple[StorageKey, int]) -> Unsynced:
-    unsynced = Unsynced()
+def having(*writes: tuple[StorageKey, int]) -> UnsyncedKeys:
+    unsynced = UnsyncedKeys()
     for key, turn in writes:
         unsynced.add(key, turn)
     return unsynced

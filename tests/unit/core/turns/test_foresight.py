@@ -19,10 +19,10 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.replica import fetched
-from kvnode.core.replica.common_writes import owner
-from kvnode.core.replica.copied import take_copy
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.fast_path import apply
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.turns import foresight
 from kvnode.core.turns.foresight import FORESEEN_FROM, foresee
 from kvnode.core.versions.hlc import Clock
@@ -51,7 +51,7 @@ COPIED = encode(OTHER, record(version("c1", LARGE, key=OTHER)))
 
 @pytest.fixture
 def replica() -> Replica:
-    made = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+    made = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
     made.begin({KEY: HELD}, frozenset(), WALL_MS)
     return made
 
@@ -69,8 +69,8 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return call
 
     for name, modules in {
-        "renewed": (owner,),
-        "taken": (owner,),
+        "renewed": (apply,),
+        "taken": (apply,),
         "told": (fetched, foresight),
         "sound_digest": (fetched, foresight),
         "verify": (fetched, foresight),

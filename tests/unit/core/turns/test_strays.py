@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWriteReply, Status
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.turns.strays import without_strays
@@ -34,7 +34,7 @@ def at_place(place: int | None) -> StorageKey:
 
 
 def replica_at(members: Topology) -> Replica:
-    return Replica(1, 9, members, Clock(max_skew_ms=60_000), Floors())
+    return Replica(1, 9, members, Clock(max_skew_ms=60_000), NodeClock())
 
 
 def write(number: int, key: StorageKey, *, stand_in_for: int = 0) -> ReplicaWrite:

@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.bounds import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientPut
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.counted import count_of
 from kvnode.core.versions.counter import Base, Count, Heard, NotCountable, Total, born_at
@@ -22,7 +22,7 @@ class Owner:
     """Node 1, and what it holds of the key."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
         self.held: bytes | None = None
 
     def take(self, request: ClientPut) -> Record:

@@ -13,7 +13,7 @@ from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
 from kvnode.core.node import Needs
-from kvnode.core.replica.common_writes.lone import renewed, taken
+from kvnode.core.replica.fast_path.encoded import renewed, taken
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, is_large
 from kvnode.storage.port import StorageFenced

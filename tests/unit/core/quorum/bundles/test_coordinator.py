@@ -22,7 +22,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
@@ -57,7 +57,7 @@ class Desk:
 
     def __init__(self, held: Record | None = None, *, away: Sequence[int] = ()) -> None:
         """`held`: of the first key."""
-        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
         stand_in = StandIn(self.replica, Hints(bytes_max=1 << 20))
         self.desk = BundlingCoordinator(
             self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100

@@ -4,14 +4,14 @@ Nearly all are single versions of keys of which nothing is known here: they are 
 votes included, which takes a third of what merging does. All others are merged, as in a repair.
 
 Laws: what is left is what merging would leave, but for floors, which a complete exchange raises; a
-damaged record is not stored. Tests: tests/unit/core/replica/test_copied.py.
+damaged record is not stored. Tests: tests/unit/core/replica/test_streamed_records.py.
 """
 
 from __future__ import annotations
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, ReplicaWrite, Status, WriteKind
-from kvnode.core.replica.common_writes.lone import read
+from kvnode.core.replica.fast_path.encoded import read
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.layout import TOMBSTONE
 from kvnode.core.versions.record import Encoded

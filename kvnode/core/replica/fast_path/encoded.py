@@ -9,8 +9,8 @@ Where there was a compiler, what is commonest is told by _lone.c, and the rest b
 
 Laws: each gives what the general way would, byte for byte, or None; what is compiled gives the same
 as the text; nothing is taken whose checksums differ.
-Tests: tests/unit/core/replica/common_writes/test_lone.py, tests/property/test_lone_laws.py.
-Left out: floors and clocks (kvnode.core.replica.common_writes.owner).
+Tests: tests/unit/core/replica/fast_path/test_encoded.py, tests/property/test_lone_laws.py.
+Left out: floors and clocks (kvnode.core.replica.fast_path.apply).
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _hash = _checksum = mmh3.mmh3_x64_128_uintdigest
 _new = tuple.__new__  # makes a named tuple in half the time of its own name
 
 
-class Kept(NamedTuple):
+class FastWrite(NamedTuple):
     """What takes the place of what was held."""
 
     record: Encoded
@@ -66,7 +66,7 @@ class Kept(NamedTuple):
     """Neither is, or will be, nothing but absence."""
 
 
-class Lone(NamedTuple):
+class SingleVersion(NamedTuple):
     """A sound record of one version, a blob."""
 
     pairs: tuple[int, ...]
@@ -84,14 +84,14 @@ class Lone(NamedTuple):
     is_lasting: bool
 
 
-def taken(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> Kept | None:
+def taken(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> FastWrite | None:
     """Return what an owner stores of a write that has seen all that it holds: the record as it was
     sent, with its vote."""
     found = _taken(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
     return taken_by_text(key, held, sent, owner) if found is None else _kept(*found)
 
 
-def renewed(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> Kept | None:
+def renewed(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> FastWrite | None:
     """Return what a client's write leaves at its coordinator, which gives it this dot and its vote.
     None also if it does not replace what is held."""
     if put.is_explicit or put.seen.dots:
@@ -105,12 +105,12 @@ def renewed(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> Kept | 
 
 def _kept(
     record: bytes, actor: int, counter: int, timestamp: int, before: int, after: int, lasts: int
-) -> Kept:
+) -> FastWrite:
     dot = _new(Dot, (actor, counter))
-    return _new(Kept, (record, dot, timestamp, before, after, lasts != 0))
+    return _new(FastWrite, (record, dot, timestamp, before, after, lasts != 0))
 
 
-def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> Kept | None:
+def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> FastWrite | None:
     """Return what `taken` does."""
     new = read(key, sent)
     if new is None:
@@ -128,10 +128,10 @@ def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) 
         return None
     tail = VOTE_HEAD.pack(_checksum(key + core + votes, SEED) & MASK, len(votes) // VOTE.size)
     record, after = core + tail + votes + sent[payload:], _hash(core + key, TREE_SEED) & MASK
-    return _new(Kept, (record, dot, timestamp, before, after, is_lasting))
+    return _new(FastWrite, (record, dot, timestamp, before, after, is_lasting))
 
 
-def renewed_by_text(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> Kept | None:
+def renewed_by_text(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> FastWrite | None:
     """Return what `renewed` does."""
     key, seen, before, vector, memory = put.key, put.seen.vector, 0, {}, b""
     is_lasting = not (put.is_delete or put.expires_ms)
@@ -156,7 +156,7 @@ def renewed_by_text(put: ClientPut, held: bytes | None, dot: Dot, owner: int) ->
     vote, after = VOTE.pack(owner, 0), _hash(core + key, TREE_SEED) & MASK
     tail = VOTE_HEAD.pack(_checksum(key + core + vote, SEED) & MASK, 1)
     record = core + tail + vote + memory + put.value
-    return _new(Kept, (record, dot, put.timestamp, before, after, is_lasting))
+    return _new(FastWrite, (record, dot, put.timestamp, before, after, is_lasting))
 
 
 def _core(put: ClientPut, vector: Mapping[int, int], memory: bytes, dot: Dot) -> bytes:
@@ -171,7 +171,7 @@ def _core(put: ClientPut, vector: Mapping[int, int], memory: bytes, dot: Dot) ->
     return head + meta + sealed.to_bytes(8, "little")
 
 
-def read(key: StorageKey, data: bytes) -> Lone | None:
+def read(key: StorageKey, data: bytes) -> SingleVersion | None:
     """Return what lies in a record, or None if it is of another kind, or damaged."""
     if data[:2] != _LONE or data[4:6] != _NO_DOTS:
         return None
@@ -198,7 +198,9 @@ def read(key: StorageKey, data: bytes) -> Lone | None:
         return None
     is_lasting = not (expires or flags & TOMBSTONE)
     dot = _new(Dot, (actor, counter))
-    return _new(Lone, (pairs, end, payload, dot, timestamp, write_id, flags, extra, is_lasting))
+    return _new(
+        SingleVersion, (pairs, end, payload, dot, timestamp, write_id, flags, extra, is_lasting)
+    )
 
 
 def _has_seen(pairs: tuple[int, ...], held: tuple[int, ...], dot: Dot) -> bool:
@@ -214,7 +216,7 @@ def _has_seen(pairs: tuple[int, ...], held: tuple[int, ...], dot: Dot) -> bool:
     return is_new and all(theirs.get(life, 0) >= latest for life, latest in mine.items())
 
 
-def _is_replaced(put: ClientPut, old: Lone, seen: Mapping[int, int]) -> bool:
+def _is_replaced(put: ClientPut, old: SingleVersion, seen: Mapping[int, int]) -> bool:
     """Say whether a write leaves nothing of what is held."""
     if old.write_id == put.write_id:
         return False  # an earlier attempt of it
@@ -222,7 +224,7 @@ def _is_replaced(put: ClientPut, old: Lone, seen: Mapping[int, int]) -> bool:
     return is_newer or seen.get(old.dot.actor, 0) >= old.dot.counter
 
 
-def _remembered(put: ClientPut, old: Lone, held: bytes) -> bytes | None:
+def _remembered(put: ClientPut, old: SingleVersion, held: bytes) -> bytes | None:
     """Return what a write is to remember that takes the place of a version; None: it is behind."""
     new_id, old_id = put.write_id, old.write_id
     is_explicit, was_explicit = put.is_explicit, old.flags & EXPLICIT != 0

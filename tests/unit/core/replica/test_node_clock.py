@@ -10,37 +10,37 @@ import pytest
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.bounds import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
-from kvnode.core.replica.floors import BadReport, Floors, Lack, Seen
+from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots, NodeClock
 from kvnode.core.versions.dvvset import Dot
 from tests.unit.core.builders import context, dot, dots
 
 P, OTHER = Partition(3), Partition(4)
 
 
-def having_seen(*names: str) -> Floors:
-    floors = Floors()
+def having_seen(*names: str) -> NodeClock:
+    floors = NodeClock()
     for name in names:
         floors.add(P, dot(name))
         floors.check()
     return floors
 
 
-def saved(floors: Floors) -> dict[bytes, bytes | None]:
+def saved(floors: NodeClock) -> dict[bytes, bytes | None]:
     batch = WriteBatch()
     floors.save(batch)
     assert all(family is Family.FLOORS for family, _, _ in batch.changes)
     return {key: value for _, key, value in batch.changes}
 
 
-def reloaded(floors: Floors) -> Floors:
-    again = Floors()
+def reloaded(floors: NodeClock) -> NodeClock:
+    again = NodeClock()
     again.load((key, value) for key, value in saved(floors).items() if value is not None)
     again.check()
     return again
 
 
 def test_nothing_was_seen_at_first() -> None:
-    floors = Floors()
+    floors = NodeClock()
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (0, 0)
     assert not floors.has_seen(P, dot("a1"))
 
@@ -96,7 +96,7 @@ def test_a_watermark_is_passed_once_every_floor_has_reached_it() -> None:
 
 
 def test_runs_are_bounded_and_the_lowest_are_kept() -> None:
-    floors = Floors()
+    floors = NodeClock()
     for counter in range(3, 3 + 2 * SEEN_INTERVALS_MAX + 20, 2):
         floors.add(P, Dot(1, counter))
         floors.check()
@@ -125,7 +125,7 @@ def test_a_later_life_has_seen_what_was_saved() -> None:
 
 
 def test_entries_sort_by_partition() -> None:
-    floors = Floors()
+    floors = NodeClock()
     for partition in (300, 2, 70_000):
         floors.add(Partition(partition), dot("a1"))
     assert [int.from_bytes(key[:4], "big") for key in sorted(saved(floors))] == [2, 300, 70_000]
@@ -158,8 +158,8 @@ def test_a_broken_invariant_is_noticed() -> None:
 NOBODY = Dot(99, 0)
 
 
-def told(floors: Floors) -> Seen:
-    return Seen.decode(floors.report(P))
+def told(floors: NodeClock) -> ClockReport:
+    return ClockReport.decode(floors.report(P))
 
 
 def test_a_report_tells_what_has_been_seen() -> None:
@@ -252,9 +252,9 @@ def test_a_context_is_covered_by_floors_never_by_runs() -> None:
     for wanted, lacks in (
         (context("a2"), []),
         (context("a1", single=("a2",)), []),
-        (context("a1", single=("a4",)), [Lack(1, 4, 2)]),
-        (context("a4"), [Lack(1, 4, 2)]),
-        (context("a2", "b1", single=("a3",)), [Lack(2, 1, 0), Lack(1, 3, 2)]),
+        (context("a1", single=("a4",)), [MissingDots(1, 4, 2)]),
+        (context("a4"), [MissingDots(1, 4, 2)]),
+        (context("a2", "b1", single=("a3",)), [MissingDots(2, 1, 0), MissingDots(1, 3, 2)]),
     ):
         assert floors.lacks(P, wanted) == told(floors).lacks(wanted) == lacks
 
@@ -263,33 +263,33 @@ def test_a_dropped_partition_reports_nothing() -> None:
     floors = having_seen("a1", "b3")
     floors.drop(P)
     assert floors.report(P) == b""
-    assert floors.digest(P) == Floors().digest(P)
+    assert floors.digest(P) == NodeClock().digest(P)
 
 
 @pytest.mark.parametrize("cut", [1, 17, 19, 33])
 def test_a_report_that_is_cut_short_is_refused(cut: int) -> None:
-    with pytest.raises(BadReport):
-        Seen.decode(having_seen("a3", "b1").report(P)[:cut])
+    with pytest.raises(BadClockReport):
+        ClockReport.decode(having_seen("a3", "b1").report(P)[:cut])
 
 
 @pytest.mark.parametrize("runs", [[(2, 3)], [(5, 4)], [(5, 6), (7, 8)]])
 def test_runs_that_cannot_be_are_refused(runs: list[tuple[int, int]]) -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = runs
-    with pytest.raises(BadReport):
-        Seen.decode(floors.report(P))
+    with pytest.raises(BadClockReport):
+        ClockReport.decode(floors.report(P))
 
 
 def test_a_report_of_an_actor_that_cannot_be_is_refused() -> None:
     """In its place stands since when a node has been an owner."""
-    floors = Floors()
+    floors = NodeClock()
     floors.add(P, Dot(0, 1))
-    with pytest.raises(BadReport, match="cannot be"):
-        Seen.decode(floors.report(P))
+    with pytest.raises(BadClockReport, match="cannot be"):
+        ClockReport.decode(floors.report(P))
 
 
 def test_a_report_of_more_runs_than_are_kept_is_refused() -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = [(each, each) for each in range(3, 6 + 2 * SEEN_INTERVALS_MAX, 2)]
-    with pytest.raises(BadReport, match="a report of"):
-        Seen.decode(floors.report(P))
+    with pytest.raises(BadClockReport, match="a report of"):
+        ClockReport.decode(floors.report(P))

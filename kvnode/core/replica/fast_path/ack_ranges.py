@@ -2,7 +2,7 @@
 
 Laws: each write is acknowledged once, with its neighbours if their ids follow and the sender takes
 such answers; what is no common one comes in its turn, since it may be of the same key.
-Tests: tests/unit/core/replica/common_writes/test_runs.py.
+Tests: tests/unit/core/replica/fast_path/test_ack_ranges.py.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Status,
 )
-from kvnode.core.replica.common_writes.owner import Common
+from kvnode.core.replica.fast_path.apply import FastPath
 from kvnode.core.versions.record import Encoded
 
 _NOTHING = Encoded(b"")
 
 
 def take_common(
-    replica: Common, event: PeerRequests, now: Instant, out: Outbox
+    replica: FastPath, event: PeerRequests, now: Instant, out: Outbox
 ) -> Iterator[ReplicaWrite]:
     """Take and answer the common writes of a frame; yield the others, each in its turn."""
     first = last = 0

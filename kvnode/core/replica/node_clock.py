@@ -20,7 +20,7 @@ beside those that it has: it took over what others had seen of that one, and nev
 
 Laws: `add` and `raise_to` are commutative and idempotent; what is seen never shrinks within one
 life; two owners that took over each other's have the same digest.
-Tests: tests/unit/core/replica/test_floors.py, tests/property/test_floor_laws.py.
+Tests: tests/unit/core/replica/test_node_clock.py, tests/property/test_floor_laws.py.
 Source: Gonçalves et al., "Concise Server-Wide Causality Management" (2015), node clocks.
 Left out: when an exchange is complete (kvnode.core.antientropy.exchange), folding retired actors.
 """
@@ -55,11 +55,11 @@ Run = tuple[int, int]
 """First and last counter of a run, both seen."""
 
 
-class BadReport(Exception):
+class BadClockReport(Exception):
     """These bytes are no report of floors."""
 
 
-class Lack(NamedTuple):
+class MissingDots(NamedTuple):
     """What a floor would have to reach to cover a context."""
 
     actor: int
@@ -67,7 +67,7 @@ class Lack(NamedTuple):
     floor: int
 
 
-class Seen:
+class ClockReport:
     """What one owner has seen of one partition: a report of its floors."""
 
     __slots__ = ("floors", "runs")
@@ -77,11 +77,11 @@ class Seen:
         self.runs = runs
 
     @classmethod
-    def decode(cls, report: bytes) -> Seen:
-        """Return what `Floors.report` gave.
+    def decode(cls, report: bytes) -> ClockReport:
+        """Return what `NodeClock.report` gave.
 
         Raises:
-            BadReport: it gave no such bytes.
+            BadClockReport: it gave no such bytes.
         """
         seen, at = cls({}, {}), 0
         try:
@@ -93,9 +93,9 @@ class Seen:
                     seen.runs[actor] = _decode_runs(report, at, count, floor)
                     at += count * _RUN.size
         except struct.error as exc:
-            raise BadReport("a report of floors is cut short") from exc
+            raise BadClockReport("a report of floors is cut short") from exc
         if _TERM in seen.floors:
-            raise BadReport("a report of floors names an actor that cannot be")
+            raise BadClockReport("a report of floors names an actor that cannot be")
         return seen
 
     def has_seen(self, dot: Dot) -> bool:
@@ -104,12 +104,12 @@ class Seen:
             return True
         return any(first <= dot.counter <= last for first, last in self.runs.get(dot.actor, ()))
 
-    def lacks(self, context: Context) -> list[Lack]:
+    def lacks(self, context: Context) -> list[MissingDots]:
         """Return what keeps this from covering a context; nothing if it does."""
         return _lacks(context, lambda actor: self.floors.get(actor, 0))
 
 
-class Floors:
+class NodeClock:
     """The floors of one node. Changes are collected until `save` puts them into a batch."""
 
     __slots__ = (
@@ -195,8 +195,8 @@ class Floors:
         """Say whether every dot up to the watermark has been here."""
         return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
 
-    def lacks(self, partition: Partition, context: Context) -> list[Lack]:
-        """Return what keeps this from covering a context, as `Seen.lacks`. Costs O(context)."""
+    def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
+        """Return what keeps this from covering a context, as `ClockReport.lacks`. Costs O(context)."""
         return _lacks(context, lambda actor: self.floor(partition, actor))
 
     def highest(self, partition: Partition, actor: int) -> int:
@@ -215,7 +215,7 @@ class Floors:
         """Return 64 bits that stand for the report."""
         return digest_of(self.report(partition))
 
-    def raise_to(self, partition: Partition, seen: Seen, *, own: Dot) -> None:
+    def raise_to(self, partition: Partition, seen: ClockReport, *, own: Dot) -> None:
         """Take over what a peer had seen when a complete exchange with it began.
 
         `own`: the last dot that this node itself has issued there: nobody has seen later ones.
@@ -321,10 +321,10 @@ class Floors:
         return floor if runs is None else floor + b"".join(_RUN.pack(*run) for run in runs)
 
 
-def _lacks(context: Context, floor: Callable[[int], int]) -> list[Lack]:
+def _lacks(context: Context, floor: Callable[[int], int]) -> list[MissingDots]:
     # Of single dots too, all below: so that a watermark can ask whether they were seen.
     needed = (*sorted(context.vector.items()), *sorted(context.dots))
-    return [Lack(*dot, reached) for dot in needed if (reached := floor(dot[0])) < dot[1]]
+    return [MissingDots(*dot, reached) for dot in needed if (reached := floor(dot[0])) < dot[1]]
 
 
 def digest_of(report: bytes) -> int:
@@ -336,11 +336,11 @@ def digest_of(report: bytes) -> int:
 def _decode_runs(report: bytes, at: int, count: int, floor: int) -> list[Run]:
     runs: list[Run] = []
     if count > SEEN_INTERVALS_MAX:
-        raise BadReport(f"a report of {count} runs")
+        raise BadClockReport(f"a report of {count} runs")
     for offset in range(at, at + count * _RUN.size, _RUN.size):
         first, last = _RUN.unpack_from(report, offset)
         if not floor + 1 < first <= last:
-            raise BadReport("a report of runs that are out of order")
+            raise BadClockReport("a report of runs that are out of order")
         runs.append((first, last))
         floor = last
     return runs

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.replica.common_writes.lone import read, renewed, taken
+from kvnode.core.replica.fast_path.encoded import read, renewed, taken
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote, with_vote
 from kvnode.core.versions.layout import TOMBSTONE
 from kvnode.core.versions.record import decode, encode

@@ -1,10 +1,10 @@
 """The common writes: this owner's part in them.
 
-What becomes of the record is told by kvnode.core.replica.common_writes.lone. Here is what goes
+What becomes of the record is told by kvnode.core.replica.fast_path.encoded. Here is what goes
 along with it: floors, hash trees, the clock, the batch. All of it is done at once for a write that
 is so simple; the general way (kvnode.core.replica.replica) comes to the same.
 
-Laws: those of the replica. Tests: tests/unit/core/replica/common_writes/test_owner.py.
+Laws: those of the replica. Tests: tests/unit/core/replica/fast_path/test_apply.py.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import ClientPut, Instant, NodeNumber, ReplicaWrite, Status
 from kvnode.core.replica.changes import Changes
-from kvnode.core.replica.common_writes.lone import Kept, renewed, taken
-from kvnode.core.replica.dots import Issuer
+from kvnode.core.replica.dots import DotIssuer
+from kvnode.core.replica.fast_path.encoded import FastWrite, renewed, taken
 from kvnode.core.versions.hlc import Clock
 from kvnode.core.versions.record import DamagedRecord, decode
 
 _RECORDS = Family.RECORDS  # looked up once: an enum's members are slow to reach
 
 
-class Common(Changes):
+class FastPath(Changes):
     """An owner's records, as far as common writes go."""
 
     # A base of the replica, as its own base is: this runs for every write.
     __slots__ = ("_issuer", "_partition_bits", "clock", "number", "refuses")
 
-    _issuer: Issuer
+    _issuer: DotIssuer
     _partition_bits: int
     clock: Clock
     number: NodeNumber
     refuses: Status | None
     """Why writes are refused at present, if they are (no space)."""
 
-    def renew(self, put: ClientPut, now: Instant) -> Kept | None:
+    def renew(self, put: ClientPut, now: Instant) -> FastWrite | None:
         """Apply a client's write under the next dot, if it is a common one. None: it is not, and
         nothing was changed."""
         if now >= put.deadline_us or not self._may_be_common(put.key):
@@ -96,7 +96,7 @@ class Common(Changes):
             return True  # nearly always
         return not (key in self._unreadable or self.is_dropped(key))
 
-    def _put(self, key: StorageKey, kept: Kept) -> None:
+    def _put(self, key: StorageKey, kept: FastWrite) -> None:
         record, _, timestamp, before, after, is_lasting = kept
         self.trees.change(key, before, after)
         if not is_lasting:

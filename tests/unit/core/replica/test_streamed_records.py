@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.messages import Status, WriteKind
-from kvnode.core.replica.copied import take_copy
+from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import KEY, context, dot, names, record, tombstone, version

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvnode.core.messages import Status
-from kvnode.core.replica.common_writes.owner import Common
-from kvnode.core.replica.floors import Floors
+from kvnode.core.replica.fast_path.apply import FastPath
+from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.hlc import Clock
@@ -25,8 +25,8 @@ from tests.unit.core.builders import (
 WRITE = replica_write(record(version("b1", ms=5)), "b1")
 
 
-def owner(data: bytes | None = None, *, unreadable: bool = False) -> Common:
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), Floors())
+def owner(data: bytes | None = None, *, unreadable: bool = False) -> FastPath:
+    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
     replica.begin({KEY: data}, frozenset((KEY,) if unreadable else ()), WALL_MS)
     return replica
 
