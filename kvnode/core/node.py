@@ -30,8 +30,8 @@ from kvnode.core.batch import WriteBatch
 from kvnode.core.bounds import SERVED_US
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.handoff.delivery import Handoff
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.jobs.catalog import all_jobs
 from kvnode.core.jobs.failures import JobFailures, JobName
@@ -66,8 +66,8 @@ from kvnode.core.messages import (
     TopologyChanged,
 )
 from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
 from kvnode.core.rebalance.rebalancer import Rebalancer
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.replica.fast_path.ack_ranges import take_common
@@ -129,14 +129,14 @@ class Node:
             trees=trees, proving=proving, conflicts=conflicts,
         )  # fmt: skip
         self.hints = hints
-        self.stand_in = StandIn(self.replica, hints)
+        self.stand_in = Fallback(self.replica, hints)
         self.handoff = handoff = Handoff(
             hints, limits, self.stand_in.owners_of, self.replica.questions, number=number
         )
         handoff.is_dropped, handoff.is_moving = self.replica.is_dropped, self.stand_in.is_moving
         self.integrity = Integrity(self.replica, limits)
         first_id = actor & 0xFFFF_FFFF
-        self.coordinator = BundlingCoordinator(
+        self.coordinator = BatchingCoordinator(
             self.replica, self.stand_in, limits, cluster_key=cluster_key, first_id=first_id
         )
         self.pages = ScanCoordinator(self.replica, self.coordinator, cluster_key=cluster_key)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.messages import ClientGet, ClientOps, Instant, SessionId
-from kvnode.core.quorum.admission import QUANTUM, Admission, Verdict
+from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
 from tests.unit.core.builders import at, get
 
 SHARES = 4
@@ -32,7 +32,7 @@ class Model:
         self.running: list[int] = []
         self.was_refused: list[int] = []
 
-    def take(self, verdict: Verdict) -> None:
+    def take(self, verdict: AdmissionDecision) -> None:
         for ops in verdict.run:
             for op in ops.gets:
                 share, deadline = self.inside.pop(op.id)

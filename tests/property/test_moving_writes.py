@@ -16,8 +16,8 @@ from random import Random
 import pytest
 
 from kvnode.core.batch import Family
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, hint_key
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -37,8 +37,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write import WriteOp
-from kvnode.core.quorum.writes import Writes
+from kvnode.core.quorum.put_coordinator import PutCoordinator
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
@@ -104,7 +104,7 @@ class Life:
         clock = Clock(max_skew_ms=60_000)
         self.replica = Replica(self.number, self.number, self.topology, clock, NodeClock())
         self.hints = Hints(bytes_max=1 << 24)
-        self.stand_in = StandIn(self.replica, self.hints)
+        self.stand_in = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
             self.replica,
             self.stand_in,
@@ -319,7 +319,7 @@ def test_no_write_fails_for_a_change_of_the_topology(seed: int, part: int) -> No
     assert len(world.epochs) > 20
 
 
-def _keep_number(self: Writes, op_id: int, op: WriteOp) -> None:
+def _keep_number(self: PutCoordinator, op_id: int, op: PutOp) -> None:
     """As `follow`, but who still answers to the earlier question is believed."""
     ops = self._ops
     ops._next_id, kept = op_id - 1, ops._next_id
@@ -327,7 +327,7 @@ def _keep_number(self: Writes, op_id: int, op: WriteOp) -> None:
     ops._next_id = kept
 
 
-FOLLOW = Writes.follow
+FOLLOW = PutCoordinator.follow
 BUGS = {
     "w of all who hold the key are enough": (Operations, "rows", lambda self, request: ()),
     "an acknowledgement outlives its term": (
@@ -335,7 +335,7 @@ BUGS = {
         "lasting",
         lambda self, op: self.holders(op.request.key, 3),
     ),
-    "late answers count": (Writes, "follow", _keep_number),
+    "late answers count": (PutCoordinator, "follow", _keep_number),
     "rows are those of the question": (Coordinator, "follow", lambda self: None),
 }
 

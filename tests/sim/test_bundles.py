@@ -6,7 +6,7 @@ import dataclasses
 
 import pytest
 
-from kvnode.core.quorum.bundles.bundle import WriteBundle
+from kvnode.core.quorum.put_batch.batch import PutBatch
 from tests.sim import workloads
 from tests.sim.generate import generate
 from tests.sim.plan import Operation
@@ -58,7 +58,7 @@ def test_reads_that_come_together_are_no_older_than_what_was_acknowledged(number
 def test_a_bundle_that_is_ok_before_w_owners_have_it_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(WriteBundle, "is_held", property(lambda self: len(self.acked) > 0))
+    monkeypatch.setattr(PutBatch, "is_held", property(lambda self: len(self.acked) > 0))
     violation = run(generate(12)).violation
     assert violation is not None
     assert violation.invariant == "1-a-slot-counts-once"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.core.quorum.write import WriteOp
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.versions import dvvset
 from tests.sim import mutants
 from tests.sim.bugs import MUTANTS
@@ -70,11 +70,11 @@ def test_what_is_planted_is_there_and_is_taken_out_again(name: str) -> None:
 
 
 def test_what_is_planted_is_taken_out_also_when_a_run_raises() -> None:
-    before = WriteOp._result_if_met
+    before = PutOp._result_if_met
     with pytest.raises(KeyError), planted(MUTANTS["an owner and its stand-in count as two"]):
-        assert WriteOp._result_if_met is not before
+        assert PutOp._result_if_met is not before
         raise KeyError
-    assert WriteOp._result_if_met is before
+    assert PutOp._result_if_met is before
 
 
 def test_a_function_is_replaced_wherever_it_was_imported() -> None:
@@ -102,7 +102,7 @@ def test_a_mutant_that_replaces_what_is_no_function_always_matters() -> None:
         assert matter == {bug.name}
 
 
-HARMLESS = Mutant("harmless", "nothing", lambda: [(WriteOp, "_uncertain", WriteOp._uncertain)])
+HARMLESS = Mutant("harmless", "nothing", lambda: [(PutOp, "_uncertain", PutOp._uncertain)])
 
 
 @pytest.mark.slow

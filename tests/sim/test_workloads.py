@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
+from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
 from kvnode.core.ring.topology import Keyspace, Resolve
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
@@ -30,13 +30,13 @@ def workloads_of(seed: int) -> tuple[Cluster, Workloads]:
 def sizes_of_bundles(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return where it is noted, from now on, how many writes leave together."""
     sizes: list[int] = []
-    send_out = BundlingCoordinator._send_out
+    send_out = BatchingCoordinator._send_out
 
-    def noted(self: BundlingCoordinator, *args: Any) -> None:
+    def noted(self: BatchingCoordinator, *args: Any) -> None:
         sizes.append(len(args[3]))
         send_out(self, *args)
 
-    monkeypatch.setattr(BundlingCoordinator, "_send_out", noted)
+    monkeypatch.setattr(BatchingCoordinator, "_send_out", noted)
     return sizes
 
 

@@ -30,10 +30,10 @@ PARTS: dict[str, tuple[str, ...]] = {
         "core/quorum/hedging",
     ),
     "write": (
-        "core/quorum/write", "core/quorum/writes", "core/quorum/operations",
+        "core/quorum/put_op", "core/quorum/put_coordinator", "core/quorum/operations",
     ),
     "hints": (
-        "core/handoff/hints", "core/handoff/delivery", "core/handoff/stand_in",
+        "core/handoff/hints", "core/handoff/delivery", "core/handoff/fallback",
     ),
     "exchange": (
         "core/antientropy/exchange", "core/antientropy/exchange_runner", "core/antientropy/schedule",

@@ -146,10 +146,13 @@ def test_branches_are_summed_part_by_part() -> None:
         return {"summary": summary, "missing_branches": left}
 
     told = {f"kvnode/core/quorum/{name}.py": module(50, 50) for name in ("write", "operations")}
-    told["kvnode/core/quorum/writes.py"] = module(98, 100, (7, 9), (8, -1))
+    told["kvnode/core/quorum/put_coordinator.py"] = module(98, 100, (7, 9), (8, -1))
     lines, is_good = branches.judge({"files": told})
     (line,) = [line for line in lines if "of write:" in line]
-    assert line == "branches of write: 198 of 200, 99.0 %; not taken: core/quorum/writes 7->9 8->-1"
+    assert (
+        line
+        == "branches of write: 198 of 200, 99.0 %; not taken: core/quorum/put_coordinator 7->9 8->-1"
+    )
     assert not is_good  # nothing was told of the other parts
 
 

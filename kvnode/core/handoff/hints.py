@@ -76,7 +76,7 @@ class _Sent(NamedTuple):
 
 
 @dataclass(slots=True)
-class Ledger:
+class HintLedger:
     """What is kept for one owner, and what became of the rest in this life of the node."""
 
     pending: int = 0
@@ -185,7 +185,7 @@ class Hints:
         self._unreadable: Set[bytes] = frozenset()
         self._batch = WriteBatch()
         self._wall_ms = 0
-        self.ledgers: dict[NodeNumber, Ledger] = {}
+        self.ledgers: dict[NodeNumber, HintLedger] = {}
         self._sent: dict[bytes, _Sent] = {}
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
@@ -339,8 +339,8 @@ class Hints:
         self._batch.delete(Family.HINTS, name)
         return True
 
-    def _ledger(self, owner: NodeNumber) -> Ledger:
-        return self.ledgers.setdefault(owner, Ledger())
+    def _ledger(self, owner: NodeNumber) -> HintLedger:
+        return self.ledgers.setdefault(owner, HintLedger())
 
     def _enter(self, name: bytes, size: int, created_ms: int) -> None:
         self._bytes += size

@@ -66,7 +66,7 @@ _DRAINED = 8
 Refused = tuple[SessionId, Failure]
 
 
-class Verdict:
+class AdmissionDecision:
     """What is to begin now, and what is refused."""
 
     __slots__ = ("refused", "run")
@@ -176,7 +176,7 @@ class Admission:
         self.refused = 0
         """So far, for people."""
 
-    def arrive(self, share: Hashable, ops: ClientOps, now: Instant) -> Verdict:
+    def arrive(self, share: Hashable, ops: ClientOps, now: Instant) -> AdmissionDecision:
         """Take what fits; the rest is refused, the last of the frame first.
 
         Args:
@@ -184,7 +184,7 @@ class Admission:
             ops: checked operations, at least one.
             now: monotonic microseconds.
         """
-        verdict = Verdict()
+        verdict = AdmissionDecision()
         count = len(ops.gets) + len(ops.puts)
         assert count > 0
         if not self.waiting and self.running + count <= self._running_most:
@@ -202,11 +202,11 @@ class Admission:
             self._judge(now)
         return verdict
 
-    def done(self, count: int, now: Instant) -> Verdict:
+    def done(self, count: int, now: Instant) -> AdmissionDecision:
         """So many of the running operations were answered: begin others in their place."""
         self.running -= count
         assert self.running >= 0, "answered more than was begun"
-        verdict = Verdict()
+        verdict = AdmissionDecision()
         if self.waiting:
             if self._pace.count(count, now):
                 self._adapt(now)
@@ -214,12 +214,14 @@ class Admission:
             self._judge(now)
         return verdict
 
-    def resize(self, running: int, now: Instant, *, is_held_back: bool = False) -> Verdict:
+    def resize(
+        self, running: int, now: Instant, *, is_held_back: bool = False
+    ) -> AdmissionDecision:
         """Let so many run from now on; what runs beyond that is waited for. 0: begin nothing.
 
         `is_held_back`: more could be done, so that it is no sign of too much if the queue is long.
         """
-        verdict = Verdict()
+        verdict = AdmissionDecision()
         self._is_held_back = is_held_back
         if running != self._running_most:
             self._running_most = self._allowed = running
@@ -280,7 +282,7 @@ class Admission:
             self._pace.begin(part.arrived)
         self.waiting += count
 
-    def _fill(self, now: Instant, verdict: Verdict) -> None:
+    def _fill(self, now: Instant, verdict: AdmissionDecision) -> None:
         """Begin what waits, share by share, while there is room."""
         queues = self._queues
         while queues and self.running < self._allowed:
@@ -294,7 +296,12 @@ class Admission:
                 del queues[share], self._lengths[share]
 
     def _begin(
-        self, share: Hashable, queue: deque[_Part], left: int, now: Instant, verdict: Verdict
+        self,
+        share: Hashable,
+        queue: deque[_Part],
+        left: int,
+        now: Instant,
+        verdict: AdmissionDecision,
     ) -> int:
         """Begin up to `left` operations of the first part; return how many were taken from it."""
         part = queue[0]
@@ -349,7 +356,7 @@ class Admission:
         session: SessionId,
         ops: Sequence[ClientGet | ClientPut],
         now: Instant,
-        verdict: Verdict,
+        verdict: AdmissionDecision,
     ) -> None:
         text, retry_ms = self.refusal(now)
         self.refused += len(ops)

@@ -15,7 +15,7 @@ from typing import Self
 
 from kvnode.core.messages import ClientGet, NodeNumber
 from kvnode.core.quorum.read_effects import ReadEffects
-from kvnode.core.quorum.replies import Replies
+from kvnode.core.quorum.replies import ReadReplies
 
 
 class Asking:
@@ -38,7 +38,7 @@ class Asking:
     """Those that reads ask: r of them must answer."""
     holders: Sequence[NodeNumber]
     """All who hold the key: the owners, and while its copies move those of its other row."""
-    replies: Replies
+    replies: ReadReplies
     asked: list[NodeNumber]
     _late: set[NodeNumber]
     """Those that were asked and have been silent for too long; they may yet answer."""

@@ -1,7 +1,7 @@
 """The coordinator's part: clients' operations in progress at this node.
 
 Any node takes any request. A read asks r owners, and stand-ins where owners are away; what becomes
-of a write is decided in kvnode.core.quorum.writes.
+of a write is decided in kvnode.core.quorum.put_coordinator.
 
 Laws: every operation taken is answered exactly once; the table is bounded, and what does not fit
 is refused at once and typed.
@@ -15,7 +15,7 @@ from functools import partial
 from typing import assert_never
 
 from kvnode.core.bounds import CORE_WILL_DO_BYTES
-from kvnode.core.handoff.stand_in import StandIn
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.keys import StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -34,14 +34,14 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.quorum.direct import Direct
+from kvnode.core.quorum.direct import DirectReader
 from kvnode.core.quorum.explain import answer
 from kvnode.core.quorum.hedging import Hedging
 from kvnode.core.quorum.operations import Operations
+from kvnode.core.quorum.put_coordinator import PutCoordinator
+from kvnode.core.quorum.put_op import ForwardOp, PutOp
 from kvnode.core.quorum.read import ReadOp, Then
 from kvnode.core.quorum.refusals import refuse, refuse_skew
-from kvnode.core.quorum.write import ForwardOp, WriteOp
-from kvnode.core.quorum.writes import Writes
 from kvnode.core.replica.replica import Replica
 from kvnode.core.timer_wheel import at_common_instant
 from kvnode.core.versions.dvvset import Record
@@ -60,7 +60,7 @@ class Coordinator:
     def __init__(
         self,
         replica: Replica,
-        stand_in: StandIn,
+        stand_in: Fallback,
         limits: Limits,
         *,
         cluster_key: bytes,
@@ -71,12 +71,12 @@ class Coordinator:
         self._cluster_key = cluster_key
         self._ops = Operations(replica, first_id=first_id)
         read = partial(self._begin_read, 0)
-        self._writes = Writes(
+        self._writes = PutCoordinator(
             self._ops, replica, stand_in, limits, cluster_key=cluster_key, read=read
         )
         self._hedging = Hedging(limits)
         self._own_reads: list[ReplicaRead] = []
-        self.direct = Direct(self._ops, replica, cluster_key)
+        self.direct = DirectReader(self._ops, replica, cluster_key)
         self.clock_is_off = False
         """This node's clock differs too far from most of its peers': it coordinates nothing."""
 
@@ -176,7 +176,7 @@ class Coordinator:
     def on_write_reply(self, node: NodeNumber, reply: ReplicaWriteReply) -> None:
         """A node took a write or a repair, or refused it."""
         op = self._ops.table.get(reply.id)
-        if isinstance(op, WriteOp):
+        if isinstance(op, PutOp):
             self._writes.on_reply(op, node, reply)
         elif isinstance(op, ReadOp):
             if reply.status is Status.REFUSED_EPOCH and op.epoch < self._ops.epoch:
@@ -211,7 +211,7 @@ class Coordinator:
         for op_id, op in list(self._ops.table.items()):
             if isinstance(op, ForwardOp) or not self._ops.has_moved(op):
                 continue  # who coordinates a write for us follows by itself
-            if isinstance(op, WriteOp):
+            if isinstance(op, PutOp):
                 self._writes.follow(op_id, op)
             else:
                 self._read_anew(op)
@@ -228,7 +228,7 @@ class Coordinator:
         self._ops.reachable.add(node)
         self._ops.suspects.discard(node)
         for op in self._ops.table.values():
-            if isinstance(op, WriteOp):
+            if isinstance(op, PutOp):
                 self._writes.on_back(op, node)
 
     def watch_touches(self, watcher: Callable[[StorageKey, bytes], None]) -> None:
@@ -251,7 +251,7 @@ class Coordinator:
             match op:
                 case ReadOp():
                     op.on_silent(node, self._ops.now, self)
-                case WriteOp():
+                case PutOp():
                     self._writes.on_silent(op_id, op, node)
                 case ForwardOp():
                     self._writes.forwards.on_silent(op_id, op)
@@ -267,7 +267,7 @@ class Coordinator:
             match op:
                 case ReadOp():
                     op.on_unreachable(node, self._ops.now, self)
-                case WriteOp():
+                case PutOp():
                     self._writes.on_unreachable(op_id, op, node)
                 case ForwardOp():
                     self._writes.forwards.on_unreachable(op_id, op, node)
@@ -283,7 +283,7 @@ class Coordinator:
                     pass
                 case ReadOp():
                     op.on_wake(self._ops.now, self)
-                case WriteOp():
+                case PutOp():
                     self._writes.on_wake(op_id, op)
                 case ForwardOp():
                     self._writes.forwards.on_wake(op_id, op)
@@ -360,7 +360,7 @@ class Coordinator:
         """Return physical time. By the hybrid one all would expire what one clock says is over."""
         return self._ops.wall_ms
 
-    def _awaiting(self, node: NodeNumber) -> list[tuple[int, ReadOp | WriteOp | ForwardOp]]:
+    def _awaiting(self, node: NodeNumber) -> list[tuple[int, ReadOp | PutOp | ForwardOp]]:
         return [(op_id, op) for op_id, op in self._ops.table.items() if op.is_awaiting(node)]
 
     def _answer_own(self, ask: ReplicaRead) -> None:

@@ -34,9 +34,9 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refused
-from kvnode.core.quorum.write import WriteOp
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.counted import count_of, is_absence
 from kvnode.core.versions.counter import Heard, born_at
@@ -86,7 +86,7 @@ class Counters:
         go_on = self._touch if request.is_touch else self._go_on
         self._ask(request, request.keyspace.r, partial(go_on, origin, request))
 
-    def look(self, op: WriteOp) -> None:
+    def look(self, op: PutOp) -> None:
         """An increment is done: fold its counter's writers if they are many and some are gone."""
         ops = self._ops
         if op.count is None or len(op.count.totals.of) < COUNTER_WRITERS_KEPT:

@@ -40,7 +40,7 @@ _AGREED = Confidence.AGREED  # looked up once: an enum's members are slow to rea
 _new = tuple.__new__  # makes a named tuple in half the time of its own name
 
 
-class Direct:
+class DirectReader:
     """Answers from this node's records alone."""
 
     __slots__ = ("_cluster_key", "_ops", "_replica", "has_met")

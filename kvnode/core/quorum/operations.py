@@ -25,14 +25,14 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.quorum.put_op import ForwardOp, PutOp, Rows, WriteQuorum
 from kvnode.core.quorum.read import ReadOp
-from kvnode.core.quorum.write import ForwardOp, Row, Rows, WriteOp
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.timer_wheel import Wheel, at_common_instant
 
 _Request = TypeVar("_Request", ClientGet, ClientPut)
-Operation = ReadOp | WriteOp | ForwardOp
+Operation = ReadOp | PutOp | ForwardOp
 
 OPERATION_ID_MAX = (1 << 62) - 1
 """Higher ids belong to upkeep."""
@@ -99,7 +99,7 @@ class Operations:
         if reply.status or reply.record or reply.id > OPERATION_ID_MAX:
             return False
         op = self.table.get(reply.id)
-        return op is None or (type(op) is WriteOp and op.count is None)
+        return op is None or (type(op) is PutOp and op.count is None)
 
     @property
     def epoch(self) -> int:
@@ -133,7 +133,7 @@ class Operations:
             n, _, w = keyspace.other
             needs.append((n, w if request.w >= keyspace.w else min(w, request.w)))
         rows = [topology.owner_numbers[partition], *([transfer.row] if transfer else ())]
-        return tuple(Row(row[:n], w) for row in rows for n, w in needs)
+        return tuple(WriteQuorum(row[:n], w) for row in rows for n, w in needs)
 
     def renewed(self, request: _Request) -> _Request:
         """Return a request by the numbers that its keyspace has now: it was read by older ones if
@@ -150,13 +150,13 @@ class Operations:
         """Another topology is in force."""
         self._row_epochs.follow(self._replica.topology)
 
-    def has_moved(self, op: ReadOp | WriteOp) -> bool:
+    def has_moved(self, op: ReadOp | PutOp) -> bool:
         """Say whether others hold an operation's key than when it was asked for, or one of them has
         begun anew since: what it said or took before is worth nothing."""
         bits = self._replica.topology.partition_bits
         return self._row_epochs.since(partition_of_key(op.request.key, bits)) > op.epoch
 
-    def lasting(self, op: WriteOp) -> tuple[NodeNumber, ...]:
+    def lasting(self, op: PutOp) -> tuple[NodeNumber, ...]:
         """Return those who held an operation's key when it was asked for, and have ever since."""
         topology, key = self._replica.topology, op.request.key
         keyspace = op.request.keyspace
@@ -214,7 +214,7 @@ class Operations:
         lap = at_common_instant(self.now + _LAP_US, now=self.now)
         self.wheel.add(min(request.deadline_us, lap), op_id)
 
-    def wait_for_late(self, op_id: int, op: WriteOp | ForwardOp) -> None:
+    def wait_for_late(self, op_id: int, op: PutOp | ForwardOp) -> None:
         """Only silent nodes can still do a write: they are given a moment more."""
         if op.late_until_us <= self.now:
             op.late_until_us = until = Instant(self.now + 1_000 * SILENT_MS)

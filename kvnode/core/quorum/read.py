@@ -41,7 +41,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.asking import Asking
 from kvnode.core.quorum.read_effects import ReadEffects
-from kvnode.core.quorum.replies import UNREACHED, Replies, asking_floors
+from kvnode.core.quorum.replies import UNREACHED, ReadReplies, asking_floors
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
@@ -117,7 +117,7 @@ class ReadOp(Asking):
         """Of the topology by which owners were asked."""
         self.started_us = started_us
         self.phase = Phase.WAITING
-        self.replies = Replies(request.key, owners, own=own, holders=holders)
+        self.replies = ReadReplies(request.key, owners, own=own, holders=holders)
         self.mended: list[NodeNumber] = []
         self.repair_failed = False
         self.asked: list[NodeNumber] = []

@@ -32,7 +32,7 @@ KEEPS_NOTHING = "keeps nothing"
 UNREACHED = "unreached"
 
 
-class Replies:
+class ReadReplies:
     """Replies to one read."""
 
     __slots__ = (
@@ -211,9 +211,9 @@ class Replies:
             return False
         return not request.watermark or self.covers_watermark()
 
-    def anew(self, seen: Context) -> Replies:
+    def anew(self, seen: Context) -> ReadReplies:
         """Return one that knows but who cannot be reached; floors are to cover `seen`."""
-        fresh = Replies(self._key, self._owners, own=self._own, holders=self._holders)
+        fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
         fresh.reaped = seen
         fresh.failed = {node: why for node, why in self.failed.items() if why == UNREACHED}
         return fresh

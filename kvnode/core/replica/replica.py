@@ -8,7 +8,7 @@ Laws: a record that cannot be read is never taken for an absent one; a merge nev
 vote is cast only for a version that came straight from its coordinator, in time; floors and records
 change in one batch; no dot is issued twice (an actor is one life, its counters rise). Tests:
 tests/unit/core/replica/test_replica.py; as whole clusters: tests/sim/. Left out: hints
-(kvnode.core.handoff.stand_in), what is compared with others (kvnode.core.background).
+(kvnode.core.handoff.fallback), what is compared with others (kvnode.core.background).
 """
 
 from __future__ import annotations

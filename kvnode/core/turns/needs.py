@@ -12,8 +12,8 @@ from typing import NamedTuple
 from kvnode.core.background import Background
 from kvnode.core.background_messages import BackgroundRequests, BackgroundResponses
 from kvnode.core.handoff.delivery import is_handoff
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import hint_key
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
@@ -46,7 +46,7 @@ class Planner:
     def __init__(
         self,
         coordinator: Coordinator,
-        stand_in: StandIn,
+        stand_in: Fallback,
         integrity: Integrity,
         background: Background,
         jobs: Supervisor,

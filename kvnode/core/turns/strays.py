@@ -11,7 +11,7 @@ Laws: what came from somebody who goes by a later topology is taken: by that, th
 key. Tests: tests/unit/core/turns/test_strays.py; as whole clusters:
 tests/sim/test_broken_altering.py. Left out: partitions in which this node has no part any more,
 which are looked at again and again (kvnode.core.antientropy.former_replica); hints
-(kvnode.core.handoff.stand_in).
+(kvnode.core.handoff.fallback).
 """
 
 from __future__ import annotations

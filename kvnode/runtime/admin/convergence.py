@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kvnode.core.handoff.hints import Ledger
+from kvnode.core.handoff.hints import HintLedger
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.runtime.clients.validation import Validator, name_node
@@ -47,7 +47,7 @@ class ConvergenceCalls:
             under_way=node.handoff.under_way,
         )
 
-    def _ledger(self, owner: NodeNumber, ledger: Ledger) -> kv_pb2.HintLedger:
+    def _ledger(self, owner: NodeNumber, ledger: HintLedger) -> kv_pb2.HintLedger:
         reasons = {"aged": ledger.aged, "damaged": ledger.damaged}
         dropped = [kv_pb2.HintsDropped(why=w, count=c) for w, c in reasons.items() if c]
         return kv_pb2.HintLedger(

@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable, Sequence
 
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientOps, DigestResult, Instant, Result, SessionId
-from kvnode.core.quorum.admission import Admission, Verdict
+from kvnode.core.quorum.admission import Admission, AdmissionDecision
 
 _BULK_WAITING_EACH = 64
 """Writes of large values that may wait for each that may run."""
@@ -151,7 +151,7 @@ class AdmissionGate:
         self._carry_out_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)
 
-    def _carry_out(self, verdict: Verdict) -> None:
+    def _carry_out(self, verdict: AdmissionDecision) -> None:
         for ops in verdict.run:
             self._submit(ops)
         for session, failure in verdict.refused:
@@ -172,7 +172,7 @@ class AdmissionGate:
         self._make_room_for_bulk(now)
         self._carry_out_bulk(self._bulk.done(count, now), now)
 
-    def _carry_out_bulk(self, verdict: Verdict, now: Instant) -> None:
+    def _carry_out_bulk(self, verdict: AdmissionDecision, now: Instant) -> None:
         running = self._running_bulk
         if verdict.run:
             self._bulk_began = now

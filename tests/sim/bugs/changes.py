@@ -16,9 +16,9 @@ from kvnode.core.messages import (
 )
 from kvnode.core.paxos.acceptor import Acceptor
 from kvnode.core.paxos.proposer import Proposer
-from kvnode.core.quorum import write
+from kvnode.core.quorum import put_op
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write import Rows
+from kvnode.core.quorum.put_op import Rows
 from kvnode.core.replica.changes import Changes
 from kvnode.core.ring.ballots import NO_ROUND, Ballot
 from kvnode.core.ring.topology import TransferStage
@@ -31,7 +31,7 @@ from tests.sim.planted import Place, everywhere, mutant
 @mutant("a write that the old row alone took is ok", breaks="1-a-slot-counts-once", seed=24)
 def _old_row_alone() -> Sequence[Place]:
     """While copies move, a write waits for those that reads ask, and for nobody else."""
-    lacking = write.lacking
+    lacking = put_op.lacking
 
     def broken(rows: Rows, slots: Collection[NodeNumber], w: int) -> int:
         return lacking(rows[:1], slots, w)

@@ -20,8 +20,8 @@ from kvnode.core.messages import (
     Outbox,
     PutResult,
 )
-from kvnode.core.quorum.write import WriteOp
-from kvnode.core.quorum.writes import Writes
+from kvnode.core.quorum.put_coordinator import PutCoordinator
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.reaping.reaper import ReapBlocker, Reaper
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.hash_trees import HashTrees
@@ -133,33 +133,33 @@ def _hints_unbounded() -> Sequence[Place]:
 @mutant("a hint counts in a strict keyspace", breaks="1-ok-is-durable", seed=6)
 def _hint_counts_strictly() -> Sequence[Place]:
     """With `sloppy` off stand-ins fill the slots of owners all the same."""
-    begin = Writes.begin
+    begin = PutCoordinator.begin
 
-    def broken(self: Writes, origin: int, request: ClientPut) -> None:
+    def broken(self: PutCoordinator, origin: int, request: ClientPut) -> None:
         sloppy = dataclasses.replace(request.keyspace, sloppy=True)
         begin(self, origin, request._replace(keyspace=sloppy))
 
-    return [(Writes, "begin", broken)]
+    return [(PutCoordinator, "begin", broken)]
 
 
 @mutant("nobody stands in", breaks="liveness-core-serves", seed=4)
 def _nobody_stands_in() -> Sequence[Place]:
     """Sloppy keyspaces are served as if they were strict."""
-    begin = Writes.begin
+    begin = PutCoordinator.begin
 
-    def broken(self: Writes, origin: int, request: ClientPut) -> None:
+    def broken(self: PutCoordinator, origin: int, request: ClientPut) -> None:
         strict = dataclasses.replace(request.keyspace, sloppy=False)
         begin(self, origin, request._replace(keyspace=strict))
 
-    return [(Writes, "begin", broken)]
+    return [(PutCoordinator, "begin", broken)]
 
 
 @mutant("an owner and its stand-in count as two", breaks="1-a-slot-counts-once", seed=14)
 def _two_of_one_slot() -> Sequence[Place]:
     """`ok` is said once w nodes hold a write, though they fill one slot."""
 
-    def broken(self: WriteOp) -> PutResult | None:
+    def broken(self: PutOp) -> PutResult | None:
         counted = [n for n in self._acked if not (self._merges and n == self._merging_at)]
         return self._result() if len(counted) >= self.request.w else None
 
-    return [(WriteOp, "_result_if_met", broken)]
+    return [(PutOp, "_result_if_met", broken)]

@@ -20,8 +20,8 @@ from kvnode.core.messages import (
     Instant,
     Outcome,
 )
-from kvnode.core.quorum.direct import Direct
-from kvnode.core.quorum.write import WriteOp
+from kvnode.core.quorum.direct import DirectReader
+from kvnode.core.quorum.put_op import PutOp
 from tests.sim.planted import Place, mutant
 
 # ---- outcomes ------------------------------------------------------------------------------------
@@ -30,13 +30,13 @@ from tests.sim.planted import Place, mutant
 @mutant("uncertain called not applied by the node", breaks="6-not-applied-unseen", seed=2)
 def _node_says_not_applied() -> Sequence[Place]:
     """A write that some owners may hold is said to be nowhere."""
-    uncertain = WriteOp._uncertain
+    uncertain = PutOp._uncertain
 
-    def broken(self: WriteOp, why: str, now: Instant) -> Failure:
+    def broken(self: PutOp, why: str, now: Instant) -> Failure:
         failure = uncertain(self, why, now)
         return failure._replace(code=ErrorCode.UNAVAILABLE, outcome=Outcome.NOT_APPLIED)
 
-    return [(WriteOp, "_uncertain", broken)]
+    return [(PutOp, "_uncertain", broken)]
 
 
 @mutant("a retry turns uncertain into not applied", breaks="6-not-applied-unseen", seed=3)
@@ -96,7 +96,7 @@ def _one_word() -> Sequence[Place]:
 @mutant("an owner in doubt vouches for its record", breaks="5-unproven-says-so", seed=22)
 def _doubt_vouches() -> Sequence[Place]:
     """A node tells digests of whatever it can read."""
-    return [(Direct, "_vouches", lambda self, key, keyspace, epoch: True)]
+    return [(DirectReader, "_vouches", lambda self, key, keyspace, epoch: True)]
 
 
 # ---- turns ---------------------------------------------------------------------------------------

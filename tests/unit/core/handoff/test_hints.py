@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import (
     Hint,
+    HintLedger,
     Hints,
     HintsFull,
-    Ledger,
     UnreadableHint,
     decode_hint,
     encode_hint,
@@ -78,7 +78,7 @@ class Changes:
     def sends(self, request: int) -> None:
         self.turn(lambda hints: hints.note_sent(NAME, request))
 
-    def ledger(self, owner: NodeNumber = OWNER) -> Ledger:
+    def ledger(self, owner: NodeNumber = OWNER) -> HintLedger:
         return self.hints.ledgers[owner]
 
 
@@ -261,7 +261,7 @@ def test_an_entry_leaves_once_its_delivery_is_acknowledged() -> None:
     assert shelf.hints.is_sent(NAME)
     batch = shelf.turn(lambda hints: hints.on_delivered(NAME, 7))
     assert batch.changes == [(Family.HINTS, NAME, None)]
-    assert shelf.ledger() == Ledger(delivered=1)
+    assert shelf.ledger() == HintLedger(delivered=1)
     assert not shelf.hints.is_sent(NAME)
 
 
@@ -270,7 +270,7 @@ def test_an_entry_that_is_given_up_is_counted_apart() -> None:
     shelf.keep()
     shelf.sends(7)
     shelf.turn(lambda hints: hints.give_up(NAME, 7))
-    assert (shelf.store, shelf.ledger()) == ({}, Ledger(aged=1))
+    assert (shelf.store, shelf.ledger()) == ({}, HintLedger(aged=1))
 
 
 @pytest.mark.parametrize("leave", [Hints.on_delivered, Hints.give_up])
@@ -335,7 +335,7 @@ def test_the_oldest_is_told_to_the_second_and_goes_with_its_entry() -> None:
     shelf.sends(7)
     shelf.turn(lambda hints: hints.on_delivered(NAME, 7))
     assert shelf.ledger().oldest_ms == WALL_MS - 2_000
-    assert Ledger().oldest_ms == 0
+    assert HintLedger().oldest_ms == 0
 
 
 def test_a_new_life_counts_what_earlier_ones_left() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import pytest
 
 from kvnode.core.messages import ClientOps, ErrorCode, Instant, Outcome, SessionId
-from kvnode.core.quorum.admission import QUANTUM, Admission, Verdict
+from kvnode.core.quorum.admission import QUANTUM, Admission, AdmissionDecision
 from tests.unit.core.builders import NOW, SECOND_US, at, get, put
 
 MS = 1_000
@@ -21,13 +21,13 @@ def frame(session: int, ids: Iterable[int], *, deadline_us: Instant = MUCH_LATER
     return ClientOps(SessionId(session), gets, [])
 
 
-def begun(verdict: Verdict) -> list[tuple[SessionId, int]]:
+def begun(verdict: AdmissionDecision) -> list[tuple[SessionId, int]]:
     """(session, id) of what begins: reads in order, then writes."""
     gets = [(ops.session, op.id) for ops in verdict.run for op in ops.gets]
     return gets + [(ops.session, op.id) for ops in verdict.run for op in ops.puts]
 
 
-def refused(verdict: Verdict) -> list[tuple[SessionId, int]]:
+def refused(verdict: AdmissionDecision) -> list[tuple[SessionId, int]]:
     return [(session, failure.id) for session, failure in verdict.refused]
 
 
@@ -271,7 +271,7 @@ class _Machine:
         self.wasted = 0
         self.refused: list[tuple[SessionId, int]] = []
 
-    def take(self, verdict: Verdict) -> None:
+    def take(self, verdict: AdmissionDecision) -> None:
         for ops in verdict.run:
             self.work += [(ops.session, op.id, op.deadline_us) for op in ops.gets]
         self.refused += [(session, failure.id) for session, failure in verdict.refused]
@@ -359,7 +359,7 @@ def test_under_overload_a_modest_client_is_served_beside_a_greedy_one() -> None:
     assert not [each for each in machine.refused if each[0] == 2]
 
 
-def _sequence(verdicts: Sequence[Verdict]) -> list[tuple[SessionId, int]]:
+def _sequence(verdicts: Sequence[AdmissionDecision]) -> list[tuple[SessionId, int]]:
     return [each for verdict in verdicts for each in begun(verdict)]
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvnode.core.messages import NodeNumber
 from kvnode.core.quorum.asking import Asking
-from kvnode.core.quorum.replies import UNREACHED, Replies
+from kvnode.core.quorum.replies import UNREACHED, ReadReplies
 from tests.unit.core.builders import KEY, get
 
 
@@ -21,7 +21,7 @@ class Asker(Asking):
         other_row: Sequence[NodeNumber] = (),
     ) -> None:
         self.request, self.owners, self.holders = get(), owners, (*owners, *other_row)
-        self.replies = Replies(KEY, owners, holders=self.holders)
+        self.replies = ReadReplies(KEY, owners, holders=self.holders)
         self.asked, self._late, self._reachable = [], set(), list(owners)
         self._may_stand_in = True
         self._suspects = late

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvnode.core.bounds import SIBLINGS_MAX
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -86,7 +86,7 @@ class Desk:
         self.hints = Hints(bytes_max=self.limits.hint_bytes)
         self.desk = Coordinator(
             self.replica,
-            StandIn(self.replica, self.hints),
+            Fallback(self.replica, self.hints),
             self.limits,
             cluster_key=CLUSTER_KEY,
             first_id=FIRST_ID,
@@ -815,7 +815,7 @@ def test_ids_go_round_past_the_last_and_leave_out_that_of_repairs_nobody_waits_f
     desk = Desk()
     desk.desk = Coordinator(
         desk.replica,
-        StandIn(desk.replica, desk.hints),
+        Fallback(desk.replica, desk.hints),
         desk.limits,
         cluster_key=CLUSTER_KEY,
         first_id=OPERATION_ID_MAX - 1,

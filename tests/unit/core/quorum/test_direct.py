@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientDigest, DigestResult, GetResult, Outbox, SessionId
@@ -48,7 +48,7 @@ class Desk:
         limits = Limits()
         clock = Clock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(ME, 1, topology(members), clock, NodeClock())
-        stand_in = StandIn(self.replica, Hints(bytes_max=1 << 20))
+        stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.coordinator = Coordinator(
             self.replica, stand_in, limits, cluster_key=CLUSTER_KEY, first_id=1
         )

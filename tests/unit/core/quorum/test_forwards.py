@@ -16,7 +16,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write import ForwardOp
+from kvnode.core.quorum.put_op import ForwardOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.hlc import Clock

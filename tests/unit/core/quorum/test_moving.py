@@ -12,8 +12,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
@@ -86,7 +86,7 @@ class Desk:
     def __init__(self, cluster: Topology, *, away: Sequence[NodeNumber] = ()) -> None:
         self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
-        stand_in = StandIn(self.replica, self.hints)
+        stand_in = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
             self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )

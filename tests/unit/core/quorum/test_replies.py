@@ -10,7 +10,7 @@ import itertools
 import pytest
 
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, Status
-from kvnode.core.quorum.replies import KEEPS_NOTHING, Replies
+from kvnode.core.quorum.replies import KEEPS_NOTHING, ReadReplies
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import Encoded, core_of, encode
 from tests.unit.core.builders import KEY, context, names, record, version
@@ -22,15 +22,15 @@ NEW = record(version("b1", ms=2))
 AFTER = record(version("b1", ms=2), seen=context("a1", "b1"))
 
 
-def heard(replies: dict[NodeNumber, Record | None], status: Status = Status.DONE) -> Replies:
-    found = Replies(KEY, OWNERS)
+def heard(replies: dict[NodeNumber, Record | None], status: Status = Status.DONE) -> ReadReplies:
+    found = ReadReplies(KEY, OWNERS)
     for node, state in replies.items():
         hear(found, node, state, status)
     return found
 
 
 def hear(
-    found: Replies, node: NodeNumber, state: Record | None, status: Status = Status.DONE
+    found: ReadReplies, node: NodeNumber, state: Record | None, status: Status = Status.DONE
 ) -> None:
     data = Encoded(b"") if state is None else encode(KEY, state)
     found.add(node, ReplicaReadReply(7, status, data, False), 10 * node)
@@ -79,14 +79,14 @@ def test_a_refusal_is_no_reply(node: NodeNumber) -> None:
 
 
 def test_a_node_taken_for_lost_counts_once_it_answers() -> None:
-    found = Replies(KEY, OWNERS)
+    found = ReadReplies(KEY, OWNERS)
     found.failed[1] = "unreached"
     hear(found, 1, OLD)
     assert (found.believed, found.failed) == (1, {})
 
 
 def test_nobody_is_heard_before_an_answer() -> None:
-    assert not Replies(KEY, OWNERS).has(1)
+    assert not ReadReplies(KEY, OWNERS).has(1)
 
 
 @pytest.mark.parametrize("node", [1, 4])

@@ -12,9 +12,9 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
-from kvnode.core.handoff import stand_in
+from kvnode.core.handoff import fallback as stand_in
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, HintsFull, decode_hint, hint_key, split_hint_key
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import (
     ReplicaRead,
@@ -62,14 +62,14 @@ def a(name: str, value: bytes | None = None, ms: int = 0, **more: Any) -> Any:
     return version(name, value, ms, key=THEIRS, **more)
 
 
-class Fallback:
+class FallbackRig:
     """A stand-in with a store under it, one call a turn."""
 
     def __init__(self, *, bytes_max: int = ROOMY) -> None:
         clock = Clock(max_skew_ms=60_000)
         self.replica = Replica(ME, 1, CLUSTER, clock, NodeClock())
         self.hints = Hints(bytes_max=bytes_max)
-        self.stand_in = StandIn(self.replica, self.hints)
+        self.stand_in = Fallback(self.replica, self.hints)
         self.store: dict[bytes, bytes] = {}
         self.unreadable: set[bytes] = set()
         self.changes: list[tuple[Family, bytes, bytes | None]] = []
@@ -130,21 +130,21 @@ class Fallback:
 
 
 def test_it_stands_in_for_the_keys_owners_under_a_name_for_each() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     assert ME not in fallback.owners
     names_of = fallback.stand_in.names_of(THEIRS)
     assert [split_hint_key(name) for name in names_of] == [(o, THEIRS) for o in fallback.owners]
 
 
 def test_a_keyspace_that_is_unknown_here_has_no_owners() -> None:
-    assert Fallback().stand_in.owners_of(encode_key("unheard-of", b"k")) == ()
+    assert FallbackRig().stand_in.owners_of(encode_key("unheard-of", b"k")) == ()
 
 
 # ---- writes of coordinators ---------------------------------------------------------------------
 
 
 def test_a_write_is_kept_for_its_owner_as_it_came_and_casts_no_vote_of_its_own() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     state = record(a("b1"), votes=((2, "b1"),))
     assert fallback.write(state, "b1") == ReplicaWriteReply(3, Status.DONE, Encoded(b""))
     assert fallback.kept() == state
@@ -152,7 +152,7 @@ def test_a_write_is_kept_for_its_owner_as_it_came_and_casts_no_vote_of_its_own()
 
 
 def test_what_it_keeps_changes_no_record_and_no_floor() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     fallback.coordinate("mine", ms=5)
     assert {family for family, _, _ in fallback.changes} == {Family.HINTS}
@@ -162,13 +162,13 @@ def test_what_it_keeps_changes_no_record_and_no_floor() -> None:
 
 
 def test_it_keeps_w_of_the_keyspace_for_the_day_when_the_hint_is_too_old() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     assert decode_hint(fallback.store[hint_key(fallback.owners[0], THEIRS)]).w == 2
 
 
 def test_a_plain_put_supersedes_what_is_older_here_and_the_answer_says_so() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1")
     reply = fallback.write(record(a("c1", ms=2)), "c1")
     assert names(fallback.kept()) == ["c1"]
@@ -176,28 +176,28 @@ def test_a_plain_put_supersedes_what_is_older_here_and_the_answer_says_so() -> N
 
 
 def test_an_older_put_stands_beside_a_newer_one() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=9)), "b1")
     fallback.write(record(a("c1", ms=2)), "c1")
     assert names(fallback.kept()) == ["b1", "c1"]
 
 
 def test_a_repair_supersedes_nothing_by_its_stamp() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1")
     fallback.write(record(a("c1", ms=2)))
     assert names(fallback.kept()) == ["b1", "c1"]
 
 
 def test_what_is_kept_for_one_owner_does_not_touch_what_is_kept_for_another() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1", slot=0)
     fallback.write(record(a("c1", ms=2)), "c1", slot=1)
     assert (names(fallback.kept(0)), names(fallback.kept(1))) == (["b1"], ["c1"])
 
 
 def test_what_it_keeps_moves_its_clock() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=40)), "b1")
     assert fallback.replica.clock.read(WALL_MS) >= stamp(40)
 
@@ -205,24 +205,24 @@ def test_what_it_keeps_moves_its_clock() -> None:
 # ---- refusals -----------------------------------------------------------------------------------
 
 
-def refused(fallback: Fallback, reply: ReplicaWriteReply) -> Status:
+def refused(fallback: FallbackRig, reply: ReplicaWriteReply) -> Status:
     assert (reply.record, fallback.store) == (b"", {})
     return reply.status
 
 
 def test_a_late_write_is_refused() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", now=at(SECOND_US + 1))
     assert refused(fallback, reply) is Status.REFUSED_LATE
 
 
 def test_a_write_that_does_not_fit_is_refused() -> None:
-    fallback = Fallback(bytes_max=10)
+    fallback = FallbackRig(bytes_max=10)
     assert refused(fallback, fallback.write(record(a("b1")), "b1")) is Status.REFUSED_FULL
 
 
 def test_a_node_without_space_takes_no_hints_but_deletes() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.replica.refuses = Status.REFUSED_FULL
     assert refused(fallback, fallback.write(record(a("b1")), "b1")) is Status.REFUSED_FULL
     gone = record(tombstone("b2", key=THEIRS))
@@ -230,7 +230,7 @@ def test_a_node_without_space_takes_no_hints_but_deletes() -> None:
 
 
 def test_a_write_stamped_too_far_ahead_is_refused() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     reply = fallback.write(record(a("b1", ms=60_001)), "b1")
     assert refused(fallback, reply) is Status.REFUSED_SKEW
 
@@ -241,7 +241,7 @@ def test_a_write_stamped_too_far_ahead_is_refused() -> None:
     ids=["damaged", "index"],
 )
 def test_a_write_that_makes_no_sense_is_refused_and_told(changes: dict[str, Any]) -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", **changes)
     assert refused(fallback, reply) is Status.REFUSED_INVALID
     assert fallback.replica.alarms[0].startswith("refused a hint of another node: ")
@@ -251,14 +251,14 @@ def test_a_write_that_makes_no_sense_is_refused_and_told(changes: dict[str, Any]
 def test_a_write_for_who_owns_nothing_of_the_key_is_refused_as_one_of_another_epoch(
     owner: int,
 ) -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", stand_in_for=owner)
     assert refused(fallback, reply) is Status.REFUSED_EPOCH
     assert fallback.replica.alarms == []
 
 
 def test_something_may_be_kept_for_whoever_holds_the_key_in_either_row() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     partition, row = partition_of_key(THEIRS, CLUSTER.partition_bits), fallback.owners
     fresh = next(node for node in range(2, 7) if node not in row)
     moves = (Transfer(partition, (*row[1:], fresh), TransferStage.FILLING),)
@@ -267,7 +267,7 @@ def test_something_may_be_kept_for_whoever_holds_the_key_in_either_row() -> None
 
 
 def test_one_dot_with_two_payloads_is_refused_and_told() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     reply = fallback.write(record(a("b1", b"other")), "b1")
     assert reply.status is Status.REFUSED_INVALID
@@ -276,7 +276,7 @@ def test_one_dot_with_two_payloads_is_refused_and_told() -> None:
 
 
 def test_one_sibling_too_many_is_refused() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(*(a(f"b{n}", ms=9) for n in range(1, SIBLINGS_MAX + 1))))
     before = dict(fallback.store)
     assert fallback.write(record(a("c1")), "c1").status is Status.REFUSED_INVALID
@@ -287,7 +287,7 @@ def test_one_sibling_too_many_is_refused() -> None:
 
 @pytest.mark.parametrize("how", ["read failed", "damaged"])
 def test_what_cannot_be_read_is_an_abstention(how: str) -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     name = hint_key(fallback.owners[0], THEIRS)
     if how == "damaged":
         fallback.store[name] = b"\x01garbage"
@@ -305,7 +305,7 @@ def test_what_cannot_be_read_is_an_abstention(how: str) -> None:
 
 
 def test_a_read_is_answered_with_all_that_is_kept_for_any_owner() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=2)), "b1", slot=0)
     fallback.write(record(a("c1", ms=2)), "c1", slot=2)
     reply = fallback.read()
@@ -314,15 +314,15 @@ def test_a_read_is_answered_with_all_that_is_kept_for_any_owner() -> None:
 
 
 def test_that_nothing_is_kept_is_an_empty_answer() -> None:
-    assert Fallback().read() == ReplicaReadReply(5, Status.DONE, Encoded(b""), False)
+    assert FallbackRig().read() == ReplicaReadReply(5, Status.DONE, Encoded(b""), False)
 
 
 def test_a_late_read_is_refused() -> None:
-    assert Fallback().read(at(SECOND_US + 1)).status is Status.REFUSED_LATE
+    assert FallbackRig().read(at(SECOND_US + 1)).status is Status.REFUSED_LATE
 
 
 def test_what_is_kept_is_dirty_until_the_log_is_durable() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     written = fallback.replica.turn
     fallback.stand_in.on_synced(written - 1)
@@ -335,7 +335,7 @@ def test_what_is_kept_is_dirty_until_the_log_is_durable() -> None:
 
 
 def test_a_clients_write_is_applied_under_a_dot_of_its_own_without_a_vote() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     local = fallback.coordinate("one", value=b"v", ms=3)
     assert (local.version.dot, local.version.value) == (dot("a1"), b"v")
     assert local.record.votes == ()
@@ -344,14 +344,14 @@ def test_a_clients_write_is_applied_under_a_dot_of_its_own_without_a_vote() -> N
 
 
 def test_a_plain_put_supersedes_what_is_kept_under_a_stamp_that_no_write_may_have() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.write(record(a("b1", ms=59_000)))
     fallback.write(record(a("c1", ms=70_000)), kind=WriteKind.REPAIR)
     assert names(fallback.coordinate("put").record) == ["a1", "b1"]
 
 
 def test_its_dots_rise_and_none_is_spent_on_a_write_that_does_not_fit() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     assert fallback.coordinate("one").version.dot == dot("a1")
     with pytest.raises(HintsFull):
         fallback.coordinate("large", ms=1, value=b"v" * ROOMY)
@@ -359,7 +359,7 @@ def test_its_dots_rise_and_none_is_spent_on_a_write_that_does_not_fit() -> None:
 
 
 def test_a_retry_of_what_is_kept_keeps_its_dot() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     first = fallback.coordinate("one")
     fallback.write(record(a("b1", ms=-1)), "b1")
     fallback.coordinate("two", ms=-2)
@@ -370,14 +370,14 @@ def test_a_retry_of_what_is_kept_keeps_its_dot() -> None:
 
 
 def test_a_turn_that_did_not_fetch_the_entry_cannot_coordinate() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.begin()
     assert fallback.stand_in.can_coordinate(fallback.owners[0], THEIRS)
     assert not fallback.stand_in.can_coordinate(fallback.owners[0], MINE)
 
 
 def test_an_explicit_put_after_a_handover_does_not_bury_what_was_handed_over() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("one")
     handed = fallback.hand_over()
     local = fallback.coordinate("two", ms=9, is_explicit=True)
@@ -386,7 +386,7 @@ def test_an_explicit_put_after_a_handover_does_not_bury_what_was_handed_over() -
 
 
 def test_an_older_put_after_a_handover_does_not_bury_what_was_handed_over() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("one", ms=5)
     fallback.hand_over()
     for ms in (4, 5):
@@ -395,14 +395,14 @@ def test_an_older_put_after_a_handover_does_not_bury_what_was_handed_over() -> N
 
 
 def test_a_newer_plain_put_after_a_handover_supersedes_what_was_handed_over() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("one", ms=5)
     fallback.hand_over()
     assert fallback.coordinate("two", ms=6).record.context == context("a2")
 
 
 def test_what_was_handed_over_long_ago_and_was_the_newest_is_not_buried_either() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("newest", ms=9)
     fallback.hand_over()
     fallback.coordinate("older", ms=1)
@@ -411,7 +411,7 @@ def test_what_was_handed_over_long_ago_and_was_the_newest_is_not_buried_either()
 
 
 def test_an_explicit_put_supersedes_what_its_context_covers() -> None:
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("one")
     local = fallback.coordinate("two", is_explicit=True, seen=context("a1"))
     assert names(local.record) == ["a2"]
@@ -420,7 +420,7 @@ def test_an_explicit_put_supersedes_what_its_context_covers() -> None:
 
 def test_many_explicit_puts_each_after_the_one_before_fill_no_context() -> None:
     """A key that somebody updates in a loop while all of its owners are cut off."""
-    fallback, seen = Fallback(), context()
+    fallback, seen = FallbackRig(), context()
     for number in range(CONTEXT_ENTRIES_MAX + 10):
         local = fallback.coordinate(f"put {number}", is_explicit=True, seen=seen)
         seen = local.record.context
@@ -434,7 +434,7 @@ def test_past_its_bound_it_remembers_the_latest_and_buries_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stand_in, "OWN_WRITES_MAX", 0)
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.coordinate("one", ms=1)
     fallback.hand_over()
     assert fallback.coordinate("two", ms=9).record.context == context(single=("a2",))
@@ -444,7 +444,7 @@ def test_nothing_is_kept_nor_told_of_a_keyspace_that_is_no_more() -> None:
     made, dropped, _ = lives_of_carts(5)
     name = next(each for number in range(99) if is_theirs(each := cart(made, b"%d" % number)))
     state = record(version("b1", key=name))
-    fallback = Fallback()
+    fallback = FallbackRig()
     fallback.replica.follow(made)
     slot = fallback.stand_in.owners_of(name)[0]
     asked = replica_write(state, "b1", key=name, record=encode(name, state), stand_in_for=slot)

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvnode.core.bounds import SIBLINGS_MAX, SILENT_MS
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, decode_hint, hint_key
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -34,8 +34,8 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.operations import Operations
-from kvnode.core.quorum.write import WriteOp
-from kvnode.core.quorum.writes import Writes
+from kvnode.core.quorum.put_coordinator import PutCoordinator
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
@@ -82,7 +82,7 @@ class Desk:
         self.key = key
         self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
-        self.stand_in = StandIn(self.replica, self.hints)
+        self.stand_in = Fallback(self.replica, self.hints)
         self.desk = Coordinator(
             self.replica, self.stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
@@ -739,14 +739,14 @@ def test_a_write_that_was_sent_on_waits_for_one_that_is_heard_again() -> None:
 def test_a_write_that_is_woken_before_its_deadline_asks_to_be_woken_again() -> None:
     desk, out = Desk(), Outbox()
     ops = Operations(desk.replica, first_id=100)
-    writes = Writes(
+    writes = PutCoordinator(
         ops, desk.replica, desk.stand_in, Limits(), cluster_key=CLUSTER_KEY, read=lambda *_: None
     )
     desk.replica.begin({OURS: None}, frozenset(), WALL_MS)
     ops.begin(out, at(0), WALL_MS)
     writes.begin(SESSION, put(key=OURS, w=1))
     [(op_id, op)] = ops.table.items()
-    assert isinstance(op, WriteOp)
+    assert isinstance(op, PutOp)
     ops.wheel.take_due(at(2 * SECOND_US))
     ops.begin(out, at(2 * SECOND_US), WALL_MS)
     writes.on_wake(op_id, op)

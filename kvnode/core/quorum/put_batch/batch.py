@@ -1,12 +1,12 @@
 """Writes that came together and that the same owners are to hold: acknowledged and answered as one.
 
     first id, ... , last id   --w owners hold all that are left--> each is ok
-        '--anything unusual--> is released: a write by itself (kvnode.core.quorum.write)
+        '--anything unusual--> is released: a write by itself (kvnode.core.quorum.put_op)
 
 Laws: a member is answered once, here or by itself; it is ok only where w owners have acknowledged
 it, however often one of them has. Cost: that of a few numbers, however many members.
-Tests: tests/unit/core/quorum/bundles/test_bundle.py.
-Left out: what becomes of those that are released (kvnode.core.quorum.bundles.bundles).
+Tests: tests/unit/core/quorum/put_batch/test_batch.py.
+Left out: what becomes of those that are released (kvnode.core.quorum.put_batch.bundles).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvnode.core.messages import ClientPut, Instant, NodeNumber
 from kvnode.core.versions.record import Encoded
 
 
-class WriteBundle:
+class PutBatch:
     """Common writes in progress, with ids that follow each other."""
 
     __slots__ = (

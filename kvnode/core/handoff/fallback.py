@@ -7,7 +7,7 @@ write itself, under a dot of its own. It casts no vote and notes no floor: both 
 
 Laws: nothing is acknowledged or shown before it is durable; damage is an abstention; that nothing
 is kept is never said to be an absence of the key.
-Tests: tests/unit/core/handoff/test_stand_in.py; as whole clusters: tests/sim/test_hints.py.
+Tests: tests/unit/core/handoff/test_fallback.py; as whole clusters: tests/sim/test_hints.py.
 Source: Dynamo (SOSP 2007), section 4.6; docs/hints.md.
 """
 
@@ -41,7 +41,7 @@ from kvnode.core.versions.record_size import fits, measure
 _NOTHING = Encoded(b"")
 
 
-class StandIn:
+class Fallback:
     """The hints of one node, as coordinators see them."""
 
     __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced")

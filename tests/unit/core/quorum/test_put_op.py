@@ -15,7 +15,7 @@ from kvnode.core.messages import (
     ReplyReport,
     WriteKind,
 )
-from kvnode.core.quorum.write import Row, WriteOp, by_need, lacking, latest
+from kvnode.core.quorum.put_op import PutOp, WriteQuorum, by_need, lacking, latest
 from kvnode.core.versions.dvvset import Context, Dot, Record, covers
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
@@ -35,9 +35,9 @@ OWNERS = (1, 2, 3)
 MINE = version("a1", ms=5)
 
 
-def write(w: int = 2, state: Record | None = None, **request: Any) -> WriteOp:
+def write(w: int = 2, state: Record | None = None, **request: Any) -> PutOp:
     held = record(MINE) if state is None else state
-    return WriteOp(
+    return PutOp(
         put(w=w, **request),
         ReplicaWrite(8, KEY, encode(KEY, held), at(5_000_000), WriteKind.WRITE, 0),
         MINE,
@@ -242,7 +242,7 @@ def test_an_older_sibling_and_a_duplicate_are_no_rivals() -> None:
 def test_an_explicit_write_has_no_rivals_since_it_asked_to_stand_beside_them() -> None:
     mine = version("a1", ms=5, is_explicit=True)
     state = record(mine, version("b4", ms=9))
-    op = WriteOp(
+    op = PutOp(
         put(w=1, is_explicit=True),
         ReplicaWrite(8, KEY, encode(KEY, state), at(5_000_000), WriteKind.WRITE, 0),
         mine,
@@ -268,11 +268,11 @@ def test_all_that_was_brought_back_must_be_merged() -> None:
     assert op.on_merged() == PutResult(8, b"", (1, 2, 3), 0)
 
 
-def replaced(**request: Any) -> WriteOp:
+def replaced(**request: Any) -> PutOp:
     """Return a retry of a write that was superseded before it came: the coordinator spreads what
     replaced it."""
     newer = record(version("b4", ms=9), seen=context("a1", "b4"))
-    return WriteOp(
+    return PutOp(
         put(w=2, **request),
         ReplicaWrite(8, KEY, encode(KEY, newer), at(5_000_000), WriteKind.REPAIR, 0),
         newer.versions[0],
@@ -302,7 +302,7 @@ def test_a_retry_of_what_was_superseded_has_no_rivals() -> None:
 
 
 def test_each_row_needs_its_own_number_of_slots() -> None:
-    rows = (Row((1, 2, 3), 2), Row((1, 2, 3, 4, 5), 3))
+    rows = (WriteQuorum((1, 2, 3), 2), WriteQuorum((1, 2, 3, 4, 5), 3))
     assert lacking(rows, (1, 2), 2) == 1
     assert lacking(rows, (1, 4, 5), 2) == 1
     assert lacking(rows, (1, 2, 5), 2) == 0

@@ -13,7 +13,7 @@ Laws: a slot counts once in a row; `ok` needs w distinct slots of each row whose
 an acknowledgement is worth no more than the term in which its node held the key; once the write
 has had any effect it is never called `not applied`. Context and rivals of those who acknowledge
 come back with the result.
-Tests: tests/unit/core/quorum/test_write.py; as whole clusters: tests/sim/.
+Tests: tests/unit/core/quorum/test_put_op.py; as whole clusters: tests/sim/.
 Source: Dynamo (SOSP 2007), section 4.5; docs/write-path.md.
 """
 
@@ -53,14 +53,14 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.touches import touched_after
 
 
-class Row(NamedTuple):
+class WriteQuorum(NamedTuple):
     """Owners of whom so many must hold a write."""
 
     nodes: tuple[NodeNumber, ...]
     w: int
 
 
-Rows = tuple[Row, ...]
+Rows = tuple[WriteQuorum, ...]
 """What a write needs while its key's copies move, or its keyspace gets other numbers; none: w of
 its holders."""
 
@@ -90,7 +90,7 @@ def by_need(rows: Rows, holders: Sequence[NodeNumber]) -> Sequence[NodeNumber]:
     return sorted(holders, key=lambda node: not all(node in row.nodes for row in rows))
 
 
-class WriteOp:
+class PutOp:
     """A write that has been applied at its coordinator and sent to the other owners."""
 
     __slots__ = (
@@ -348,7 +348,7 @@ class ForwardOp:
     over: dict[NodeNumber, Outcome] = field(default_factory=dict)
     """Who answered that it failed, and how; UNCERTAIN also for those whose answer is lost."""
     late_until_us: int = 0
-    """As that of a WriteOp."""
+    """As that of a PutOp."""
 
     def is_awaiting(self, node: NodeNumber) -> bool:
         """Say whether this owner's answer is still out."""

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import HintsFull
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import StorageKey
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -35,8 +35,8 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.counters import Counters, Read
 from kvnode.core.quorum.forwards import Forwards
 from kvnode.core.quorum.operations import Operations
+from kvnode.core.quorum.put_op import PutOp, by_need, lacking
 from kvnode.core.quorum.refusals import refused
-from kvnode.core.quorum.write import WriteOp, by_need, lacking
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.context import seal_context
@@ -56,7 +56,7 @@ _PASSING = (
 """Refusals that concern the owner, not the write: another may keep it."""
 
 
-class Writes:
+class PutCoordinator:
     """The writes in progress at one node."""
 
     __slots__ = (
@@ -67,7 +67,7 @@ class Writes:
         self,
         ops: Operations,
         replica: Replica,
-        stand_in: StandIn,
+        stand_in: Fallback,
         limits: Limits,
         *,
         cluster_key: bytes,
@@ -99,7 +99,7 @@ class Writes:
 
     # ---- what is heard -------------------------------------------------------------------
 
-    def on_reply(self, op: WriteOp, node: NodeNumber, reply: ReplicaWriteReply) -> None:
+    def on_reply(self, op: PutOp, node: NodeNumber, reply: ReplicaWriteReply) -> None:
         """A node took the write, or refused it."""
         ops = self._ops
         if node == self._replica.number and not op.is_awaiting(node):
@@ -119,22 +119,22 @@ class Writes:
             answer = f"refused: {reply.status.name.lower()}"
             self._lose(reply.id, op, node, answer, may_replace=is_passing)
 
-    def on_back(self, op: WriteOp, node: NodeNumber) -> None:
+    def on_back(self, op: PutOp, node: NodeNumber) -> None:
         """The link to a node is open again."""
         if op.recall(node):
             self._send(op, node)
 
-    def on_unreachable(self, op_id: int, op: WriteOp, node: NodeNumber) -> None:
+    def on_unreachable(self, op_id: int, op: PutOp, node: NodeNumber) -> None:
         """The link to a node is gone."""
         self._lose(op_id, op, node, "unreached")
 
-    def on_silent(self, op_id: int, op: WriteOp, node: NodeNumber) -> None:
+    def on_silent(self, op_id: int, op: PutOp, node: NodeNumber) -> None:
         """A node has been silent for too long: another stands in for its slot, too."""
         op.on_silent(node)
         if not self._replace(op_id, op, op.slot_of(node)) and op.is_left_to_the_silent():
             self._ops.wait_for_late(op_id, op)
 
-    def on_wake(self, op_id: int, op: WriteOp) -> None:
+    def on_wake(self, op_id: int, op: PutOp) -> None:
         """An instant that was asked for has come."""
         now = self._ops.now
         if now >= op.request.deadline_us:
@@ -144,7 +144,7 @@ class Writes:
         else:
             self._ops.wake_at_deadline(op.request, op_id)
 
-    def follow(self, op_id: int, op: WriteOp) -> None:
+    def follow(self, op_id: int, op: PutOp) -> None:
         """Go on by the topology that is in force, under another number: whoever still answers to
         the old one may have given its copy up since."""
         ops = self._ops
@@ -257,7 +257,7 @@ class Writes:
             op_id, request.key, local.encoded, request.deadline_us, kind, local.at
         )
         rows = ops.rows(request)
-        op = WriteOp(
+        op = PutOp(
             request,
             message,
             local.version,
@@ -281,7 +281,7 @@ class Writes:
             elif node != number:
                 self._ask(op_id, op, node)
 
-    def _ask(self, op_id: int, op: WriteOp, node: NodeNumber) -> None:
+    def _ask(self, op_id: int, op: PutOp, node: NodeNumber) -> None:
         """Ask a node that may be away or silent to hold a write; then another, too."""
         if node not in self._ops.reachable and node != self._replica.number:
             self._lose(op_id, op, node, "unreached")
@@ -290,7 +290,7 @@ class Writes:
         if node in self._ops.suspects:
             self.on_silent(op_id, op, node)
 
-    def _send(self, op: WriteOp, node: NodeNumber) -> None:
+    def _send(self, op: PutOp, node: NodeNumber) -> None:
         slot = op.slot_of(node)
         self._ops.out.send(node, op.message._replace(stand_in_for=0 if slot == node else slot))
 
@@ -324,7 +324,7 @@ class Writes:
         else:
             self._answer_not_applied(origin, request, why)
 
-    def _replace(self, op_id: int, op: WriteOp, owner: NodeNumber) -> bool:
+    def _replace(self, op_id: int, op: PutOp, owner: NodeNumber) -> bool:
         """Find a stand-in for a slot that needs one; returns whether there is one."""
         ops = self._ops
         if not op.request.keyspace.sloppy or not op.wants_stand_in(owner):
@@ -337,7 +337,7 @@ class Writes:
         return False
 
     def _lose(
-        self, op_id: int, op: WriteOp, node: NodeNumber, answer: str, *, may_replace: bool = True
+        self, op_id: int, op: PutOp, node: NodeNumber, answer: str, *, may_replace: bool = True
     ) -> None:
         """A node will not hold the write: find a stand-in, or the write may have failed."""
         failed = op.on_failure(node, answer, self._ops.now)
@@ -347,7 +347,7 @@ class Writes:
         if failed is None and op.is_left_to_the_silent():
             self._ops.wait_for_late(op_id, op)
 
-    def _bring_back(self, op_id: int, op: WriteOp, data: Encoded) -> Record | None:
+    def _bring_back(self, op_id: int, op: PutOp, data: Encoded) -> Record | None:
         """Merge what another holds beyond what was sent; the next turn stores it here."""
         key, number = op.request.key, self._replica.number
         try:
@@ -371,7 +371,7 @@ class Writes:
         if result is None:
             return
         op = self._ops.table.pop(op_id, None)
-        if not isinstance(op, WriteOp):
+        if not isinstance(op, PutOp):
             return
         if isinstance(result, PutResult):
             context = seal_context(self._cluster_key, op.request.key, op.result_context())

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from kvnode.core.quorum.bundles.bundle import WriteBundle
+from kvnode.core.quorum.put_batch.batch import PutBatch
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import NOW, put
 
 
-def bundle(count: int = 4) -> WriteBundle:
+def bundle(count: int = 4) -> PutBatch:
     records = [Encoded(b"")] * count
-    return WriteBundle(
+    return PutBatch(
         10, [put()] * count, records, origin=1, holders=(1, 2, 3), w=2, started_us=NOW, epoch=1
     )
 

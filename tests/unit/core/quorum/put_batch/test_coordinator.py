@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.handoff.stand_in import StandIn
 from kvnode.core.keys import encode_key, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -21,7 +21,7 @@ from kvnode.core.messages import (
     SessionId,
     Status,
 )
-from kvnode.core.quorum.bundles.coordinator import BundlingCoordinator
+from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
@@ -58,8 +58,8 @@ class Desk:
     def __init__(self, held: Record | None = None, *, away: Sequence[int] = ()) -> None:
         """`held`: of the first key."""
         self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
-        stand_in = StandIn(self.replica, Hints(bytes_max=1 << 20))
-        self.desk = BundlingCoordinator(
+        stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
+        self.desk = BatchingCoordinator(
             self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.store: dict[Any, Any] = dict.fromkeys(KEYS)
@@ -69,7 +69,7 @@ class Desk:
             if node not in away:
                 self.desk.on_peer_up(node)
 
-    def turn(self, act: Callable[[BundlingCoordinator], object], after_us: int = 10) -> list[Any]:
+    def turn(self, act: Callable[[BatchingCoordinator], object], after_us: int = 10) -> list[Any]:
         """Return what clients are told."""
         self.out = Outbox()
         self.replica.begin(self.store, frozenset(), WALL_MS, tombstones=dict.fromkeys(KEYS))

@@ -7,7 +7,7 @@ else a put may need, it goes by itself, from the beginning or from when that sho
 
 Laws: those of kvnode.core.quorum.coordinator; while an owner is away or silent nothing is bundled
 with it, and once anything becomes of a node or of the topology each write minds that by itself.
-Tests: tests/unit/core/quorum/bundles/test_coordinator.py; as whole clusters:
+Tests: tests/unit/core/quorum/put_batch/test_coordinator.py; as whole clusters:
 tests/sim/test_bundles.py.
 """
 
@@ -30,9 +30,9 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.quorum.bundles.bundle import WriteBundle
 from kvnode.core.quorum.coordinator import Coordinator
-from kvnode.core.quorum.write import WriteOp
+from kvnode.core.quorum.put_batch.batch import PutBatch
+from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.context import seal_vector
@@ -46,16 +46,16 @@ Row = tuple[NodeNumber, ...]
 _Made = tuple[list[ClientPut], list[Encoded]]
 
 
-class BundlingCoordinator(Coordinator):
+class BatchingCoordinator(Coordinator):
     """A coordinator that takes a client's puts together."""
 
     __slots__ = ("_members", "_open")
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
-        self._open: dict[int, WriteBundle] = {}
+        self._open: dict[int, PutBatch] = {}
         """By first id, the oldest first."""
-        self._members: dict[int, WriteBundle] = {}
+        self._members: dict[int, PutBatch] = {}
         """By id; those that go by themselves are in the table of operations."""
 
     def asked_by(self, op_id: int) -> tuple[int, int] | None:
@@ -131,7 +131,7 @@ class BundlingCoordinator(Coordinator):
     ) -> None:
         ops, number = self._ops, self._replica.number
         first = self._take_ids(len(puts))
-        bundle = WriteBundle(
+        bundle = PutBatch(
             first, puts, records, origin=session, holders=row, w=w, started_us=ops.now,
             epoch=ops.epoch,
         )  # fmt: skip
@@ -194,7 +194,7 @@ class BundlingCoordinator(Coordinator):
                 super().on_write_reply(node, reply._replace(id=at, more=0) if reply.more else reply)
             at += 1
 
-    def _finish(self, bundle: WriteBundle) -> None:
+    def _finish(self, bundle: PutBatch) -> None:
         """Answer all members that are here."""
         key, acked, results = self._cluster_key, bundle.acked, []
         for member, put, record in zip(bundle.ids, bundle.puts, bundle.records, strict=True):
@@ -207,13 +207,13 @@ class BundlingCoordinator(Coordinator):
 
     # ---- those that go by themselves -----------------------------------------------------
 
-    def _release(self, bundle: WriteBundle, member: int) -> None:
+    def _release(self, bundle: PutBatch, member: int) -> None:
         """Have a member go on by itself, with the acknowledgements that it has."""
         if self._members.pop(member, None) is None:
             return
         put, record = bundle.puts[member - bundle.first], bundle.records[member - bundle.first]
         state = decode(put.key, record, is_verified=True)
-        op = self._ops.table[member] = WriteOp(
+        op = self._ops.table[member] = PutOp(
             put,
             ReplicaWrite(member, put.key, record, put.deadline_us, WriteKind.WRITE, 0),
             state.versions[0],
