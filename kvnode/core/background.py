@@ -25,7 +25,7 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.conflicts.log_handoff import LogHandoff
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
 from kvnode.core.limits import Limits
@@ -93,7 +93,7 @@ class Background:
             self.holdings, self.mender, limits, self._on_peer_floors, replica.questions
         )
         self.pruner = Pruner(replica, limits)
-        self.settling = Settling(replica, limits, is_healthy)
+        self.settling = Settler(replica, limits, is_healthy)
         self.log_handoff = LogHandoff(replica, is_healthy)
         self.cleanup = KeyspaceCleanup(replica)
         self.schedule.former.give_up = self._give_up

@@ -41,7 +41,7 @@ class Family(IntEnum):
     TREES = 6
     """What the hash trees need to survive a restart: see kvnode.core.replica.hash_trees."""
     CONFLICT_LOG = 7
-    """Versions that lost a settled conflict, by time: see kvnode.core.conflicts.settling."""
+    """Versions that lost a settled conflict, by time: see kvnode.core.conflicts.settler."""
 
 
 def is_end(pairs: Sequence[tuple[bytes, bytes]], limit: int) -> bool:

@@ -39,7 +39,7 @@ from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.clock_skew import Skews
+from kvnode.core.liveness.clock_skew import ClockSkews
 from kvnode.core.messages import (
     ClientOps,
     ConflictsRestored,
@@ -150,7 +150,7 @@ class Node:
         jobs = all_jobs(self.replica, self.integrity, self.moving, handoff, behind)
         self.jobs = Supervisor(self.replica, jobs, job_failures or {})
         self._upkeep = Upkeep(self.replica, self.agreement, self.jobs)
-        self._skews = Skews(max_skew_ms=limits.max_skew_ms)
+        self._skews = ClockSkews(max_skew_ms=limits.max_skew_ms)
         self._planner = Planner(self.coordinator, self.stand_in, self.integrity, behind, self.jobs)
         self._now, self._served_at = Instant(0), Instant(-SERVED_US)
         """The latter: when a client last asked for something, here or through another node."""

@@ -17,7 +17,7 @@ import kvclient
 from kvclient import asking, counting
 from kvnode.core import bounds
 from kvnode.core.batch import Family
-from kvnode.core.conflicts import settling
+from kvnode.core.conflicts import settler
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.versions import duplicates, record
@@ -234,7 +234,7 @@ def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
 def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
     tmp_path: Path,
 ) -> None:
-    watched = 2 * settling._SLICE
+    watched = 2 * settler._SLICE
     count = max(asking.CONFLICTS_A_PAGE, 2 * watched, bounds.LOG_HANDOFF_ENTRIES) + 20
     lowered = {
         "kvnode.core.bounds.SETTLING_KEYS_MAX": watched,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Detector
+from kvnode.core.liveness.detector import FailureDetector
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant
 from tests.support.heartbeats import MINUTE_US, Pair
@@ -74,7 +74,7 @@ STEPS = st.lists(
 )
 
 
-def take(detector: Detector, step: str, number: int, now: Instant) -> list[str]:
+def take(detector: FailureDetector, step: str, number: int, now: Instant) -> list[str]:
     """Have one thing happen; return the names of the changes."""
     match step:
         case "look":
@@ -110,7 +110,7 @@ def test_events_alternate_and_tell_the_standing_whatever_happens(
     steps: list[tuple[str, int]],
 ) -> None:
     now = Instant(1)
-    detector, standing = Detector(Limits(), now), PeerState.DOWN
+    detector, standing = FailureDetector(Limits(), now), PeerState.DOWN
     detector.add(2, now)
     for step, number in steps:
         if step == "wait":
@@ -134,7 +134,7 @@ def test_nobody_is_accused_in_two_looks_that_were_not_waited_for(
     """Time alone accuses nobody: a late look counts for no more than one that came in time. Four
     of them do (test_a_node_that_is_often_away_still_notices_silence)."""
     now = Instant(1)
-    detector = Detector(Limits(), now)
+    detector = FailureDetector(Limits(), now)
     detector.add(2, now)
     detector.on_opened(2, 1, now)
     looks = 2

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Change
+from kvnode.core.liveness.detector import PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     Failure,
@@ -106,7 +106,7 @@ class Cluster:
         self.votes = Votes(seed)
         self.stories = Stories()
         self._fronts: dict[NodeNumber, Front] = {}
-        self.changes: list[tuple[int, NodeNumber, Change]] = []
+        self.changes: list[tuple[int, NodeNumber, PeerStateChange]] = []
         """When which node changed its mind about a peer."""
         self._trace = hashlib.blake2b(digest_size=16)
         self._told = bytearray()

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 
 from kvnode.core.batch import Family
-from kvnode.core.integrity.recovery import Recovery
+from kvnode.core.integrity.recovery import RecordRecovery
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
 from tests.sim.client import Client
@@ -148,7 +148,7 @@ def read_from_all(world: Cluster, reader: Client, keyspace: str, key: bytes) -> 
     return read
 
 
-def _recoveries(world: Cluster) -> list[Recovery]:
+def _recoveries(world: Cluster) -> list[RecordRecovery]:
     """Return what brings back the damaged records that the present lives have found."""
     lives = [host.life for host in world.hosts.values()]
     return [life.integrity.recovery for life in lives if life is not None]

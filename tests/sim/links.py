@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvnode.core.background_messages import BackgroundRequests, LogLosers
-from kvnode.core.liveness.clock_skew import ClockNews
-from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.clock_skew import PeerClockReport
+from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerMessage, PeerReplies
 from kvnode.core.ring.ballots import Ballot, BallotKind
@@ -104,7 +104,7 @@ class Peer:
         """Whether it is to be seen again whether it must be dialled."""
         self.life = 0
         self.in_flight = InFlight()
-        self.clock = ClockNews(number)
+        self.clock = PeerClockReport(number)
 
     @property
     def is_open(self) -> bool:
@@ -128,7 +128,7 @@ class Links:
 
     def __init__(self, host: Host, world: Cluster, identity: Identity, wire: Wire) -> None:
         self.incarnation = identity.incarnation
-        self.detector = Detector(world.limits, Instant(world.now_us))
+        self.detector = FailureDetector(world.limits, Instant(world.now_us))
         self.host = host
         self.is_over = False
         self._world = world
@@ -620,7 +620,7 @@ class Links:
         if news is not None:
             self.host.hear(news)
 
-    def _tell(self, changes: list[Change]) -> None:
+    def _tell(self, changes: list[PeerStateChange]) -> None:
         world, here = self._world, self._identity.number
         for change in changes:
             if type(change.event) is PeerDown:

@@ -18,7 +18,7 @@ from kvclient.bounds import BOUNDS, Bounds
 from kvclient.operation import Operation
 from kvclient.session import CONTEXT_HEAD_BYTES, MAC_BYTES, Pairs, Session, pack_pairs
 from kvnode.core.batch import Family
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
@@ -409,7 +409,7 @@ def _floors_pass_only_what_came() -> list[Place]:
 
 
 def _looks_are_tried_at_once_again() -> list[Place]:
-    return [(Settling, "_lacks_us", lambda self: 0)]
+    return [(Settler, "_lacks_us", lambda self: 0)]
 
 
 def _start_numbers_tell_all() -> list[Place]:

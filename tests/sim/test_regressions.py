@@ -16,7 +16,7 @@ import pytest
 
 from kvnode.core.antientropy.responder import ExchangeResponder
 from kvnode.core.background_messages import TakeOver
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
@@ -76,14 +76,14 @@ def _late_owners_wake_reads_for_good() -> list[Place]:
 
 
 def _settling_wakes_for_what_it_may_not_do() -> list[Place]:
-    on_time = Settling.on_time
+    on_time = Settler.on_time
 
-    def before(self: Settling, *args: Any, is_allowed: bool, **more: Any) -> None:
+    def before(self: Settler, *args: Any, is_allowed: bool, **more: Any) -> None:
         on_time(self, *args, is_allowed=is_allowed, **more)
         if not is_allowed:
             self._wakes_at = self._earliest()
 
-    return [(Settling, "on_time", before)]
+    return [(Settler, "on_time", before)]
 
 
 def _a_life_knows_only_what_it_logged_itself() -> list[Place]:

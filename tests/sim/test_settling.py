@@ -19,7 +19,7 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ConflictsRestored,
@@ -70,7 +70,7 @@ def is_settled(cluster: Cluster) -> bool:
     return all(values(held(cluster, node)) == [b"A"] for node in cluster.owners(NAME))
 
 
-def settling_of(cluster: Cluster, node: NodeNumber) -> Settling:
+def settling_of(cluster: Cluster, node: NodeNumber) -> Settler:
     life = cluster.hosts[node].life
     assert life is not None
     return life.background.settling
@@ -260,7 +260,7 @@ def test_a_prune_from_before_owners_have_changed_does_nothing(seed: int) -> None
 
 def all_settle(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have every owner of a key take itself for its settler."""
-    monkeypatch.setattr(Settling, "_is_settler", lambda self, owners: True)
+    monkeypatch.setattr(Settler, "_is_settler", lambda self, owners: True)
 
 
 @pytest.mark.slow

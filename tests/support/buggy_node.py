@@ -16,7 +16,7 @@ from kvnode.core.antientropy.exchange_runner import ExchangeRunner
 from kvnode.core.antientropy.key_repair import MEND_ID
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.antientropy.tree_rebuild import TreeRebuilder
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.integrity.scrub import Scrub
 from kvnode.core.jobs.failures import JobName
@@ -35,7 +35,7 @@ COMPONENTS = {
     JobName.HANDOFF: Handoff,
     JobName.ANTI_ENTROPY: ExchangeSchedule,
     JobName.REAPING: Reaper,
-    JobName.SETTLING: Settling,
+    JobName.SETTLING: Settler,
     JobName.CLEANUP: KeyspaceCleanup,
     JobName.TREE_REBUILD: TreeRebuilder,
 }

@@ -14,7 +14,7 @@ import random
 from collections.abc import Callable
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.messages import Instant
 
 MINUTE_US = 60_000_000
@@ -41,8 +41,8 @@ class Pair:
         self.now_us = 1_000_000
         self.limits = limits or Limits()
         self.wires = {one: Wire(random.Random(f"{seed} from {one}")) for one in (1, 2)}
-        self.detectors = {one: Detector(self.limits, Instant(self.now_us)) for one in (1, 2)}
-        self.changes: dict[int, list[tuple[int, Change]]] = {1: [], 2: []}
+        self.detectors = {one: FailureDetector(self.limits, Instant(self.now_us)) for one in (1, 2)}
+        self.changes: dict[int, list[tuple[int, PeerStateChange]]] = {1: [], 2: []}
         self.asks_every_us: int | None = None
         """Each node sends the other a request so often; None: never."""
         self.stopped: set[int] = set()
@@ -121,7 +121,7 @@ class Pair:
         else:
             act()
 
-    def _note(self, one: int, changes: list[Change]) -> None:
+    def _note(self, one: int, changes: list[PeerStateChange]) -> None:
         self.changes[one] += [(self.now_us, change) for change in changes]
         self.detectors[one].check()
 

@@ -2,7 +2,7 @@
 
 What it decides: nothing that a test claims. A frame goes where it is sent when `run` says so; what
 `holds` picks waits until `release`. Every batch is durable at once.
-Used by tests/unit/core/conflicts/test_settling.py, test_settlement.py and test_pruning.py.
+Used by tests/unit/core/conflicts/test_settler.py, test_settlement.py and test_pruning.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 from kvnode.core.background_messages import SETTLE_REQUESTS, SETTLE_TELLS
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import Partition, StorageKey, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import (
@@ -63,7 +63,7 @@ class Owner:
         clock = Clock(max_skew_ms=self.limits.max_skew_ms)
         self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
         self.pruner = Pruner(self.replica, self.limits)
-        self.settling = Settling(self.replica, self.limits, lambda node: node not in self.absent)
+        self.settling = Settler(self.replica, self.limits, lambda node: node not in self.absent)
 
     def family(self, family: Family) -> list[tuple[bytes, bytes]]:
         return sorted((key, value) for (kind, key), value in self.store.items() if kind is family)

@@ -9,7 +9,7 @@ as it is; siblings that this node is to keep are pruned for nobody, whatever oth
 rule.
 Tests: tests/unit/core/conflicts/test_pruning.py; as whole clusters: tests/sim/test_settling.py.
 Source: docs/settling.md. Left out: who asks what when, and why that is safe
-(kvnode.core.conflicts.settling).
+(kvnode.core.conflicts.settler).
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@
 Laws: nothing is pruned before w owners have logged it; each owner is told to act only on what it
 told itself; whatever comes late, doubled or from elsewhere changes nothing. Tests:
 tests/unit/core/conflicts/test_settlement.py; with its owners:
-tests/unit/core/conflicts/test_settling.py. Left out: when, and why it is safe
-(kvnode.core.conflicts.settling).
+tests/unit/core/conflicts/test_settler.py. Left out: when, and why it is safe
+(kvnode.core.conflicts.settler).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Verdict, is_conflict
 
 
-class Stage(IntEnum):
+class SettlementStage(IntEnum):
     """How far a conflict has come."""
 
     ASKING = 0
@@ -90,7 +90,7 @@ class Settlement:
         self.key = key
         self.owners = owners
         self.gives_up_at = gives_up_at
-        self.stage = Stage.ASKING
+        self.stage = SettlementStage.ASKING
         self.record = b""
         """What the settler holds, encoded."""
         self.digest = b""
@@ -111,12 +111,12 @@ class Settlement:
 
     def drop(self) -> None:
         """Leave it as it is."""
-        self.stage = Stage.OVER
+        self.stage = SettlementStage.OVER
 
     def log(self, verdict: Verdict, time_ms: int, out: Outbox) -> None:
         """Have all owners log the losers; they are pruned once w of them have."""
-        assert self.stage is Stage.AGREED
-        self.stage = Stage.LOGGING
+        assert self.stage is SettlementStage.AGREED
+        self.stage = SettlementStage.LOGGING
         self._verdict = verdict
         for node in self.owners:
             out.send(
@@ -146,13 +146,13 @@ class Settlement:
         """
         match tell:
             case StateResponse():
-                if self.stage is Stage.ASKING:
+                if self.stage is SettlementStage.ASKING:
                     self._on_state(sender, tell, now_ms, out)
             case LoggedResponse(_, is_done):
-                if self.stage is Stage.LOGGING:
+                if self.stage is SettlementStage.LOGGING:
                     self._on_logged(sender, w, out, is_done=is_done)
             case PrunedResponse(_, is_done):
-                if self.stage is Stage.PRUNING:
+                if self.stage is SettlementStage.PRUNING:
                     self.has_pruned |= is_done
                     self._note(sender)
             case _:
@@ -160,7 +160,7 @@ class Settlement:
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, out: Outbox) -> None:
         """An owner has merged the join; it may know that some of it was superseded."""
-        if self.stage is Stage.MENDING:
+        if self.stage is SettlementStage.MENDING:
             if reply.record:
                 self._repair(self._here, reply.record, 0, out)
             self._note(sender)
@@ -174,7 +174,7 @@ class Settlement:
             self._on_own_state(tell, now_ms, out)
         elif self._states:
             self._states.setdefault(sender, tell)
-        if self.stage is Stage.ASKING and len(self._states) == len(self.owners):
+        if self.stage is SettlementStage.ASKING and len(self._states) == len(self.owners):
             self._compare(out)
 
     def _on_own_state(self, tell: StateResponse, now_ms: int, out: Outbox) -> None:
@@ -189,9 +189,9 @@ class Settlement:
 
     def _compare(self, out: Outbox) -> None:
         if all(self._states[node].is_same for node in self._others()):
-            self.stage = Stage.AGREED
+            self.stage = SettlementStage.AGREED
         else:
-            self.stage = Stage.MENDING
+            self.stage = SettlementStage.MENDING
             self._mend(out)
 
     def _mend(self, out: Outbox) -> None:
@@ -243,7 +243,7 @@ class Settlement:
 
     def _prune(self, out: Outbox) -> None:
         assert self._verdict is not None
-        self.stage = Stage.PRUNING
+        self.stage = SettlementStage.PRUNING
         self._answered.clear()
         for node in self.owners:
             fence = self._fence(node)
@@ -255,4 +255,4 @@ class Settlement:
     def _note(self, sender: NodeNumber) -> None:
         self._answered[sender] = None
         if len(self._answered) == len(self.owners):
-            self.stage = Stage.OVER
+            self.stage = SettlementStage.OVER

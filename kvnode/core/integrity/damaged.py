@@ -12,7 +12,7 @@ Tests: tests/unit/core/integrity/test_damaged.py, tests/cluster/test_damage.py.
 from __future__ import annotations
 
 from kvnode.core.integrity.disputes import Disputes, is_dispute
-from kvnode.core.integrity.recovery import Recovery, Rule, is_recovery
+from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule, is_recovery
 from kvnode.core.integrity.scrub import Scrub, is_scrub
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
@@ -38,7 +38,7 @@ class Integrity:
         self._now = Instant(0)
         self._out = Outbox()
         self.disputes = Disputes(self._owners_of, replica.questions)
-        self.recovery = Recovery(self._rule_of, self._replace, replica.questions)
+        self.recovery = RecordRecovery(self._rule_of, self._replace, replica.questions)
         self.scrub = Scrub(self._on_rotten, bytes_per_s=limits.scrub_bytes_per_s)
 
     def next_wake(self) -> Instant | None:
@@ -105,7 +105,7 @@ class Integrity:
         owners = topology.row(partition_of_key(key, topology.partition_bits), keyspace.n)
         return owners if self._replica.number in owners else ()
 
-    def _rule_of(self, key: StorageKey) -> Rule | None:
+    def _rule_of(self, key: StorageKey) -> RecoveryRule | None:
         """Say who brings a key back: also to a former owner, whose copy others have yet to get."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
@@ -113,7 +113,7 @@ class Integrity:
             return None
         owners = topology.row(partition_of_key(key, topology.partition_bits), keyspace.n)
         others = tuple(node for node in owners if node != self._replica.number)
-        return Rule(others, keyspace.n - keyspace.w + 1)
+        return RecoveryRule(others, keyspace.n - keyspace.w + 1)
 
     def _replace(self, key: StorageKey, state: Record) -> None:
         try:

@@ -36,7 +36,7 @@ _WINDOW = 16
 """Keys that are asked about at a time."""
 
 
-class Rule(NamedTuple):
+class RecoveryRule(NamedTuple):
     """Who brings a key back."""
 
     others: tuple[NodeNumber, ...]
@@ -58,7 +58,7 @@ def is_recovery(number: int) -> bool:
 class _Job(Inquiry):
     """One damaged key."""
 
-    rule: Rule
+    rule: RecoveryRule
     proven: int = 0
     answered: list[NodeNumber] = field(default_factory=list)
     joined: Record = EMPTY
@@ -71,14 +71,14 @@ class _Job(Inquiry):
         return is_enough or self.joined != EMPTY
 
 
-class Recovery:
+class RecordRecovery:
     """All damaged keys of one node."""
 
     __slots__ = ("_inquiries", "_overwrite", "_rule_of", "recovered")
 
     def __init__(
         self,
-        rule_of: Callable[[StorageKey], Rule | None],
+        rule_of: Callable[[StorageKey], RecoveryRule | None],
         overwrite: Overwrite,
         questions: Questions,
     ) -> None:

@@ -25,7 +25,7 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.conflicts.log_handoff import LogHandoff, is_log_handoff
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settling import SETTLE_ID, Settling
+from kvnode.core.conflicts.settler import SETTLE_ID, Settler
 from kvnode.core.handoff.delivery import HANDOFF_ID, Handoff
 from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.integrity.disputes import DISPUTE_ID
@@ -233,7 +233,7 @@ class _SettlingJob(Job):
     name = JobName.SETTLING
     scan_prefixes = request_prefixes = (SETTLE_ID,)
 
-    settler: Settling
+    settler: Settler
     pruner: Pruner
     log_handoff: LogHandoff
 

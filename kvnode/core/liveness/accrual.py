@@ -22,7 +22,7 @@ _DEVIATIONS = 10
 that are merely uneven (normal) never are."""
 
 
-class Waits:
+class RoundTripWindow:
     """How long echoes take on one link, lost heartbeats included: a window of `WINDOW`."""
 
     __slots__ = ("_longest_us", "_sum", "_sum_of_squares", "_window")

@@ -1,7 +1,7 @@
 """Whose clock is wrong: what is news of a peer's clock, and what all of them say of this node's.
 
-`ClockNews` stands beside each link: every heartbeat's answer brings a time, and few are worth a
-turn. `Skews` is the node's: a clock that differs by more than `max_skew_ms` from most of the peers
+`PeerClockReport` stands beside each link: every heartbeat's answer brings a time, and few are worth a
+turn. `ClockSkews` is the node's: a clock that differs by more than `max_skew_ms` from most of the peers
 that are up is taken to be wrong, and such a node coordinates nothing. A clock that nobody says
 anything against serves clients, but what can be taken back by nobody waits until a majority of all
 members has the same time: a node that is cut off cannot know whether its clock has jumped.
@@ -23,7 +23,7 @@ NEWS_MS = 50
 """A clock is looked at again when it differs by more than this from what was known last."""
 
 
-class ClockNews:
+class PeerClockReport:
     """What was told last of one peer's clock."""
 
     __slots__ = ("_node", "_told_ms")
@@ -45,7 +45,7 @@ class ClockNews:
         self._told_ms = None
 
 
-class Skews:
+class ClockSkews:
     """The clocks of peers beside that of one node."""
 
     __slots__ = ("_agreeing", "_max_skew_ms", "_own_ms", "_told_ms", "_up", "is_off")

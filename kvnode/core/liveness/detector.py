@@ -36,8 +36,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.accrual import WINDOW, Waits
-from kvnode.core.liveness.peer import UNASKED, UNHEARD, Peer, PeerState
+from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
+from kvnode.core.liveness.peer import UNASKED, UNHEARD, PeerHealth, PeerState
 from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerHeard, PeerSilent, PeerUp
 
 _LONGEST = 1.75
@@ -57,24 +57,24 @@ _COUNTED = {PeerState.UP: WINDOW, PeerState.SILENT: 1, PeerState.DOWN: 0}
 and a short one no more than once."""
 
 
-class Change(NamedTuple):
+class PeerStateChange(NamedTuple):
     """A peer's standing has changed."""
 
     event: PeerUp | PeerDown | PeerSilent | PeerHeard
     why: str
 
 
-class Look(NamedTuple):
+class PollResult(NamedTuple):
     """What is to be done now."""
 
-    changes: list[Change]
+    changes: list[PeerStateChange]
     beats: list[NodeNumber]
     """Peers that are to be sent a heartbeat."""
     redials: list[NodeNumber]
     """Peers whose link is to be given up and dialled anew."""
 
 
-class Detector:
+class FailureDetector:
     """Judges all peers of one node. Told what happens on links; asked at `next_look`.
 
     Peers that are not known (any more) are ignored.
@@ -91,7 +91,7 @@ class Detector:
         """Whoever is up, owes nothing and was heard since is left alone but for heartbeats."""
         self._idle_us = max(1_000, self._beat_us // 4)
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
-        self._peers: dict[NodeNumber, Peer] = {}
+        self._peers: dict[NodeNumber, PeerHealth] = {}
         self._due_us: int = now
         self._away_us = 0
         """How long this node was away in all."""
@@ -100,22 +100,22 @@ class Detector:
 
     def add(self, node: NodeNumber, now: Instant) -> None:
         """Begin to judge a peer; it is down."""
-        self._peers[node] = Peer(self._attended(now))
+        self._peers[node] = PeerHealth(self._attended(now))
 
-    def drop(self, node: NodeNumber, why: str, now: Instant) -> list[Change]:
+    def drop(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """Judge a peer no more."""
         changes = self.on_lost(node, why, now)
         self._peers.pop(node, None)
         return changes
 
-    def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[Change]:
+    def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[PeerStateChange]:
         """Both sides have said hello: a first round trip. `life`: the peer's incarnation."""
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None:
             return []
         changes = self.on_lost(node, "linked anew", now) if peer.is_open else []
         if life != peer.life:  # it was started: that is news, and no flapping
-            peer.life, peer.returns, peer.waits = life, -1, Waits()
+            peer.life, peer.returns, peer.waits = life, -1, RoundTripWindow()
         peer.is_open, peer.is_fresh, peer.is_leaving = True, True, False
         peer.beats.clear()
         peer.echoed = peer.said
@@ -123,7 +123,7 @@ class Detector:
         peer.hearing_since = UNHEARD
         return changes + self._hear(node, peer, at)
 
-    def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[Change]:
+    def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """The link is gone."""
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None:
@@ -137,7 +137,7 @@ class Detector:
         if peer is not None and peer.asked_at == UNASKED:
             peer.asked_at = self._attended(now)
 
-    def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[Change]:
+    def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[PeerStateChange]:
         """A peer answered requests. `owes`: there are others that it has not answered."""
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None:
@@ -154,7 +154,7 @@ class Detector:
         peer.beats.append((peer.said, at))
         return peer.said
 
-    def on_echo(self, node: NodeNumber, number: int, now: Instant) -> list[Change]:
+    def on_echo(self, node: NodeNumber, number: int, now: Instant) -> list[PeerStateChange]:
         """A heartbeat's answer came. A number that was not said, or was echoed, proves nothing."""
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None or not peer.echoed < number <= peer.said:
@@ -168,7 +168,7 @@ class Detector:
                 peer.waits.add(min(wait_us, 2 * self._failover_us))
         return self._hear(node, peer, at)
 
-    def on_leaving(self, node: NodeNumber, now: Instant) -> list[Change]:
+    def on_leaving(self, node: NodeNumber, now: Instant) -> list[PeerStateChange]:
         """A peer says that it is about to stop."""
         at, peer = self._attended(now), self._peers.get(node)
         if peer is None or not peer.is_open:
@@ -188,9 +188,9 @@ class Detector:
         """Return when `look` is to be called next."""
         return Instant(self._due_us)
 
-    def look(self, now: Instant) -> Look:
+    def look(self, now: Instant) -> PollResult:
         """Judge all peers. Costs a microsecond or two for each."""
-        at, found = self._attended(now), Look([], [], [])
+        at, found = self._attended(now), PollResult([], [], [])
         up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us  # looked up once
         is_busy, is_cut_off = False, self._is_cut_off(at)
         for node, peer in self._peers.items():
@@ -250,7 +250,9 @@ class Detector:
             owing += peer.standing is not PeerState.DOWN and UNASKED < peer.asked_at <= since
         return owing > 1
 
-    def _judge(self, node: NodeNumber, peer: Peer, at: int, *, is_cut_off: bool) -> list[Change]:
+    def _judge(
+        self, node: NodeNumber, peer: PeerHealth, at: int, *, is_cut_off: bool
+    ) -> list[PeerStateChange]:
         if peer.standing is PeerState.DOWN:
             return []
         silent_us = at - peer.heard_at
@@ -266,12 +268,12 @@ class Detector:
                 return self._set(node, peer, PeerState.SILENT, "owes answers", at)
         return []
 
-    def _usual_us(self, peer: Peer) -> int:
+    def _usual_us(self, peer: PeerHealth) -> int:
         """Return for how long a peer on this link may be silent though nothing is wrong."""
         learnt_us, least_us = 2 * self._probe_us + peer.waits.longest_us(), self._failover_us
         return max(least_us, min(learnt_us, 2 * least_us))
 
-    def _pace_us(self, peer: Peer, at: int) -> int:
+    def _pace_us(self, peer: PeerHealth, at: int) -> int:
         """Return the time between heartbeats: less while an answer would decide something."""
         silent_us = at - peer.heard_at
         if silent_us >= 2 * self._silence_us:
@@ -282,7 +284,7 @@ class Detector:
         # Who was accused in vain may say so twice as often.
         return self._probe_us // 2 if peer.alarms else self._probe_us
 
-    def _hear(self, node: NodeNumber, peer: Peer, at: int) -> list[Change]:
+    def _hear(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:
         silent_us, peer.heard_at = at - peer.heard_at, at
         peer.is_spared = False
         if peer.standing is PeerState.UP or not peer.is_open or peer.is_leaving:
@@ -299,8 +301,8 @@ class Detector:
         return self._set(node, peer, PeerState.UP, "heard", at)
 
     def _set(
-        self, node: NodeNumber, peer: Peer, standing: PeerState, why: str, at: int
-    ) -> list[Change]:
+        self, node: NodeNumber, peer: PeerHealth, standing: PeerState, why: str, at: int
+    ) -> list[PeerStateChange]:
         was = peer.standing
         if was is standing:
             return []
@@ -310,7 +312,7 @@ class Detector:
                 peer.forget()
         peer.standing, peer.changed_at = standing, at
         peer.hearing_since = UNHEARD
-        return [Change(_event(node, was, standing), why)]
+        return [PeerStateChange(_event(node, was, standing), why)]
 
 
 def _event(

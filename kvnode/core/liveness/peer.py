@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from enum import Enum, auto
 
-from kvnode.core.liveness.accrual import WINDOW, Waits
+from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
 
 UNASKED = -1
 UNHEARD = -1
@@ -27,7 +27,7 @@ class PeerState(Enum):
     UP = auto()
 
 
-class Peer:
+class PeerHealth:
     """What is known of one peer. Instants are attended time."""
 
     __slots__ = (
@@ -74,7 +74,7 @@ class Peer:
         self.echoed = 0
         self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
         """Number and instant of heartbeats that were not echoed yet."""
-        self.waits = Waits()
+        self.waits = RoundTripWindow()
         self.was_brief = False
         """It was up only briefly the last time."""
 

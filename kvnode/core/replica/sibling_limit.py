@@ -2,7 +2,7 @@
 
 Who puts back what it read replaces what it was shown, and leaves what had lost. So in a key that
 many read, change and put back there is always one sibling more, and never a moment at which all
-owners hold the same, as settling wants it (kvnode.core.conflicts.settling). Each owner therefore
+owners hold the same, as settling wants it (kvnode.core.conflicts.settler). Each owner therefore
 keeps a few beside a write that it takes, and logs the others in the same batch: those that it held,
 and those that it was sent with the write. It also logs what it drops since another owner has let it
 go.

@@ -21,8 +21,8 @@ from typing import Any, NoReturn
 
 from kvnode.core.background_messages import BackgroundResponses
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.clock_skew import ClockNews
-from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.clock_skew import PeerClockReport
+from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     NodeNumber,
@@ -87,7 +87,7 @@ class Peer:
         """The reason and log level of the last refusal, so that each is logged once."""
         self._is_behind = False
         """It answered our last hello by an older topology, by which we may be no member."""
-        self.clock = ClockNews(member.number)
+        self.clock = PeerClockReport(member.number)
 
     @property
     def is_up(self) -> bool:
@@ -242,7 +242,7 @@ class Links:
         self._tasks = tasks
         self._running: dict[NodeNumber, list[asyncio.Task[None]]] = {}
         self.peers: dict[NodeNumber, Peer] = {}
-        self.detector = Detector(limits, now_us())
+        self.detector = FailureDetector(limits, now_us())
         self._watching = tasks.create_task(self._watch())
         identity.begin_founding()
 
@@ -276,7 +276,7 @@ class Links:
         """Take note of the clock and the topology that a frame brings."""
         self._identity.take(frame)
 
-    def tell(self, changes: list[Change]) -> None:
+    def tell(self, changes: list[PeerStateChange]) -> None:
         """Have the core hear what has become of peers."""
         for event, why in changes:
             peer = self.peers.get(event.node)

@@ -11,7 +11,7 @@ from typing import Any
 from kvnode.core.ahead import Ahead
 from kvnode.core.background_messages import Fence
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settlement import Settlement, Stage
+from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Instant,
@@ -142,7 +142,7 @@ def _settles_unlogged() -> Sequence[Place]:
     def broken(self: Settlement, verdict: Verdict, time_ms: int, out: Outbox) -> None:
         self._verdict = verdict
         self._prune(out)
-        assert self.stage is Stage.PRUNING
+        assert self.stage is SettlementStage.PRUNING
 
     return [(Settlement, "log", broken)]
 

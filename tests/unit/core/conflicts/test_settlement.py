@@ -15,7 +15,7 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.conflicts.pruning import digest
-from kvnode.core.conflicts.settlement import Settlement, Stage
+from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.messages import Outbox, ReplicaWrite, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import decode, encode
@@ -44,7 +44,7 @@ class Talk:
         return sent(out)
 
     @property
-    def stage(self) -> Stage:
+    def stage(self) -> SettlementStage:
         return self.one.stage
 
     def own(self) -> list[tuple[int, Any]]:
@@ -60,7 +60,7 @@ class Talk:
         self.own()
         self.same(2)
         self.same(3)
-        assert self.one.stage is Stage.AGREED
+        assert self.one.stage is SettlementStage.AGREED
 
     def log(self) -> list[tuple[int, Any]]:
         self.agree()
@@ -88,12 +88,12 @@ def test_the_others_are_asked_once_the_own_state_is_known_to_be_a_conflict() -> 
 def test_no_conflict_or_an_owner_in_doubt_ends_it() -> None:
     talk = Talk(record(A1))
     assert talk.own() == []
-    assert talk.one.stage is Stage.OVER
+    assert talk.one.stage is SettlementStage.OVER
     for sender in OWNERS:
         talk = Talk()
         talk.own()
         talk.tell(sender, StateResponse(7, False, 0, False, b""))
-        assert talk.one.stage is Stage.OVER
+        assert talk.one.stage is SettlementStage.OVER
 
 
 def test_each_owner_is_fenced_by_what_it_told_itself() -> None:
@@ -118,7 +118,7 @@ def test_with_fewer_than_w_logs_it_ends_unpruned() -> None:
     talk.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
         assert talk.tell(node, LoggedResponse(7, is_done)) == []
-    assert talk.one.stage is Stage.OVER
+    assert talk.one.stage is SettlementStage.OVER
     assert not talk.one.has_pruned
 
 
@@ -130,9 +130,9 @@ def test_it_is_over_when_all_have_answered_the_prune() -> None:
     talk.tell(3, LoggedResponse(7, True))  # of the stage before
     talk.tell(1, PrunedResponse(7, False))
     talk.tell(2, PrunedResponse(7, True))
-    assert (talk.one.stage, talk.one.has_pruned) == (Stage.PRUNING, True)
+    assert (talk.one.stage, talk.one.has_pruned) == (SettlementStage.PRUNING, True)
     talk.tell(3, PrunedResponse(7, True))
-    assert talk.one.stage is Stage.OVER
+    assert talk.one.stage is SettlementStage.OVER
 
 
 def test_answers_of_other_stages_change_nothing() -> None:
@@ -145,7 +145,7 @@ def test_answers_of_other_stages_change_nothing() -> None:
     for node in OWNERS:
         talk.tell(node, PrunedResponse(7, True))
     talk.other(2, record(B1))
-    assert talk.stage == Stage.LOGGING
+    assert talk.stage == SettlementStage.LOGGING
 
 
 def test_states_that_differ_are_joined_and_sent_to_whoever_holds_less() -> None:
@@ -155,7 +155,7 @@ def test_states_that_differ_are_joined_and_sent_to_whoever_holds_less() -> None:
     theirs = record(B1, votes=((3, "b1"),))
     joined = record(A1, B1, votes=((1, "a1"), (3, "b1")))
     assert repaired(talk.other(3, theirs)) == dict.fromkeys(OWNERS, joined)
-    assert talk.one.stage is Stage.MENDING
+    assert talk.one.stage is SettlementStage.MENDING
 
 
 def test_who_holds_the_join_already_is_left_alone() -> None:
@@ -175,7 +175,7 @@ def test_what_an_owner_makes_of_the_join_comes_home() -> None:
     known = encode(KEY, record(A1, seen=BOTH.context))
     talk.one.on_write_reply(3, ReplicaWriteReply(7, Status.DONE, known), out)
     assert repaired(sent(out)) == {1: record(A1, seen=BOTH.context)}
-    assert talk.one.stage is Stage.OVER
+    assert talk.one.stage is SettlementStage.OVER
 
 
 def test_one_dot_with_two_payloads_and_damage_are_not_spread() -> None:
@@ -184,4 +184,4 @@ def test_one_dot_with_two_payloads_and_damage_are_not_spread() -> None:
         talk.own()
         talk.same(2)
         assert talk.tell(3, StateResponse(7, True, 13, False, broken)) == []
-        assert talk.one.stage is Stage.OVER
+        assert talk.one.stage is SettlementStage.OVER

@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.bounds import DAMAGED_KEYS_MAX
 from kvnode.core.integrity.inquiry import REST_US
 from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
-from kvnode.core.integrity.recovery import RECOVERY_ID, Recovery, Rule, is_recovery
+from kvnode.core.integrity.recovery import RECOVERY_ID, RecordRecovery, RecoveryRule, is_recovery
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
 from kvnode.core.request_ids import Questions
@@ -17,16 +17,16 @@ from tests.unit.core.builders import KEY, NOW, at, names, record, tombstone, ver
 
 OLD, NEW = record(version("a1")), record(version("a2"), votes=((2, "a2"),))
 BESIDE = record(version("b1"))
-MINE = Rule((2, 3), enough=2)
+MINE = RecoveryRule((2, 3), enough=2)
 
 
 class Rig:
     """A recovery, and what it did."""
 
-    def __init__(self, rule: Rule | None = MINE) -> None:
+    def __init__(self, rule: RecoveryRule | None = MINE) -> None:
         self.rule = rule
         self.put: list[tuple[StorageKey, Record]] = []
-        self.recovery = Recovery(
+        self.recovery = RecordRecovery(
             lambda _: self.rule, lambda key, state: self.put.append((key, state)), Questions(0)
         )
         self.now = NOW
@@ -85,7 +85,7 @@ def test_an_older_state_never_wins_over_a_newer_one(order: tuple[Record, Record]
 
 
 def test_a_silent_owner_is_waited_for_once_and_then_enough_proven_ones_will_do() -> None:
-    rig = Rig(Rule((2, 3, 4), enough=2))
+    rig = Rig(RecoveryRule((2, 3, 4), enough=2))
     rig.damage()
     rig.time()
     rig.answer(2, NEW)
@@ -149,7 +149,7 @@ def test_nothing_anywhere_replaces_it_only_if_enough_proven_owners_say_so() -> N
 
 
 def test_with_w_of_one_absence_elsewhere_proves_nothing() -> None:
-    rig = Rig(Rule((2, 3), enough=3))
+    rig = Rig(RecoveryRule((2, 3), enough=3))
     rig.damage()
     rig.time()
     rig.answer(2, EMPTY)

@@ -17,7 +17,7 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.conflicts.pruning import Pruner
-from kvnode.core.conflicts.settling import Settling
+from kvnode.core.conflicts.settler import Settler
 from kvnode.core.handoff.delivery import HANDOFF_ID, Handoff
 from kvnode.core.integrity.recovery import RECOVERY_ID
 from kvnode.core.jobs.failures import JobFailed, JobFailure, JobName
@@ -52,7 +52,7 @@ HINT_STORED = ReplicaWriteReply(HINT.id, Status.DONE, b"")
 BUGS = [
     *((name, component, "on_time", PeerUp(PEER)) for name, component in COMPONENTS.items()),
     (JobName.ANTI_ENTROPY, ExchangeSchedule, "on_up", PeerUp(PEER)),
-    (JobName.SETTLING, Settling, "on_down", PeerDown(PEER)),
+    (JobName.SETTLING, Settler, "on_down", PeerDown(PEER)),
     (JobName.REBALANCING, Rebalancer, "follow", TopologyChanged(NEXT_TOPOLOGY)),
     (JobName.REAPING, Reaper, "wanted", Scanned(REAP_ID | 1, [(b"name", b"")])),
     (JobName.REAPING, Reaper, "on_scanned", Scanned(REAP_ID | 1, [])),

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from kvnode.core.liveness.accrual import WINDOW, Waits
+from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
 
 
-def waits_of(*waits_us: int) -> Waits:
-    waits = Waits()
+def waits_of(*waits_us: int) -> RoundTripWindow:
+    waits = RoundTripWindow()
     for wait_us in waits_us:
         waits.add(wait_us)
     return waits

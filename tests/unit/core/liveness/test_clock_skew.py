@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.liveness.clock_skew import NEWS_MS, ClockNews, Skews
+from kvnode.core.liveness.clock_skew import NEWS_MS, ClockSkews, PeerClockReport
 from kvnode.core.messages import NodeNumber, PeerClock
 from tests.unit.core.builders import NOW, WALL_MS, at
 
@@ -16,12 +16,12 @@ def clock(node: NodeNumber, ahead_ms: int) -> PeerClock:
     return PeerClock(node, WALL_MS + ahead_ms, NOW)
 
 
-def told(news: ClockNews, ahead_ms: int) -> PeerClock | None:
+def told(news: PeerClockReport, ahead_ms: int) -> PeerClock | None:
     return news.on_clock(WALL_MS + ahead_ms, NOW)
 
 
-def skews(*up: NodeNumber) -> Skews:
-    found = Skews(max_skew_ms=MAX_MS)
+def skews(*up: NodeNumber) -> ClockSkews:
+    found = ClockSkews(max_skew_ms=MAX_MS)
     found.begin(NOW, WALL_MS)
     for node in up:
         found.on_up(node)
@@ -29,31 +29,31 @@ def skews(*up: NodeNumber) -> Skews:
 
 
 def test_the_first_time_that_a_clock_is_seen_is_news() -> None:
-    assert told(ClockNews(A), -7) == clock(A, -7)
+    assert told(PeerClockReport(A), -7) == clock(A, -7)
 
 
 def test_a_clock_that_drifts_is_news_once_it_is_past_the_bound_since_it_was_told() -> None:
-    news = ClockNews(A)
+    news = PeerClockReport(A)
     steps = range(0, 2 * NEWS_MS + 2, NEWS_MS // 2)
     assert [step for step in steps if told(news, step)] == [0, NEWS_MS * 3 // 2]
 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_a_difference_within_the_bound_is_no_news(sign: int) -> None:
-    news = ClockNews(A)
+    news = PeerClockReport(A)
     told(news, 0)
     assert told(news, sign * NEWS_MS) is None
     assert told(news, sign * (NEWS_MS + 1)) == clock(A, sign * (NEWS_MS + 1))
 
 
 def test_time_that_passes_is_no_news() -> None:
-    news = ClockNews(A)
+    news = PeerClockReport(A)
     told(news, 0)
     assert news.on_clock(WALL_MS + 5_000, at(5_000_000)) is None
 
 
 def test_what_was_forgotten_is_news_again() -> None:
-    news = ClockNews(A)
+    news = PeerClockReport(A)
     told(news, 5)
     news.forget()
     assert told(news, 5) == clock(A, 5)

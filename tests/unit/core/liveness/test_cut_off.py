@@ -7,7 +7,7 @@ from collections.abc import Collection
 import pytest
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Detector
+from kvnode.core.liveness.detector import FailureDetector
 from kvnode.core.messages import Instant, PeerSilent
 
 MS = 1_000
@@ -18,7 +18,7 @@ def silent_after_ms(
 ) -> dict[int, int]:
     """Teach a detector that echoes take up to 0.15 s; then only those of `heard` come."""
     now = 1_000 * MS
-    detector = Detector(Limits(), Instant(now))
+    detector = FailureDetector(Limits(), Instant(now))
     for node in peers:
         detector.add(node, Instant(now))
         detector.on_opened(node, 7, Instant(now))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.limits import Limits
-from kvnode.core.liveness.detector import Change, Detector
+from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant, PeerDown, PeerSilent, PeerUp
 from tests.support.heartbeats import MINUTE_US, Pair
@@ -21,14 +21,14 @@ class Bench:
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.now = START
-        self.detector = Detector(limits or Limits(), START)
+        self.detector = FailureDetector(limits or Limits(), START)
         self.detector.add(2, START)
         self.changes: list[tuple[int, str]] = []
         self.beats: list[int] = []
         self.redials: list[int] = []
         self.answers = True
 
-    def note(self, changes: list[Change]) -> None:
+    def note(self, changes: list[PeerStateChange]) -> None:
         self.changes += [(self.now - START, type(one.event).__name__) for one in changes]
         self.detector.check()
 

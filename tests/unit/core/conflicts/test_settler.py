@@ -461,7 +461,7 @@ def test_one_dot_with_two_payloads_is_left_to_others() -> None:
 
 def test_of_keys_that_wait_a_bounded_number_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     assert SETTLING_KEYS_MAX > 2
-    monkeypatch.setattr("kvnode.core.conflicts.settling.SETTLING_KEYS_MAX", 2)
+    monkeypatch.setattr("kvnode.core.conflicts.settler.SETTLING_KEYS_MAX", 2)
     settlers = Settlers()
     for count, key in enumerate(keys_of_the_settler(settlers)[:5], start=1):
         settlers.hold(conflict_of(key, count), key=key)

@@ -21,7 +21,7 @@ where a loser would have had more votes than it. They are in the logs.
 
 Laws: never more than the window under way, nor more than the rate begun; what is remembered of keys
 that wait is bounded; whatever is given up is found again by a later walk. Tests:
-tests/unit/core/conflicts/test_settling.py, tests/property/test_settling_laws.py; as whole clusters:
+tests/unit/core/conflicts/test_settler.py, tests/property/test_settling_laws.py; as whole clusters:
 tests/sim/test_settling.py. Source: docs/settling.md. Left out: the steps of one conflict
 (kvnode.core.conflicts.settlement), the owner's part (kvnode.core.conflicts.pruning), the log's
 format (kvnode.core.replica.conflict_log).
@@ -36,7 +36,7 @@ from typing import NamedTuple
 from kvnode.core.background_messages import SettleTell
 from kvnode.core.batch import Family, is_end
 from kvnode.core.bounds import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
-from kvnode.core.conflicts.settlement import Settlement, Stage
+from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.keys import Partition, StorageKey, is_storage_key, keyspace_of, partition_of_key
 from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaWriteReply, Scan
@@ -75,7 +75,7 @@ class _Agreed(NamedTuple):
     """Of its entries in the log, once they were asked for; 0: not yet."""
 
 
-class Settling:
+class Settler:
     """The conflicts that one node settles, and the purging of its log."""
 
     __slots__ = (
@@ -184,7 +184,7 @@ class Settling:
             return
         had_pruned = job.has_pruned
         job.on_tell(sender, tell, w=keyspace.w, now_ms=self._wall_ms, out=out)
-        if job.stage is Stage.AGREED:
+        if job.stage is SettlementStage.AGREED:
             self._on_agreed(job, keyspace)
         if job.has_pruned and not had_pruned:
             self.settled += 1
@@ -388,5 +388,5 @@ class Settling:
 
     def _after(self, job: Settlement) -> None:
         self._wakes_at = self._now
-        if job.stage is Stage.OVER:
+        if job.stage is SettlementStage.OVER:
             del self._jobs[job.number]
