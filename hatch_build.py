@@ -17,7 +17,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-SOURCE = Path("kvnode/core/versions/_lone.c")
+SOURCE = Path("kvnode/core/versions/_fast_record.c")
 _SHARED = {"linux": ["-shared"], "darwin": ["-bundle", "-undefined", "dynamic_lookup"]}
 _REQUIRE = "KVNODE_REQUIRE_EXTENSION"
 

@@ -38,7 +38,7 @@ from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.scan_messages import ClientLists, ListResult, SliceRequest, SliceResponse
-from kvnode.core.versions.counter import Heard
+from kvnode.core.versions.counter_state import RemoteCounterState
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import Encoded
 
@@ -143,7 +143,7 @@ class ClientPut(NamedTuple):
     expires_ms: int
     is_increment: bool = False
     is_touch: bool = False
-    beside: Heard | None = None
+    beside: RemoteCounterState | None = None
     """What other owners hold of a counter; None: they were not asked. It leaves no node."""
     found: Record | None = None  # the same of what is touched
 

@@ -83,7 +83,7 @@ from kvnode.core.timer_wheel import earliest
 from kvnode.core.turns.needs import Needs, Planner
 from kvnode.core.turns.strays import without_strays
 from kvnode.core.turns.upkeep import Upkeep
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 
 _News = (
@@ -123,7 +123,7 @@ class Node:
         job_failures: JobFailures | None = None,
     ) -> None:
         self.limits = limits
-        self.clock = Clock(max_skew_ms=limits.max_skew_ms)
+        self.clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(
             number, actor, topology, self.clock, floors,
             trees=trees, proving=proving, conflicts=conflicts,

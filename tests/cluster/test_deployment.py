@@ -249,6 +249,6 @@ def test_prometheus_has_an_error_series_before_its_first_error(query):
 
 
 def test_build_info_says_whether_the_extension_is_loaded(query):
-    is_built = importlib.util.find_spec("kvnode.core.versions._lone") is not None
+    is_built = importlib.util.find_spec("kvnode.core.versions._fast_record") is not None
     labels = [each["metric"] for each in of_every_node(query, "kvnode_build_info")]
     assert {each["with_c_extension"] for each in labels} == {str(is_built).lower()}

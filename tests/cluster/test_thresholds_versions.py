@@ -21,8 +21,8 @@ from kvnode.core.conflicts import settler
 from kvnode.core.keys import encode_key
 from kvnode.core.limits import Limits
 from kvnode.core.versions import duplicates, record
-from kvnode.core.versions.counted import count_of
-from kvnode.core.versions.counter import born_at
+from kvnode.core.versions.counter_read import count_of
+from kvnode.core.versions.counter_state import born_at
 from kvnode.core.versions.dvvset import Record
 from kvproto import kv_pb2
 from tests.support import wire

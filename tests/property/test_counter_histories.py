@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from kvnode.core.messages import ClientPut, Instant
-from kvnode.core.versions.counted import count_of, is_counter, shown
-from kvnode.core.versions.counter import TYPE, Heard, encode
-from kvnode.core.versions.counting import Unheard, after, counts, require_heard
+from kvnode.core.versions.counter_read import count_of, is_counter, shown
+from kvnode.core.versions.counter_state import TYPE, RemoteCounterState, encode
+from kvnode.core.versions.counter_update import NeedsRemoteState, after, counts, require_heard
 from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,
@@ -91,14 +91,14 @@ class World:
         mine, was_asked = self.records[node], True
         try:
             require_heard(mine, request, WALL_MS)
-        except Unheard:
+        except NeedsRemoteState:
             near = [owner for owner in OWNERS if self.reaches(node, owner) and owner != self.lost]
             was_asked = len(near) >= R
             heard = [self.records[owner] for owner in self.rng.sample(near, R if was_asked else 0)]
             known = EMPTY
             for record in heard:
                 known = sync(known, record)
-            request = request._replace(beside=Heard(count_of(known), was_asked))
+            request = request._replace(beside=RemoteCounterState(count_of(known), was_asked))
         record, version = self.write(node, mine, request)
         self.records[node] = record
         acked, meets = {node} if node in OWNERS else set(), is_counter(record)

@@ -1,4 +1,4 @@
-"""The laws of kvnode.core.versions.counter: states merge in any order, and nothing is lost."""
+"""The laws of kvnode.core.versions.counter_state: states merge in any order, and nothing is lost."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.versions.counter import (
-    Base,
-    Count,
-    Total,
-    Totals,
+from kvnode.core.versions.counter_state import (
+    CounterBase,
+    CounterState,
+    WriterTotal,
+    WriterTotals,
     decode,
     encode,
     merge,
@@ -22,32 +22,32 @@ WRITERS = st.integers(0, 4)
 TOTALS = st.dictionaries(WRITERS, st.integers(1, 4), max_size=4)
 
 
-def totals(numbers: dict[int, int], *, is_folded: bool = False) -> Totals:
+def totals(numbers: dict[int, int], *, is_folded: bool = False) -> WriterTotals:
     """Return totals in which the n-th increment of each writer has added n."""
-    of = {writer: Total(n, n * (n + 1) // 2) for writer, n in numbers.items()}
+    of = {writer: WriterTotal(n, n * (n + 1) // 2) for writer, n in numbers.items()}
     if not is_folded:
-        return Totals(of)
+        return WriterTotals(of)
     # Writers are folded once their totals are final, the same wherever that happens.
-    final = {writer: Total(4, 10) for writer in range(HORIZON)}
-    return Totals(of | final).fold(HORIZON)
+    final = {writer: WriterTotal(4, 10) for writer in range(HORIZON)}
+    return WriterTotals(of | final).fold(HORIZON)
 
 
 @st.composite
-def counts(draw: st.DrawFn) -> Count:
+def counts(draw: st.DrawFn) -> CounterState:
     is_folded = draw(st.booleans())
     known = totals(draw(TOTALS), is_folded=is_folded)
     stamp = draw(st.integers(0, 2))
     if not stamp:
-        return Count(None, known)
+        return CounterState(None, known)
     cut = draw(st.none() | TOTALS.map(totals))
     is_sure = cut is not None and draw(st.booleans())
-    base = Base(stamp, b"p%015d" % stamp, b"%d" % stamp, cut=cut, is_sure=is_sure)
-    return Count(base, known)
+    base = CounterBase(stamp, b"p%015d" % stamp, b"%d" % stamp, cut=cut, is_sure=is_sure)
+    return CounterState(base, known)
 
 
 @pytest.mark.slow
 @given(counts(), counts(), counts())
-def test_states_merge_in_any_order(a: Count, b: Count, c: Count) -> None:
+def test_states_merge_in_any_order(a: CounterState, b: CounterState, c: CounterState) -> None:
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
     assert merge(a, a) == a
@@ -55,7 +55,7 @@ def test_states_merge_in_any_order(a: Count, b: Count, c: Count) -> None:
 
 
 @given(counts(), counts())
-def test_a_merge_has_the_newest_total_of_each_writer(a: Count, b: Count) -> None:
+def test_a_merge_has_the_newest_total_of_each_writer(a: CounterState, b: CounterState) -> None:
     both = merge(a, b).totals
     for known in (a.totals, b.totals):
         for writer, total in known.of.items():
@@ -64,10 +64,10 @@ def test_a_merge_has_the_newest_total_of_each_writer(a: Count, b: Count) -> None
 
 @pytest.mark.slow
 @given(st.lists(counts(), max_size=5))
-def test_what_is_outdone_adds_nothing_to_the_others(states: list[Count]) -> None:
+def test_what_is_outdone_adds_nothing_to_the_others(states: list[CounterState]) -> None:
     encoded = {at: encode(state) for at, state in enumerate(states)}
     gone = outdone(encoded)
-    whole, left = Count(), Count()
+    whole, left = CounterState(), CounterState()
     for at, state in enumerate(states):
         assert decode(encoded[at]) == state
         whole = merge(whole, state)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.versions.hlc import Clock, Timestamp, timestamp, wall_ms
+from kvnode.core.versions.hlc import HybridClock, Timestamp, timestamp, wall_ms
 
 SKEW_MS = 60_000
 _WALL = st.integers(1_700_000_000_000, 1_700_000_200_000)
@@ -17,7 +17,7 @@ steps = st.lists(st.tuples(st.booleans(), _WALL, _STAMPS), max_size=30)
 def test_each_tick_is_greater_than_all_before_that_is_not_too_far_ahead(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
-    clock, greatest = Clock(max_skew_ms=SKEW_MS), Timestamp(0)
+    clock, greatest = HybridClock(max_skew_ms=SKEW_MS), Timestamp(0)
     for is_tick, now_ms, stamp in history:
         if is_tick:
             ticked = clock.tick(now_ms)
@@ -36,7 +36,7 @@ def test_each_tick_is_greater_than_all_before_that_is_not_too_far_ahead(
 def test_nobody_drags_a_clock_beyond_the_skew(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
-    clock, latest_ms = Clock(max_skew_ms=SKEW_MS), 0
+    clock, latest_ms = HybridClock(max_skew_ms=SKEW_MS), 0
     for _, now_ms, stamp in history:
         latest_ms = max(latest_ms, now_ms)
         clock.observe(stamp, now_ms)
@@ -47,7 +47,7 @@ def test_nobody_drags_a_clock_beyond_the_skew(
 def test_reading_claims_nothing_and_runs_back_only_from_what_is_too_far_ahead(
     history: list[tuple[bool, int, Timestamp]],
 ) -> None:
-    clock = Clock(max_skew_ms=SKEW_MS)
+    clock = HybridClock(max_skew_ms=SKEW_MS)
     for _, now_ms, stamp in history:
         clock.observe(stamp, now_ms)
         before = clock.last
@@ -59,5 +59,5 @@ def test_reading_claims_nothing_and_runs_back_only_from_what_is_too_far_ahead(
 
 @given(_WALL, st.integers(0, 200_000))
 def test_what_is_refused_as_too_far_is_what_the_bound_says(now_ms: int, ahead_ms: int) -> None:
-    clock = Clock(max_skew_ms=SKEW_MS)
+    clock = HybridClock(max_skew_ms=SKEW_MS)
     assert clock.is_too_far(timestamp(now_ms + ahead_ms), now_ms) == (ahead_ms > SKEW_MS)

@@ -42,7 +42,7 @@ from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, put, topology
 
@@ -101,7 +101,7 @@ class Life:
     """What it was asked to coordinate, by who asked and under which number."""
 
     def __post_init__(self) -> None:
-        clock = Clock(max_skew_ms=60_000)
+        clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(self.number, self.number, self.topology, clock, NodeClock())
         self.hints = Hints(bytes_max=1 << 24)
         self.stand_in = Fallback(self.replica, self.hints)

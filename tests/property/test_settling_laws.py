@@ -32,7 +32,7 @@ from kvnode.core.versions.dvvset import (
     join,
     prune,
 )
-from kvnode.core.versions.resolve import Verdict, settle
+from kvnode.core.versions.resolve import SettlementDecision, settle
 from tests.sim.owners import Owners, Sent
 from tests.support.scale import scaled
 
@@ -54,7 +54,7 @@ class Attempt:
 
     told: dict[int, tuple[Record, int]] = field(default_factory=dict)
     """What each owner told, and in which life."""
-    verdict: Verdict | None = None
+    verdict: SettlementDecision | None = None
     logged: set[int] = field(default_factory=set)
     has_pruned: bool = False
     writes: int = 0
@@ -193,7 +193,7 @@ class History:
         if attempt.has_pruned or self._chance.random() < 0.02:
             self._attempts[at] = Attempt()
 
-    def _verdict_of(self, attempt: Attempt) -> Verdict | None:
+    def _verdict_of(self, attempt: Attempt) -> SettlementDecision | None:
         states = [state for state, _ in attempt.told.values()]
         if any(state != states[0] for state in states):
             return None

@@ -18,10 +18,10 @@ from kvnode.core.messages import ClientPut, ReplicaWrite, WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counting import Unheard
+from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Context, Record, check, sync
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode
 from kvnode.core.versions.resolve import decide
 from tests.unit.core.builders import KEY, NOW, SECOND_US, WALL_MS, at, put, topology, version
@@ -48,7 +48,7 @@ class World:
 
     def __post_init__(self) -> None:
         for number in OWNERS:
-            clock = Clock(max_skew_ms=60_000)
+            clock = HybridClock(max_skew_ms=60_000)
             self.owners[number] = Replica(number, number, topology(), clock, NodeClock())
             self.stored[number] = None
 
@@ -100,7 +100,7 @@ class World:
         if self.touches:
             try:
                 self.write(step, owner, request._replace(found=found))
-            except Unheard:  # this owner knows better
+            except NeedsRemoteState:  # this owner knows better
                 return
             for each in self.held(owner).versions:
                 if each.expires_ms == request.expires_ms:

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import GetResult, NodeNumber, PutResult
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, Named
+from kvnode.core.versions.duplicates import CLIENT_BYTES, CLIENTS_MAX, EXPLICIT_MAX, WriteIdentity
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Dot, covers
 from tests.sim.excuses import Excuse, Finding, Granted
 from tests.sim.history import NOT_APPLIED, OK, Acknowledged, KeyHistory, Read, Write, is_seen_by
@@ -82,7 +82,7 @@ class Answers:
         )
         if not dots and self._watch.has_successor(write):
             return  # another write of the turn has superseded it before anybody saw it
-        dots += self._fates.ahead_of(key, Named(write_id, write.is_explicit))
+        dots += self._fates.ahead_of(key, WriteIdentity(write_id, write.is_explicit))
         for row, w in needs:
             slots = [owner for owner in row if self._has_slot(owner, key, dots)]
             if len(slots) < w:

@@ -32,7 +32,7 @@ from kvnode.core.node import Node
 from kvnode.core.replica.conflict_log import DamagedEntry, key_of
 from kvnode.core.replica.tombstones import key_in
 from kvnode.core.ring.topology import Durability, TransferStage
-from kvnode.core.versions.duplicates import Named
+from kvnode.core.versions.duplicates import WriteIdentity
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,
@@ -398,7 +398,7 @@ class Watch:
         return [
             dot
             for name in write.write_ids[-1:]
-            for dot in self.fates.ahead_of(write.key, Named(name, write.is_explicit))
+            for dot in self.fates.ahead_of(write.key, WriteIdentity(name, write.is_explicit))
         ]
 
     def applied_beside(self, write: Write) -> Iterator[Write]:

@@ -36,7 +36,7 @@ from kvnode.core.versions.dvvset import (
     covers,
     is_same_state,
 )
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.resolve import decide
 from kvnode.storage.port import StorageDamaged
@@ -247,7 +247,7 @@ def _stored(key: StorageKey, state: Record) -> Encoded | None:
 def _mended(cluster: Cluster, key: StorageKey, stored: Sequence[Encoded | None]) -> Record:
     """Return what an owner that holds the first of these is left with once the others were brought
     to it in turn, by repairs."""
-    clock = Clock(max_skew_ms=cluster.limits.max_skew_ms)
+    clock = HybridClock(max_skew_ms=cluster.limits.max_skew_ms)
     owner = Replica(cluster.owners(key)[0], 1, cluster.topology, clock, NodeClock())
     mine, *others = stored
     owner.begin({key: mine}, frozenset(), cluster.wall_ms)

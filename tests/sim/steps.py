@@ -51,7 +51,7 @@ from kvnode.core.versions.dvvset import (
 )
 from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record import DamagedRecord, decode, encode
-from kvnode.core.versions.touches import is_touched
+from kvnode.core.versions.touch_note import is_touched
 from kvnode.storage.port import Reader
 from tests.sim.floor_history import FloorHistory
 from tests.sim.history import NOT_APPLIED, OK, Write

@@ -20,7 +20,7 @@ from kvnode.core.handoff.hints import UnreadableHint, decode_hint, hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import NodeNumber
 from kvnode.core.versions.context import open_context
-from kvnode.core.versions.duplicates import CLIENT_BYTES, Named, read_memory
+from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, read_memory
 from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,
@@ -267,7 +267,7 @@ class Fates:
             found = self._names[place] = _Names()
         return found
 
-    def ahead_of(self, key: StorageKey, write: Named) -> dict[Dot, bytes]:
+    def ahead_of(self, key: StorageKey, write: WriteIdentity) -> dict[Dot, bytes]:
         """Return the versions that by their names have replaced a write, or a later one of its
         client, with the ids of their writes: whoever holds these need not hold it."""
         names = self._names.get((key, write.write_id[:CLIENT_BYTES]))

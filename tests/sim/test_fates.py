@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from kvnode.core.keys import encode_key
-from kvnode.core.versions.duplicates import Named, is_behind, named, remember
+from kvnode.core.versions.duplicates import WriteIdentity, is_behind, named, remember
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
 from tests.sim.stores import Fates
@@ -19,7 +19,7 @@ def write_id(client: int, number: int) -> bytes:
     return client.to_bytes(8, "big") + number.to_bytes(8, "big")
 
 
-def version(counter: int, write: Named, extension: bytes) -> Version:
+def version(counter: int, write: WriteIdentity, extension: bytes) -> Version:
     return Version(
         Dot(1, counter), Timestamp(counter), write.write_id, 0, False, write.is_explicit, 0, 0,
         extension, 0, b"",
@@ -32,7 +32,7 @@ def test_who_has_replaced_a_write_is_found_as_one_by_one() -> None:
         fates = Fates()
         held: list[Version] = []
         names = [
-            Named(write_id(client, number), chance.random() < 0.3)
+            WriteIdentity(write_id(client, number), chance.random() < 0.3)
             for client in range(3)
             for number in range(6)
         ]

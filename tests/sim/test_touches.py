@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import NOTHING_SEEN
-from kvnode.core.versions.touches import leave_latest
+from kvnode.core.versions.touch_note import leave_latest
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster
 from tests.sim.healing import end_well

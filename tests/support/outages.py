@@ -26,7 +26,7 @@ from kvclient.testing import Cluster
 from kvnode.core.batch import Family
 from kvnode.core.keys import KeyName, StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.versions import record
-from kvnode.core.versions.counted import count_of, is_counter
+from kvnode.core.versions.counter_read import count_of, is_counter
 from kvnode.storage.engine import open_read_only
 from tests.support import lowered_node
 from tests.support.nodes import until

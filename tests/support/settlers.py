@@ -30,7 +30,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology, Transfer
 from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode
 from kvnode.storage.port import check_changes
 from tests.support.peer_frames import check_sendable
@@ -60,7 +60,7 @@ class Owner:
         log = ConflictLog(bytes_max=self.limits.conflict_log_bytes)
         log.load(len(self.family(Family.CONFLICTS)), self.family(Family.CONFLICT_LOG))
         actor = 100 * self.number + self.lives
-        clock = Clock(max_skew_ms=self.limits.max_skew_ms)
+        clock = HybridClock(max_skew_ms=self.limits.max_skew_ms)
         self.replica = Replica(self.number, actor, self.members, clock, NodeClock(), conflicts=log)
         self.pruner = Pruner(self.replica, self.limits)
         self.settling = Settler(self.replica, self.limits, lambda node: node not in self.absent)

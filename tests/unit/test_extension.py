@@ -25,7 +25,7 @@ needs_compiler = pytest.mark.skipif(
 SAFE_NAMES = """
     PyBool_FromLong PyBytes_AsString PyBytes_AsStringAndSize PyBytes_FromStringAndSize PyCFunction
     PyDict_Check PyDict_New PyDict_Next PyDict_SetItem PyDict_Size PyErr_Occurred PyErr_SetString
-    PyEval_RestoreThread PyEval_SaveThread PyExc_TypeError PyInit__lone PyList_Append PyList_AsTuple
+    PyEval_RestoreThread PyEval_SaveThread PyExc_TypeError PyInit__fast_record PyList_Append PyList_AsTuple
     PyList_Check PyList_GetItem PyList_New PyList_Size PyLong_AsSize_t PyLong_AsUnsignedLong
     PyLong_AsUnsignedLongLong PyLong_FromUnsignedLongLong PyMODINIT_FUNC PyMethodDef PyModuleDef
     PyModuleDef_HEAD_INIT PyModule_Create PyObject PyObject_IsTrue PyThreadState PyTuple_GetItem
@@ -44,14 +44,14 @@ PyAPI_FUNC(PyObject *) Py_BuildValue(const char *, ...);
 
 EXERCISE = """
 import sys
-import _lone
+import _fast_record
 
 def decline():
     for _ in range(1000):
-        _lone.told(b"k", b"", 8), _lone.digest(b"k", b"", 8), _lone.sliced(0, b"", 0)
-        _lone.taken(b"k", None, b"", 1, 8), _lone.sealed(b"", b"k", b"")
-        _lone.opened(b"", b"k", b"", 8), _lone.is_sound(b"k", b"", 8)
-        _lone.renewed(b"k", None, {}, b"", 1, 0, False, b"v", 1, 1, 1, 8)
+        _fast_record.told(b"k", b"", 8), _fast_record.digest(b"k", b"", 8), _fast_record.sliced(0, b"", 0)
+        _fast_record.taken(b"k", None, b"", 1, 8), _fast_record.sealed(b"", b"k", b"")
+        _fast_record.opened(b"", b"k", b"", 8), _fast_record.is_sound(b"k", b"", 8)
+        _fast_record.renewed(b"k", None, {}, b"", 1, 0, False, b"v", 1, 1, 1, 8)
 
 def references():
     return sys.getrefcount(None), sys.getrefcount(False)
@@ -61,12 +61,12 @@ before = references()
 decline()
 assert references() == before, (before, references())
 
-record, *_ = _lone.renewed(b"k", None, {}, bytes(16), 5, 0, False, b"v", 2, 3, 1, 8)
+record, *_ = _fast_record.renewed(b"k", None, {}, bytes(16), 5, 0, False, b"v", 2, 3, 1, 8)
 vector = (2).to_bytes(8, "little") + (3).to_bytes(8, "little")
-assert _lone.told(b"k", record, 8)[:5] == (b"v", 5, 0, False, vector)
-assert _lone.opened(b"s", b"k", _lone.sealed(b"s", b"k", vector), 8) == {2: 3}
-assert _lone.taken(b"k", None, record, 2, 8)[1:4] == (2, 3, 5)
-assert _lone.sliced([(bytes(8), record)], b"", False)[0] == [(bytes(8), record)]
+assert _fast_record.told(b"k", record, 8)[:5] == (b"v", 5, 0, False, vector)
+assert _fast_record.opened(b"s", b"k", _fast_record.sealed(b"s", b"k", vector), 8) == {2: 3}
+assert _fast_record.taken(b"k", None, record, 2, 8)[1:4] == (2, 3, 5)
+assert _fast_record.sliced([(bytes(8), record)], b"", False)[0] == [(bytes(8), record)]
 """
 
 
@@ -134,7 +134,7 @@ def test_a_build_without_a_compiler_warns_or_fails_as_requested(tree, monkeypatc
 def test_build_info_reports_a_missing_extension():
     program = """
 import sys
-sys.modules["kvnode.core.versions._lone"] = None
+sys.modules["kvnode.core.versions._fast_record"] = None
 from kvnode.runtime.admin.process import Build
 print(next(Build().collect()).samples[0].labels["with_c_extension"])
 """

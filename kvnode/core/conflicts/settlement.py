@@ -42,7 +42,7 @@ from kvnode.core.messages import (
 from kvnode.core.versions.dvvset import EMPTY, Record, clashes, sync
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode
 from kvnode.core.versions.record_size import fits
-from kvnode.core.versions.resolve import Verdict, is_conflict
+from kvnode.core.versions.resolve import SettlementDecision, is_conflict
 
 
 class SettlementStage(IntEnum):
@@ -100,7 +100,7 @@ class Settlement:
         self._here = here
         self._epoch = epoch
         self._states: dict[NodeNumber, StateResponse] = {}
-        self._verdict: Verdict | None = None
+        self._verdict: SettlementDecision | None = None
         self._logged: dict[NodeNumber, None] = {}
         self._answered: dict[NodeNumber, None] = {}
         """Who has answered in the stage that it is in."""
@@ -113,7 +113,7 @@ class Settlement:
         """Leave it as it is."""
         self.stage = SettlementStage.OVER
 
-    def log(self, verdict: Verdict, time_ms: int, out: Outbox) -> None:
+    def log(self, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
         """Have all owners log the losers; they are pruned once w of them have."""
         assert self.stage is SettlementStage.AGREED
         self.stage = SettlementStage.LOGGING

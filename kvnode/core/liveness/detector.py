@@ -100,7 +100,7 @@ class FailureDetector:
 
     def add(self, node: NodeNumber, now: Instant) -> None:
         """Begin to judge a peer; it is down."""
-        self._peers[node] = PeerHealth(self._attended(now))
+        self._peers[node] = PeerHealth(self._active_time_us(now))
 
     def drop(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """Judge a peer no more."""
@@ -110,7 +110,7 @@ class FailureDetector:
 
     def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[PeerStateChange]:
         """Both sides have said hello: a first round trip. `life`: the peer's incarnation."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
         changes = self.on_lost(node, "linked anew", now) if peer.is_open else []
@@ -125,7 +125,7 @@ class FailureDetector:
 
     def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
         """The link is gone."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
         peer.is_open = False
@@ -135,11 +135,11 @@ class FailureDetector:
         """Requests were sent to a peer."""
         peer = self._peers.get(node)
         if peer is not None and peer.asked_at == UNASKED:
-            peer.asked_at = self._attended(now)
+            peer.asked_at = self._active_time_us(now)
 
     def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[PeerStateChange]:
         """A peer answered requests. `owes`: there are others that it has not answered."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
         peer.asked_at = at if owes else UNASKED
@@ -147,7 +147,7 @@ class FailureDetector:
 
     def begin_beat(self, node: NodeNumber, now: Instant) -> int:
         """Return the number of the heartbeat that leaves now; 0 if nobody waits for its echo."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return 0
         peer.said += 1
@@ -156,7 +156,7 @@ class FailureDetector:
 
     def on_echo(self, node: NodeNumber, number: int, now: Instant) -> list[PeerStateChange]:
         """A heartbeat's answer came. A number that was not said, or was echoed, proves nothing."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None or not peer.echoed < number <= peer.said:
             return []
         peer.echoed = number
@@ -170,7 +170,7 @@ class FailureDetector:
 
     def on_leaving(self, node: NodeNumber, now: Instant) -> list[PeerStateChange]:
         """A peer says that it is about to stop."""
-        at, peer = self._attended(now), self._peers.get(node)
+        at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None or not peer.is_open:
             return []
         peer.is_leaving = True
@@ -190,7 +190,7 @@ class FailureDetector:
 
     def look(self, now: Instant) -> PollResult:
         """Judge all peers. Costs a microsecond or two for each."""
-        at, found = self._attended(now), PollResult([], [], [])
+        at, found = self._active_time_us(now), PollResult([], [], [])
         up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us  # looked up once
         is_busy, is_cut_off = False, self._is_cut_off(at)
         for node, peer in self._peers.items():
@@ -223,7 +223,7 @@ class FailureDetector:
 
     # ---- within --------------------------------------------------------------------------
 
-    def _attended(self, now: Instant) -> int:
+    def _active_time_us(self, now: Instant) -> int:
         """Return the time that this node has been there for, µs: what is late was not."""
         late_us = now - self._due_us - _LATE_US
         if late_us > 0:

@@ -10,7 +10,7 @@ count any more, and once all n owners have told what they hold, while every memb
 what it keeps for others, their totals are final. The same increment is then made again, with the
 folded state beside it; it changes nothing else.
 
-A touch (kvnode.core.versions.touches) gives another expiry to what r owners hold together. Where
+A touch (kvnode.core.versions.touch_note) gives another expiry to what r owners hold together. Where
 that is nothing, so the client hears; where too few of them answer, it is refused.
 
 Laws: an increment is folded only if all owners have it; a client hears once of its write. Tests:
@@ -38,8 +38,8 @@ from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.quorum.read import Then
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.counted import count_of, is_absence
-from kvnode.core.versions.counter import Heard, born_at
+from kvnode.core.versions.counter_read import count_of, is_absence
+from kvnode.core.versions.counter_state import RemoteCounterState, born_at
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, Record
 
 _NONE = 0
@@ -107,7 +107,7 @@ class Counters:
     def _go_on(
         self, origin: int, request: ClientPut, held: Record | None, is_by_owners: bool
     ) -> None:
-        heard = Heard(count_of(held or EMPTY), is_by_owners)
+        heard = RemoteCounterState(count_of(held or EMPTY), is_by_owners)
         self._forwards.send_on(origin, request._replace(beside=heard), self._replica.number)
 
     def _touch(self, origin: int, request: ClientPut, found: Record | None, _: bool) -> None:
@@ -125,7 +125,7 @@ class Counters:
     ) -> None:
         is_as_asked = self._ops.renewed(request) is request  # by the n that it has
         if held is not None and is_by_owners and is_as_asked and self._is_whole():
-            heard = Heard(count_of(held).fold(horizon), is_by_owners)
+            heard = RemoteCounterState(count_of(held).fold(horizon), is_by_owners)
             here = self._replica.number
             # The answer comes back here, to no operation.
             self._forwards.send_on(-here, request._replace(id=_NONE, beside=heard), here)

@@ -28,9 +28,9 @@ from kvnode.core.quorum.operations import Operations
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import open_watermark, seal_context, seal_vector
-from kvnode.core.versions.counted import shown
+from kvnode.core.versions.counter_read import shown
 from kvnode.core.versions.dvvset import EMPTY, NOTHING_SEEN, covers_all
-from kvnode.core.versions.record import Told, decode, decode_pairs, digest_of
+from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, digest_of
 from kvnode.core.versions.resolve import Confidence
 
 NO_DIGEST = 0
@@ -67,7 +67,7 @@ class DirectReader:
         self._ops.out.answer(session, result, durable=replica.is_dirty(key))
         return True
 
-    def _plain(self, get: ClientGet, told: Told) -> GetResult | None:
+    def _plain(self, get: ClientGet, told: VisibleValue) -> GetResult | None:
         """Return what nearly every read is told; None: its session has seen more."""
         value, stamp, expires_ms, is_tombstone, vector, digest = told
         sealed = seal_vector(self._cluster_key, get.key, vector)

@@ -20,7 +20,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.read import UNREADABLE, ReadOp
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import seal_context
-from kvnode.core.versions.counted import is_counter
+from kvnode.core.versions.counter_read import is_counter
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,

@@ -40,8 +40,8 @@ from kvnode.core.quorum.refusals import refused
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.versions.context import seal_context
-from kvnode.core.versions.counter import NotCountable
-from kvnode.core.versions.counting import Unheard, told
+from kvnode.core.versions.counter_state import NotCountable
+from kvnode.core.versions.counter_update import NeedsRemoteState, told
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
@@ -175,7 +175,7 @@ class PutCoordinator:
                 self._coordinate(origin, request, holders)
             else:
                 self._pass_on(origin, request, holders, _UNREADABLE)
-        except Unheard:
+        except NeedsRemoteState:
             self.counters.ask_first(origin, request)
         except (NotCountable, RecordLimitExceeded) as exc:
             self._refuse_for_good(origin, request, exc)

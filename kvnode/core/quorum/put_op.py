@@ -37,9 +37,9 @@ from kvnode.core.messages import (
     ReplyReport,
     WriteKind,
 )
-from kvnode.core.versions.counted import count_of
-from kvnode.core.versions.counter import TYPE as COUNTER
-from kvnode.core.versions.counter import Count, merge
+from kvnode.core.versions.counter_read import count_of
+from kvnode.core.versions.counter_state import TYPE as COUNTER
+from kvnode.core.versions.counter_state import CounterState, merge
 from kvnode.core.versions.dvvset import (
     NOTHING_SEEN,
     Context,
@@ -50,7 +50,7 @@ from kvnode.core.versions.dvvset import (
     youngest,
 )
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.touches import touched_after
+from kvnode.core.versions.touch_note import touched_after
 
 
 class WriteQuorum(NamedTuple):
@@ -153,7 +153,7 @@ class PutOp:
         self._own = frozenset((version.dot,))
         """This write's dots: more than one where an earlier attempt is held too."""
         self._stands_alone = True
-        self.count: Count | None = None
+        self.count: CounterState | None = None
         """Of a counter: what all who have acknowledged hold of it, together."""
         self.latest = 0
         """As LocalWrite has it."""
@@ -289,7 +289,7 @@ class PutOp:
             later = touched_after(state.versions, self._version, self.request.timestamp)
             self._newer = max(self._newer, Timestamp(later))
         if self._version.type_tag == COUNTER:
-            self.count = merge(self.count or Count(), count_of(state))
+            self.count = merge(self.count or CounterState(), count_of(state))
         if len(state.versions) == 1 and state.versions[0].dot == self._version.dot:
             self._context = join(state.context, self._context)
             return

@@ -11,7 +11,7 @@ from __future__ import annotations
 from kvnode.core.bounds import OVERLOADED_RETRY_MS
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Instant, Outcome
-from kvnode.core.versions.hlc import LOGICAL_BITS, Clock, Timestamp
+from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
 
 CLOCK_IS_OFF = "this node's clock differs from most of its peers'; it coordinates nothing"
 
@@ -42,7 +42,7 @@ def refuse_late(request: ClientGet | ClientPut, text: str) -> Failure:
 
 
 def refuse_skew(
-    request: ClientPut, clock: Clock, *, wall_ms: int, limits: Limits
+    request: ClientPut, clock: HybridClock, *, wall_ms: int, limits: Limits
 ) -> Failure | None:
     """Return why a write with this stamp is refused, if it is too far ahead.
 

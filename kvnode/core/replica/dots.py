@@ -11,7 +11,7 @@ import struct
 
 from kvnode.core.keys import Partition
 from kvnode.core.messages import ClientPut
-from kvnode.core.versions.counter import TYPE as COUNTER
+from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.dvvset import Dot, Version
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import seal

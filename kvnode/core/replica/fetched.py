@@ -16,7 +16,7 @@ from kvnode.core.replica.dropped import DroppedKeyspaces
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import (
     DamagedRecord,
-    Told,
+    VisibleValue,
     decode,
     digest_of,
     sound_digest,
@@ -87,7 +87,7 @@ class Fetched:
         self._records.update((key, None) for key in seen if is_gone(key))
         self._unreadable = {each for each in self._unreadable if not is_gone(each)}
 
-    def told(self, key: StorageKey) -> Told | None:
+    def told(self, key: StorageKey) -> VisibleValue | None:
         """Return what readers are told, where that lies in a sound record; None: `_read` tells
         more. Raises: Unreadable."""
         data = self._read_raw(key)

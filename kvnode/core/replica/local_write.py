@@ -22,13 +22,13 @@ from kvnode.core.messages import (
 from kvnode.core.replica.changes import RecordLimitExceeded
 from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.hash_trees import HashTrees
-from kvnode.core.versions.counted import is_counter
-from kvnode.core.versions.counting import Unheard
-from kvnode.core.versions.duplicates import Named
+from kvnode.core.versions.counter_read import is_counter
+from kvnode.core.versions.counter_update import NeedsRemoteState
+from kvnode.core.versions.duplicates import WriteIdentity
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.record_size import fits, measure
-from kvnode.core.versions.renewing import renew
+from kvnode.core.versions.touch import renew
 
 
 class LocalWrite(NamedTuple):
@@ -45,9 +45,9 @@ class LocalWrite(NamedTuple):
     """Then: the number of its client's last plain put, as `latest_of` has it."""
 
 
-def named_by(request: ClientPut) -> Named:
+def named_by(request: ClientPut) -> WriteIdentity:
     """Return the write that a client's request is."""
-    return Named(request.write_id, request.is_explicit)
+    return WriteIdentity(request.write_id, request.is_explicit)
 
 
 class Owner(Protocol):
@@ -80,12 +80,12 @@ def touch(owner: Owner, request: ClientPut, now: Instant) -> LocalWrite:
     RecordLimitExceeded: nothing was changed."""
     key, found = request.key, request.found
     if found is None:
-        raise Unheard
+        raise NeedsRemoteState
     if found != owner.peek(key):  # if only in votes: repairs bring them along, too
         _merge(owner, request, found, now)
     renewed, version = _renewed(owner, request, owner.peek(key))
     if version is None:
-        raise Unheard  # it is gone, as this owner knows
+        raise NeedsRemoteState  # it is gone, as this owner knows
     _merge(owner, request, renewed, now)
     data = Encoded(owner.held(key) or b"")
     return LocalWrite(version, renewed, data, renewed.versions.index(version))

@@ -42,7 +42,7 @@ from kvnode.core.replica.tombstones import superseded
 from kvnode.core.request_ids import Questions
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
-from kvnode.core.versions.counting import count_on, counts, require_heard
+from kvnode.core.versions.counter_update import count_on, counts, require_heard
 from kvnode.core.versions.duplicates import (
     drop_duplicates,
     has_replaced,
@@ -71,7 +71,7 @@ from kvnode.core.versions.dvvset import (
     with_forgotten,
     with_vote,
 )
-from kvnode.core.versions.hlc import Clock, Timestamp
+from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.core.versions.payloads import with_payloads
 from kvnode.core.versions.record import (
     DamagedRecord,
@@ -100,7 +100,7 @@ class Replica(FastPath):
         number: NodeNumber,
         actor: int,
         topology: Topology,
-        clock: Clock,
+        clock: HybridClock,
         floors: NodeClock,
         *,
         trees: HashTrees | None = None,

@@ -24,7 +24,7 @@ from kvnode.core.bounds import SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.ring.topology import Resolve, Topology
-from kvnode.core.versions.counter import TYPE as COUNTER
+from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.duplicates import has_replaced, named
 from kvnode.core.versions.dvvset import Dot, Record, Version, find, find_write, prune
 from kvnode.core.versions.hlc import wall_ms

@@ -33,14 +33,14 @@ from typing import NamedTuple
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import Partition, StorageKey, partition_bounds, partition_of_key
-from kvnode.core.versions.duplicates import CLIENT_BYTES, Named, is_behind, named, remember
+from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, is_behind, named, remember
 from kvnode.core.versions.dvvset import Record, Version
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import absent_from
 
 _DUE = struct.Struct("<Q")
 _REAPED = struct.Struct("<QQQ")
-_NOBODY = Named(b"", is_explicit=True)
+_NOBODY = WriteIdentity(b"", is_explicit=True)
 """Stands for a write that has replaced others, and has no name of its own."""
 
 
@@ -105,7 +105,7 @@ def superseded(
     return [*gone, *filter(reaped.outranks, values)]
 
 
-def _gone_with(version: Version) -> list[Named]:
+def _gone_with(version: Version) -> list[WriteIdentity]:
     """Return the last write that is gone for good with a version of a record that is reaped: of a
     value that has merely expired that is the one before, as somebody may yet tell of a touch."""
     if version.is_tombstone or not version.write_id:
@@ -114,7 +114,7 @@ def _gone_with(version: Version) -> list[Named]:
     if version.is_explicit or not any(number):
         return []
     before = int.from_bytes(number) - 1
-    return [Named(client + before.to_bytes(len(number)), is_explicit=False)]
+    return [WriteIdentity(client + before.to_bytes(len(number)), is_explicit=False)]
 
 
 class Tombstones:

@@ -19,7 +19,7 @@ every merge agrees, whichever order it has.
 Laws: a version is buried only beside another write, which survives; burying twice changes nothing;
 what is buried stays covered; among the plain puts of one client only the last survives. A client
 sends all attempts of a write with the context of the first, which cannot cover them: so no
-duplicate covers another. One that gave way to a touch (kvnode.core.versions.touches) was not
+duplicate covers another. One that gave way to a touch (kvnode.core.versions.touch_note) was not
 superseded. Tests: tests/unit/core/versions/test_duplicates.py,
 tests/sim/test_duplicates.py. Source: docs/write-path.md;
 docs/decisions/0011-puts-of-one-client-are-in-order.md. Left out: a duplicate that comes when more
@@ -31,9 +31,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from kvnode.core.versions.counter import TYPE as COUNTER
+from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_write, join
-from kvnode.core.versions.touches import is_touched, without_note
+from kvnode.core.versions.touch_note import is_touched, without_note
 
 CLIENTS_MAX = 4
 """How many clients' plain puts a version remembers to have replaced."""
@@ -48,14 +48,14 @@ _AND_ITSELF = b"\0"
 """Appended to an id: a bound that the id itself is below."""
 
 
-class Named(NamedTuple):
+class WriteIdentity(NamedTuple):
     """A write as far as its place in its client's order goes."""
 
     write_id: bytes
     is_explicit: bool
 
 
-class Memory(NamedTuple):
+class ReplacedWrites(NamedTuple):
     """What a version remembers to have replaced, newest first."""
 
     plain: tuple[bytes, ...] = ()
@@ -63,10 +63,12 @@ class Memory(NamedTuple):
     explicit: tuple[bytes, ...] = ()
 
 
-_NOTHING = Memory()
+_NOTHING = ReplacedWrites()
 
 
-def remember(new: Named, replaced: Iterable[Named], older: Iterable[bytes]) -> bytes:
+def remember(
+    new: WriteIdentity, replaced: Iterable[WriteIdentity], older: Iterable[bytes]
+) -> bytes:
     """Return the extension of a version that replaces others.
 
     Args:
@@ -87,7 +89,7 @@ def remember(new: Named, replaced: Iterable[Named], older: Iterable[bytes]) -> b
     return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
 
 
-def remember_one(new: Named, held: Named, extension: bytes) -> bytes:
+def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> bytes:
     """What `remember` returns for one that is replaced, which nearly every put meets (measured: a
     third of its time); without a write id nothing is."""
     if not held.write_id:
@@ -106,16 +108,16 @@ def remember_one(new: Named, held: Named, extension: bytes) -> bytes:
     return _pack(ids[:CLIENTS_MAX], [])
 
 
-def read_memory(extension: bytes) -> Memory:
+def read_memory(extension: bytes) -> ReplacedWrites:
     """Return what an extension says; nothing if it is none of ours."""
     extension = without_note(extension)
     if extension[:1] != bytes((_TAG,)) or len(extension) % _ID != _HEAD_BYTES:
         return _NOTHING
     ids = [extension[at : at + _ID] for at in range(_HEAD_BYTES, len(extension), _ID)]
-    return Memory(tuple(ids[: extension[1]]), tuple(ids[extension[1] :]))
+    return ReplacedWrites(tuple(ids[: extension[1]]), tuple(ids[extension[1] :]))
 
 
-def is_behind(write: Named, held: Named, extension: bytes) -> bool:
+def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
     """Say whether a version that is held, with this extension, has replaced a write or a later one
     of its client."""
     if not (write.is_explicit or held.is_explicit) and _is_earlier(write, held.write_id):
@@ -129,12 +131,12 @@ def is_behind(write: Named, held: Named, extension: bytes) -> bool:
     return any(write.write_id <= last for last in memory.plain if last.startswith(client))
 
 
-def has_replaced(record: Record, write: Named) -> bool:
+def has_replaced(record: Record, write: WriteIdentity) -> bool:
     """Say whether a survivor has replaced that write, or a later one of its client."""
     return any(is_behind(write, named(held), held.extension) for held in record.versions)
 
 
-def latest_of(record: Record, write: Named) -> int:
+def latest_of(record: Record, write: WriteIdentity) -> int:
     """Return the number, which grows, of the last plain put known of a write's client; 0: none."""
     client = write.write_id[:CLIENT_BYTES]
     known = [held.write_id for held in record.versions if not held.is_explicit]
@@ -144,9 +146,9 @@ def latest_of(record: Record, write: Named) -> int:
     return int.from_bytes(max(own, default=b""), "big")
 
 
-def named(version: Version) -> Named:
+def named(version: Version) -> WriteIdentity:
     """Return the write that a version is of."""
-    return Named(version.write_id, version.is_explicit)
+    return WriteIdentity(version.write_id, version.is_explicit)
 
 
 def drop_duplicates(merged: Record, *sources: Record) -> Record:
@@ -207,7 +209,7 @@ def _is_all_plain(extension: bytes) -> bool:
     return extension[0] == _TAG and len(extension) == _HEAD_BYTES + _ID * extension[1]
 
 
-def _is_earlier(write: Named, end: bytes) -> bool:
+def _is_earlier(write: WriteIdentity, end: bytes) -> bool:
     return write.write_id[:CLIENT_BYTES] == end[:CLIENT_BYTES] and write.write_id < end
 
 

@@ -12,8 +12,8 @@ holder forgets the same ones, so repairs end. What a forgotten entry covered is 
 (kvnode.core.replica.node_clock); a reader may see it again from a node that was away for all those
 lives.
 
-Versions of a counter (kvnode.core.versions.counter) go by what they say and by nothing else: one is
-superseded once another says all of it. What a touch makes (kvnode.core.versions.touches) lives and
+Versions of a counter (kvnode.core.versions.counter_state) go by what they say and by nothing else: one is
+superseded once another says all of it. What a touch makes (kvnode.core.versions.touch_note) lives and
 dies with what it renewed.
 
 Laws: `sync` is commutative, associative and idempotent; what is covered never shrinks; a dot
@@ -33,10 +33,10 @@ from itertools import chain
 from typing import NamedTuple
 
 from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
-from kvnode.core.versions.counter import TYPE as COUNTER
-from kvnode.core.versions.counter import outdone
+from kvnode.core.versions.counter_state import TYPE as COUNTER
+from kvnode.core.versions.counter_state import outdone
 from kvnode.core.versions.hlc import Timestamp
-from kvnode.core.versions.touches import is_touched, leave_latest, note_of
+from kvnode.core.versions.touch_note import is_touched, leave_latest, note_of
 
 
 class Dot(NamedTuple):
@@ -187,7 +187,7 @@ def sync(left: Record, right: Record) -> Record:
             duplicate = kept.get(version.dot)
             kept[version.dot] = version if duplicate is None else max(version, duplicate)
     held, votes = (*left.versions, *right.versions), (*left.votes, *right.votes)
-    _spare_totals(kept, held)
+    _keep_undominated_counters(kept, held)
     if heirs := leave_latest(kept, held):
         votes = tuple(Vote(owner, heirs.get(dot, dot)) for owner, dot in votes)
     return _assemble(join(left.context, right.context), kept, votes)
@@ -222,7 +222,7 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
     }
     kept = {old.dot: old for old in record.versions if old.write_id not in superseded}
     kept[version.dot] = version
-    _spare_totals(kept, record.versions)
+    _keep_undominated_counters(kept, record.versions)
     return _assemble(context, kept, record.votes)
 
 
@@ -249,7 +249,7 @@ def accept(mine: Record, theirs: Record, written: Dot) -> Record:
     if version is None or len(merged.versions) == 1:
         return merged
     kept = {old.dot: old for old in merged.versions if not _postdates(version, old)}
-    _spare_totals(kept, merged.versions)
+    _keep_undominated_counters(kept, merged.versions)
     return _assemble(merged.context, kept, merged.votes)
 
 
@@ -270,7 +270,7 @@ def take_over(mine: Record, theirs: Record) -> Record:
         for old in merged.versions
         if not any(_postdates(version, old) for version in hinted)
     }
-    _spare_totals(kept, merged.versions)
+    _keep_undominated_counters(kept, merged.versions)
     return _assemble(merged.context, kept, merged.votes)
 
 
@@ -278,7 +278,7 @@ def prune(record: Record, losers: Container[Dot]) -> Record:
     """Return the record without versions that lost a settled conflict. Their dots stay covered, so
     no hint, repair or late frame brings them back."""
     kept = {version.dot: version for version in record.versions if version.dot not in losers}
-    _spare_totals(kept, record.versions)
+    _keep_undominated_counters(kept, record.versions)
     assert kept, "settling keeps the winner"
     return _assemble(record.context, kept, record.votes)
 
@@ -372,7 +372,7 @@ def _lives(version: Version, other: Record) -> bool:
     return not has_seen(other.context, version) or find_write(other, version.write_id) is not None
 
 
-def _spare_totals(kept: dict[Dot, Version], held: tuple[Version, ...]) -> None:
+def _keep_undominated_counters(kept: dict[Dot, Version], held: tuple[Version, ...]) -> None:
     """Of a counter's versions keep those, and only those, that say what no other says."""
     counted = {one.dot: kept.get(one.dot, one) for one in held if one.type_tag == COUNTER}
     if not counted:

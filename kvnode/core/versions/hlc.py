@@ -31,7 +31,7 @@ def wall_ms(stamp: Timestamp) -> int:
     return stamp >> LOGICAL_BITS
 
 
-class Clock:
+class HybridClock:
     """The hybrid clock of one node. Physical time is an argument, in ms since 1970."""
 
     __slots__ = ("_last", "_max_skew_ms")

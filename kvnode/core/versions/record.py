@@ -15,7 +15,7 @@ can forge records, though. Equal cores mean equal states: a reader leaves votes 
 
 Laws: decode inverts encode; encoding is canonical; any single flipped byte is refused.
 Tests: tests/unit/core/versions/test_record.py, tests/property/test_record_laws.py.
-Left out: compression (0 so far); type 1 (kvnode.core.versions.counter); extensions (.duplicates).
+Left out: compression (0 so far); type 1 (kvnode.core.versions.counter_state); extensions (.duplicates).
 """
 
 from __future__ import annotations
@@ -65,16 +65,16 @@ _DIGEST_SEED = 0x64696765  # "dige"
 
 
 try:
-    from kvnode.core.versions import _lone
+    from kvnode.core.versions import _fast_record
 except ImportError:  # there was no compiler
-    _lone = None  # type: ignore[assignment]
-HAS_EXTENSION = _lone is not None
+    _fast_record = None  # type: ignore[assignment]
+HAS_EXTENSION = _fast_record is not None
 """Whether the C extension is loaded."""
 
 
 def compiled(name: str) -> Any:
-    """Return what _lone.c has by this name; without it what leaves all to the Python text."""
-    return getattr(_lone, name, lambda *_: None)
+    """Return what _fast_record.c has by this name; without it what leaves all to the Python text."""
+    return getattr(_fast_record, name, lambda *_: None)
 
 
 _is_sound, _told, _sound_digest = compiled("is_sound"), compiled("told"), compiled("digest")
@@ -155,7 +155,7 @@ def core_of(data: bytes) -> bytes:
     return data[: core_end(data)]
 
 
-class Told(NamedTuple):
+class VisibleValue(NamedTuple):
     """What readers are told of a value that is shown as it lies in its record."""
 
     value: bytes
@@ -168,14 +168,14 @@ class Told(NamedTuple):
     """As `digest_of`."""
 
 
-def told(key: StorageKey, data: bytes) -> Told | None:
+def told(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Return what is to be told of a record with sound checksums and one version, a blob, under a
     context without single dots; None of any other. Costs a tenth of `decode`."""
     found = _told(key, data, CONTEXT_ENTRIES_MAX)
-    return told_by_text(key, data) if found is None else _new(Told, found)
+    return told_by_text(key, data) if found is None else _new(VisibleValue, found)
 
 
-def told_by_text(key: StorageKey, data: bytes) -> Told | None:
+def told_by_text(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Return what `told` does."""
     if data[:2] != _LONE or data[4:6] != _NO_DOTS:
         return None
@@ -190,7 +190,7 @@ def told_by_text(key: StorageKey, data: bytes) -> Told | None:
     start = end + LAST.size + VOTE.size * votes + extra
     is_tombstone = flags & TOMBSTONE != 0
     vector = data[HEAD.size : end]
-    return Told(data[start:], timestamp, expires_ms, is_tombstone, vector, digest_of(data))
+    return VisibleValue(data[start:], timestamp, expires_ms, is_tombstone, vector, digest_of(data))
 
 
 def digest_of(data: bytes) -> int:

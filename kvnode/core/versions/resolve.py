@@ -1,7 +1,7 @@
 """Which sibling a reader gets: the value that most owners voted for.
 
 Only concurrent versions come here; causal order has been applied before. Those of a counter do not
-compete: they are one value (kvnode.core.versions.counted). Of others the rules are, in order
+compete: they are one value (kvnode.core.versions.counter_read). Of others the rules are, in order
 (docs/read-path.md):
 
 1. Equal bytes are one value; tombstones and expired versions together are absence. One value
@@ -27,7 +27,7 @@ from enum import IntEnum
 from typing import NamedTuple, assert_never
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counted import is_counter, shown
+from kvnode.core.versions.counter_read import is_counter, shown
 from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import timestamp, wall_ms
 
@@ -60,7 +60,7 @@ class Decision:
     """One line for people: which rule decided."""
 
 
-class Verdict(NamedTuple):
+class SettlementDecision(NamedTuple):
     """How a conflict is settled."""
 
     winner: Version
@@ -125,7 +125,7 @@ def _leader(record: Record, now_ms: int) -> Version:
 
 def settle(
     record: Record, *, owners: Sequence[int], now_ms: int, resolve: Resolve
-) -> Verdict | None:
+) -> SettlementDecision | None:
     """Return which versions may leave, given that all owners hold this very record; None: no
     version may, or not yet.
 
@@ -149,7 +149,7 @@ def settle(
         if not still <= cut:
             return None
         cut = still
-    return Verdict(decision.winner, losers, decision.rule)
+    return SettlementDecision(decision.winner, losers, decision.rule)
 
 
 def _judge(

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from kvnode.core.keys import StorageKey
-from kvnode.core.versions.counted import count_of, is_counter, shown
+from kvnode.core.versions.counter_read import count_of, is_counter, shown
 from kvnode.core.versions.layout import META, TOMBSTONE, VOTE, VOTE_HEAD, core_end
 from kvnode.core.versions.record import decode
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import NamedTuple
 
 from kvnode.core.messages import ClientPut, Failure, Outcome, PutResult, Result
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvproto.tallies import Leaving, Tallies, Tally
 from kvproto.traces import Trace
 
@@ -45,7 +45,7 @@ class Increments:
     def __init__(
         self,
         begin: Begin,
-        clock: Clock,
+        clock: HybridClock,
         wall_ms: Callable[[], int],
         fail: Callable[[BaseException], None],
     ) -> None:

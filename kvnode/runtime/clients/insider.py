@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 
 from kvnode.core.messages import ClientOps, Failure, GetResult, Result, SessionId
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.runtime.clients.unary import Host, UnaryCall
 from kvnode.runtime.clients.validation import Refused, Validator
 from kvnode.runtime.clock import wall_ms
@@ -28,7 +28,7 @@ class NotDone(Exception):
 class Insider:
     """Asks the store from within."""
 
-    def __init__(self, host: Host, validator: Validator, clock: Clock) -> None:
+    def __init__(self, host: Host, validator: Validator, clock: HybridClock) -> None:
         self._host = host
         self._validator = validator
         self._clock = clock

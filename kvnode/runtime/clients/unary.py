@@ -27,7 +27,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
-from kvnode.core.versions.hlc import Clock, Timestamp
+from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
 from kvnode.runtime.clients.increments import Increments
 from kvnode.runtime.clients.latencies import Latencies
@@ -113,7 +113,7 @@ class UnaryCalls:
         host: Host,
         validator: Validator,
         limits: Limits,
-        clock: Clock,
+        clock: HybridClock,
         listings: Listings,
         latencies: Latencies,
     ) -> None:

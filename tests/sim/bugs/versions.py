@@ -29,7 +29,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import dvvset
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote, find, with_vote
 from kvnode.core.versions.record import DamagedRecord, decode, encode
-from kvnode.core.versions.resolve import Decision, Verdict
+from kvnode.core.versions.resolve import Decision, SettlementDecision
 from tests.sim.planted import Place, everywhere, mutant
 
 # ---- versions and votes --------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def _age(version: Version) -> tuple[int, Dot]:
 def _settles_unlogged() -> Sequence[Place]:
     """Losers are pruned without being in anybody's conflict log."""
 
-    def broken(self: Settlement, verdict: Verdict, time_ms: int, out: Outbox) -> None:
+    def broken(self: Settlement, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
         self._verdict = verdict
         self._prune(out)
         assert self.stage is SettlementStage.PRUNING

@@ -22,7 +22,7 @@ from pathlib import Path
 from tests.soak.fuzz import TARGETS
 
 ROOT = Path(__file__).resolve().parents[3]
-_C_SOURCE = ROOT / "kvnode/core/versions/_lone.c"
+_C_SOURCE = ROOT / "kvnode/core/versions/_fast_record.c"
 _C_TARGETS = ("context", "record")
 _LIMITS = ("-max_len=16384", "-timeout=30", "-rss_limit_mb=1024", "-malloc_limit_mb=256")
 
@@ -84,7 +84,7 @@ def _fuzz(name: str, options: argparse.Namespace) -> bool:
 
 def _sanitized(scratch: Path) -> tuple[str, dict[str, str]]:
     """Build the C extension with coverage and sanitizers; return it and the environment for it."""
-    extension = scratch / "_lone.abi3.so"
+    extension = scratch / "_fast_record.abi3.so"
     command = [
         "clang", "-g", "-O1", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}",
         "-fsanitize=address,undefined,fuzzer-no-link", "-fsanitize-trap=undefined",

@@ -14,7 +14,7 @@ import sys
 import time
 from pathlib import Path
 
-_EXTENSION = "kvnode.core.versions._lone"
+_EXTENSION = "kvnode.core.versions._fast_record"
 
 
 def main() -> None:

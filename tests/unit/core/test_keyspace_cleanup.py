@@ -18,7 +18,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.changes import DropKeyspace, changed
 from kvnode.core.ring.topology import OwnerTerm, Topology, Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.storage.port import scan_all
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
@@ -58,7 +58,7 @@ class Store:
         trees.load(scan_all(self.engine, Family.TREES))
         log = ConflictLog(bytes_max=1 << 20)
         log.load(len(self.names(Family.CONFLICTS)), scan_all(self.engine, Family.CONFLICT_LOG))
-        clock = Clock(max_skew_ms=60_000)
+        clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(1, 9, at, clock, floors, trees=trees, conflicts=log)
         self.cleanup = KeyspaceCleanup(self.replica)
 

@@ -10,7 +10,7 @@ from kvnode.core.messages import WriteKind
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, covers
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode
 from tests.unit.core.builders import (
     KEY,
@@ -35,7 +35,7 @@ class Owner:
     """An owner with what its store holds of one key, and of its node."""
 
     def __init__(self, held: Record = EMPTY) -> None:
-        self.replica = Replica(1, 9, topology(), Clock(max_skew_ms=SKEW_MS), NodeClock())
+        self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=SKEW_MS), NodeClock())
         self.data: bytes | None = encode(KEY, held) if held.versions else None
         self.node: bytes | None = None
         for each in held.versions:

@@ -17,7 +17,7 @@ from kvnode.core.messages import ClientPut, Instant, NodeNumber, ReplicaWrite, S
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.dots import DotIssuer
 from kvnode.core.replica.fast_path.encoded import FastWrite, renewed, taken
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import DamagedRecord, decode
 
 _RECORDS = Family.RECORDS  # looked up once: an enum's members are slow to reach
@@ -31,7 +31,7 @@ class FastPath(Changes):
 
     _issuer: DotIssuer
     _partition_bits: int
-    clock: Clock
+    clock: HybridClock
     number: NodeNumber
     refuses: Status | None
     """Why writes are refused at present, if they are (no space)."""

@@ -5,11 +5,11 @@ with their votes (`taken`). No objects are made of what lies in it: that was mos
 Whatever is not so simple is None here, and goes the general way (kvnode.core.replica.replica):
 siblings, counters, single dots, an earlier attempt, what is damaged.
 
-Where there was a compiler, what is commonest is told by _lone.c, and the rest by the text here.
+Where there was a compiler, what is commonest is told by _fast_record.c, and the rest by the text here.
 
 Laws: each gives what the general way would, byte for byte, or None; what is compiled gives the same
 as the text; nothing is taken whose checksums differ.
-Tests: tests/unit/core/replica/fast_path/test_encoded.py, tests/property/test_lone_laws.py.
+Tests: tests/unit/core/replica/fast_path/test_encoded.py, tests/property/test_fast_path_laws.py.
 Left out: floors and clocks (kvnode.core.replica.fast_path.apply).
 """
 
@@ -26,7 +26,7 @@ from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.leaves import SEED as TREE_SEED
-from kvnode.core.versions.duplicates import CLIENT_BYTES, Named, is_behind, remember_one
+from kvnode.core.versions.duplicates import CLIENT_BYTES, WriteIdentity, is_behind, remember_one
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.layout import (
@@ -230,7 +230,7 @@ def _remembered(put: ClientPut, old: SingleVersion, held: bytes) -> bytes | None
     is_explicit, was_explicit = put.is_explicit, old.flags & EXPLICIT != 0
     if old.extra or is_explicit or was_explicit or new_id[:CLIENT_BYTES] != old_id[:CLIENT_BYTES]:
         memory = held[old.payload : old.payload + old.extra]
-        new, before = Named(new_id, is_explicit), Named(old_id, was_explicit)
+        new, before = WriteIdentity(new_id, is_explicit), WriteIdentity(old_id, was_explicit)
         return None if is_behind(new, before, memory) else remember_one(new, before, memory)
     return b"" if old_id < new_id else None  # of one client: the later one stands for both
 

@@ -1,4 +1,4 @@
-"""Stored and replicated records. Each function of _lone.c must agree with its Python version.
+"""Stored and replicated records. Each function of _fast_record.c must agree with its Python version.
 
 Input: the storage key, the record that a replica holds, a record that it receives, and the fields
 of a client's put. Records are tried as they are, and again with their checksums corrected, because
@@ -17,7 +17,7 @@ from kvnode.core.replica.fast_path import encoded as lone
 from kvnode.core.scan.slices import sliced_by_text
 from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records
-from kvnode.core.versions.duplicates import Named, remember
+from kvnode.core.versions.duplicates import WriteIdentity, remember
 from kvnode.core.versions.dvvset import Context, Dot
 from kvnode.core.versions.layout import META, SEALED, VOTE, VOTE_HEAD, core_end
 from kvnode.core.versions.record import DamagedRecord
@@ -30,7 +30,9 @@ _PAIR = struct.Struct("<QQ")
 
 
 def seeds():
-    memory = remember(Named(write_id("a1"), False), [Named(write_id("other"), False)], [])
+    memory = remember(
+        WriteIdentity(write_id("a1"), False), [WriteIdentity(write_id("other"), False)], []
+    )
     many_votes = tuple((owner, "a2") for owner in range(10, 10 + VOTES_MAX))
     states = [
         record(version("a1", extension=memory), votes=((1, "a1"),)),

@@ -7,7 +7,7 @@ from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox, Scan, Scanned
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.support.spaces import answer_scan
 from tests.unit.core.builders import NOW, WALL_MS, record, topology, version
@@ -23,7 +23,7 @@ class Desk:
     """A node that makes things anew, and its store."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 9, topology(), Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         self.replica.begin({}, frozenset(), WALL_MS)
         self.each = TreeRebuilder(self.replica)
 

@@ -19,12 +19,12 @@ from kvnode.core.conflicts.settlement import Settlement, SettlementStage
 from kvnode.core.messages import Outbox, ReplicaWrite, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import decode, encode
-from kvnode.core.versions.resolve import Verdict
+from kvnode.core.versions.resolve import SettlementDecision
 from tests.unit.core.builders import KEY, WALL_MS, at, dots, record, version
 
 A1, B1 = version("a1", ms=1), version("b1", ms=2)
 BOTH = record(A1, B1, votes=((1, "a1"),))
-VERDICT = Verdict(A1, dots("b1"), "a rule")
+VERDICT = SettlementDecision(A1, dots("b1"), "a rule")
 OWNERS = (1, 2, 3)
 
 

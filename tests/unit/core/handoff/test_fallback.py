@@ -28,7 +28,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.unit.core.builders import (
     NOW,
@@ -66,7 +66,7 @@ class FallbackRig:
     """A stand-in with a store under it, one call a turn."""
 
     def __init__(self, *, bytes_max: int = ROOMY) -> None:
-        clock = Clock(max_skew_ms=60_000)
+        clock = HybridClock(max_skew_ms=60_000)
         self.replica = Replica(ME, 1, CLUSTER, clock, NodeClock())
         self.hints = Hints(bytes_max=bytes_max)
         self.stand_in = Fallback(self.replica, self.hints)

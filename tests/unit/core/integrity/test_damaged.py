@@ -24,7 +24,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.unit.core.builders import (
     KEY,
@@ -49,7 +49,7 @@ class Rig:
 
     def __init__(self, data: bytes | None = SPOILT, **limits: Any) -> None:
         self.disk: dict[StorageKey, bytes | None] = {KEY: data}
-        self.replica = Replica(1, 77, topology(3), Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(1, 77, topology(3), HybridClock(max_skew_ms=60_000), NodeClock())
         self.integrity = Integrity(self.replica, Limits(**limits))
         self.now = NOW
         self.scans: list[Scan] = []

@@ -42,7 +42,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Context, Record, Vote
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
 from kvnode.core.versions.resolve import Confidence
 from tests.unit.core.builders import (
@@ -81,7 +81,7 @@ class Desk:
     ) -> None:
         self.limits = replace(Limits(), **limits)
         self.replica = Replica(
-            ME, 1, topology(members), Clock(max_skew_ms=self.limits.max_skew_ms), NodeClock()
+            ME, 1, topology(members), HybridClock(max_skew_ms=self.limits.max_skew_ms), NodeClock()
         )
         self.hints = Hints(bytes_max=self.limits.hint_bytes)
         self.desk = Coordinator(

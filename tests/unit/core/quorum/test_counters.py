@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.core.batch import Family
 from kvnode.core.quorum import counters
-from kvnode.core.versions.counted import count_of
+from kvnode.core.versions.counter_read import count_of
 from kvnode.core.versions.record import decode
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster

@@ -19,7 +19,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import ReplicationSettings, Transfer, TransferStage
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import digest_of, encode
 from tests.unit.core.builders import (
     CLUSTER_KEY,
@@ -46,7 +46,7 @@ class Desk:
 
     def __init__(self, members: int = 3) -> None:
         limits = Limits()
-        clock = Clock(max_skew_ms=limits.max_skew_ms)
+        clock = HybridClock(max_skew_ms=limits.max_skew_ms)
         self.replica = Replica(ME, 1, topology(members), clock, NodeClock())
         stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.coordinator = Coordinator(

@@ -11,8 +11,8 @@ from kvnode.core.quorum.explain import answer, describe, name_dot, sibling_repor
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.context import open_context
-from kvnode.core.versions.counter import TYPE, Base, Count, Total
-from kvnode.core.versions.counter import encode as encode_count
+from kvnode.core.versions.counter_state import TYPE, CounterBase, CounterState, WriterTotal
+from kvnode.core.versions.counter_state import encode as encode_count
 from kvnode.core.versions.dvvset import Context, Dot, Record, covers
 from kvnode.core.versions.record import Encoded, encode
 from kvnode.core.versions.resolve import Confidence, Decision, decide
@@ -104,7 +104,10 @@ def test_votes_point_into_the_siblings() -> None:
 
 def test_a_counter_is_told_as_the_number_that_its_versions_come_to_and_when_it_ends() -> None:
     ends = WALL_MS + 60
-    counts = [Count().add(1, Total(1, 5)), Count(Base(1, bytes(16), None, ends))]
+    counts = [
+        CounterState().add(1, WriterTotal(1, 5)),
+        CounterState(CounterBase(1, bytes(16), None, ends)),
+    ]
     mine, other = (encode_count(count) for count in counts)
     both = record(version("a1", mine, type_tag=TYPE), version("b1", other, type_tag=TYPE))
     winner = decide(both, owners=(1, 2, 3), unheard=0, now_ms=WALL_MS, resolve=Resolve.MAJORITY)

@@ -19,7 +19,7 @@ from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.put_op import ForwardOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import NOW, WALL_MS, put, topology
 
 SESSION = SessionId(4)
@@ -30,7 +30,7 @@ class Desk:
     """Node 1 of three, which has sent a write on to node 2."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 1, CLUSTER, Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(1, 1, CLUSTER, HybridClock(max_skew_ms=60_000), NodeClock())
         self.ops = Operations(self.replica, first_id=0)
         self.ops.reachable |= {2, 3}
         self.ops.begin(Outbox(), NOW, WALL_MS)

@@ -21,7 +21,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.keyspaces.list_length import with_keyspaces
 from kvnode.core.ring.topology import ReplicationSettings, TransferStage
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import (
     KEY,
@@ -42,7 +42,7 @@ RESULT = PutResult(8, b"", (), 0)
 
 
 def operations(*, up: tuple[NodeNumber, ...] = (), first_id: int = 0) -> Operations:
-    replica = Replica(ME, 1, CLUSTER, Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(ME, 1, CLUSTER, HybridClock(max_skew_ms=60_000), NodeClock())
     ops = Operations(replica, first_id=first_id)
     ops.reachable |= {*up}
     return ops

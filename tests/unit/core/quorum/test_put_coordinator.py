@@ -40,7 +40,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.unit.core.builders import (
     CLUSTER_KEY,
@@ -80,7 +80,7 @@ class Desk:
         cluster: Topology = CLUSTER,
     ) -> None:
         self.key = key
-        self.replica = Replica(ME, 1, cluster, Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
         self.hints = Hints(bytes_max=1 << 20)
         self.stand_in = Fallback(self.replica, self.hints)
         self.desk = Coordinator(

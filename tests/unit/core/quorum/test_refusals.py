@@ -10,11 +10,11 @@ import pytest
 from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Outcome
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import NOW, WALL_MS, at, get, put, stamp
 
 LIMITS = replace(Limits(), operations_in_flight=1_600)
-CLOCK = Clock(max_skew_ms=LIMITS.max_skew_ms)
+CLOCK = HybridClock(max_skew_ms=LIMITS.max_skew_ms)
 
 
 def ask(request: ClientGet | ClientPut, **changes: Any) -> Failure | None:

@@ -11,7 +11,7 @@ from kvnode.core.reaping.reap_proof import ReapBlocker
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, context, dot, record, tombstone, topology
 
 ME, B, C = 1, 2, 3
@@ -24,7 +24,7 @@ DEAD = record(tombstone("b1"), seen=context("b1"))
 def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[ReapBlocker]:
     """Return what is in the way at a node that has seen all, by what the others report."""
     floors = NodeClock()
-    replica = Replica(ME, 9, TOPOLOGY, Clock(max_skew_ms=60_000), floors)
+    replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), floors)
     partition = replica.trees.partition_of(KEY)
     floors.add(partition, dot("b1"))
     witnesses = Background(replica, LIMITS, lambda node: True).reaping

@@ -6,7 +6,7 @@ from kvnode.core.reaping.reaped_expiry import ReapedExpiry
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import memory_of
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, WALL_MS, record, tombstone, topology
 
 ME, B, C = 1, 2, 3
@@ -15,7 +15,7 @@ ME, B, C = 1, 2, 3
 def known_after(*answers: tuple[int, ...]) -> int:
     """Return how many records are still known of one that was reaped before any question, if these
     members said to each that they keep nothing."""
-    replica = Replica(ME, 9, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(ME, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     forgetting = ReapedExpiry(replica)
     partition = replica.trees.partition_of(KEY)
     memory = memory_of(record(tombstone("a1")), replica.questions.last)

@@ -21,7 +21,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_at, memory_of
 from kvnode.core.request_ids import Questions
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import (
@@ -48,7 +48,7 @@ class Grave:
 
     def __init__(self, held: Record = DEAD) -> None:
         self.floors = NodeClock()
-        self.replica = Replica(ME, 9, TOPOLOGY, Clock(max_skew_ms=60_000), self.floors)
+        self.replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), self.floors)
         self.background = Background(self.replica, LIMITS, lambda node: True)
         self.reaping = self.background.reaping
         self.partition = self.replica.trees.partition_of(KEY)

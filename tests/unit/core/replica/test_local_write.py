@@ -8,11 +8,11 @@ from kvnode.core.replica.local_write import touch
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import memory_of, reaped_of
-from kvnode.core.versions.counted import shown
-from kvnode.core.versions.counter import born_at
-from kvnode.core.versions.counting import Unheard
+from kvnode.core.versions.counter_read import shown
+from kvnode.core.versions.counter_state import born_at
+from kvnode.core.versions.counter_update import NeedsRemoteState
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     KEY,
@@ -33,14 +33,14 @@ TOUCH = put(ms=5, expires_ms=LATER_MS, is_touch=True)
 
 def owner(held: Record | None = None) -> Replica:
     """Return node 1 in a turn that sees this of the key."""
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     data = None if held is None else encode(KEY, held)
     replica.begin({KEY: data}, frozenset(), WALL_MS, tombstones={KEY: None})
     return replica
 
 
 def test_others_are_asked_first() -> None:
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         owner(record(version("b1"))).coordinate(TOUCH, NOW)
 
 
@@ -56,12 +56,12 @@ def test_what_others_hold_is_touched_and_kept_here_too() -> None:
 
 def test_what_this_owner_knows_to_be_superseded_is_asked_about_again() -> None:
     replica = owner(record(tombstone("c1", ms=9), seen=context("b1", "c1")))
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         replica.coordinate(TOUCH._replace(found=record(version("b1"))), NOW)
 
 
 def test_what_cannot_be_read_is_not_touched() -> None:
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin({}, frozenset((KEY,)), WALL_MS, tombstones={KEY: None})
     with pytest.raises(UnreadableRecord):
         replica.coordinate(TOUCH._replace(found=record(version("b1"))), NOW)

@@ -28,7 +28,7 @@ from kvnode.core.versions.dvvset import (
     with_vote,
 )
 from kvnode.core.versions.dvvset import put as put_
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, core_of, decode, encode
 from tests.unit.core.builders import (
     KEY,
@@ -63,7 +63,7 @@ class Owner:
 
     replica: Replica = field(
         default_factory=lambda: Replica(
-            ME, ACTOR_A, topology(), Clock(max_skew_ms=60_000), NodeClock()
+            ME, ACTOR_A, topology(), HybridClock(max_skew_ms=60_000), NodeClock()
         )
     )
     store: dict[StorageKey, bytes] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class Owner:
 def test_a_key_can_be_written_in_any_number_of_lives() -> None:
     owner = Owner()
     for life in range(1, CONTEXT_ENTRIES_MAX + 20):
-        replica = Replica(ME, life, topology(), Clock(max_skew_ms=60_000), NodeClock())
+        replica = Replica(ME, life, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         owner = Owner(replica, owner.store)
         local = owner.coordinate(f"put {life}", ms=life)
         assert names(owner.held()) == names(local.record)
@@ -659,7 +659,7 @@ def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
     made, dropped, _ = lives_of_carts()
     key = cart(made)
     state = record(version("b1", key=key), version("c1", key=key))
-    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), NodeClock()))
+    owner = Owner(Replica(ME, ACTOR_A, made, HybridClock(max_skew_ms=60_000), NodeClock()))
     owner.keys = (key,)
     owner.holding(record(version("b1", key=key)), key)
     owner.replica.follow(dropped)
@@ -681,7 +681,7 @@ def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
 
 def test_what_a_later_life_holds_is_not_what_an_earlier_one_held() -> None:
     made, _, again = lives_of_carts()
-    owner = Owner(Replica(ME, ACTOR_A, made, Clock(max_skew_ms=60_000), NodeClock()))
+    owner = Owner(Replica(ME, ACTOR_A, made, HybridClock(max_skew_ms=60_000), NodeClock()))
     owner.keys = cart(made), cart(again)
     owner.coordinate(key=cart(made), value=b"old")
     owner.replica.follow(again)

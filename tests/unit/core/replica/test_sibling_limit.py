@@ -11,7 +11,7 @@ from kvnode.core.bounds import SIBLINGS_KEPT
 from kvnode.core.replica import sibling_limit
 from kvnode.core.replica.conflict_log import ConflictLog, decode_entry
 from kvnode.core.replica.sibling_limit import crowded_out
-from kvnode.core.versions.duplicates import Named, named, remember
+from kvnode.core.versions.duplicates import WriteIdentity, named, remember
 from kvnode.core.versions.dvvset import Context, Record, covers, sync
 from kvnode.core.versions.record import decode
 from tests.unit.core.builders import (
@@ -105,7 +105,7 @@ def test_a_write_that_was_superseded_before_it_came_lets_nothing_go() -> None:
 
 def test_what_another_owner_has_let_go_is_logged_here_too_but_not_what_was_replaced() -> None:
     replaced = version("a1", ms=5, is_explicit=True)
-    memory = remember(Named(write_id("b9"), is_explicit=True), [named(replaced)], ())
+    memory = remember(WriteIdentity(write_id("b9"), is_explicit=True), [named(replaced)], ())
     heir = version("b9", ms=9, is_explicit=True, extension=memory)
     theirs = record(*crowd().versions[1:], heir, seen=context("a1", "b9"))
     owner = roomy(record(*crowd(2).versions, replaced))

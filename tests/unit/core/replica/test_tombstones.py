@@ -19,7 +19,7 @@ from kvnode.core.replica.tombstones import (
     queued,
     reaped_of,
 )
-from kvnode.core.versions.duplicates import Named, remember
+from kvnode.core.versions.duplicates import WriteIdentity, remember
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import KEY, WALL_MS, record, stamp, tombstone, version, write_id
 
@@ -40,7 +40,10 @@ def test_a_reaped_record_is_remembered_by_its_newest_plain_write() -> None:
 
 def test_an_explicit_delete_outranks_only_duplicates_of_what_it_covers() -> None:
     """An attempt that stood at a stand-in has a dot of its own, which no floor covers."""
-    new, old = Named(write_id("a1"), is_explicit=True), Named(write_id("b5"), is_explicit=False)
+    new, old = (
+        WriteIdentity(write_id("a1"), is_explicit=True),
+        WriteIdentity(write_id("b5"), is_explicit=False),
+    )
     delete = tombstone("a1", is_explicit=True, extension=remember(new, [old], []))
     reaped = reaped_of(memory_of(record(delete), ASKED))
     assert reaped is not None

@@ -25,7 +25,7 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.turns import foresight
 from kvnode.core.turns.foresight import FORESEEN_FROM, foresee
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     DEFAULT,
@@ -51,7 +51,7 @@ COPIED = encode(OTHER, record(version("c1", LARGE, key=OTHER)))
 
 @pytest.fixture
 def replica() -> Replica:
-    made = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    made = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     made.begin({KEY: HELD}, frozenset(), WALL_MS)
     return made
 

@@ -8,7 +8,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
 from kvnode.core.turns.strays import without_strays
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import (
     KEY,
     cart,
@@ -34,7 +34,7 @@ def at_place(place: int | None) -> StorageKey:
 
 
 def replica_at(members: Topology) -> Replica:
-    return Replica(1, 9, members, Clock(max_skew_ms=60_000), NodeClock())
+    return Replica(1, 9, members, HybridClock(max_skew_ms=60_000), NodeClock())
 
 
 def write(number: int, key: StorageKey, *, stand_in_for: int = 0) -> ReplicaWrite:

@@ -7,8 +7,8 @@ import pytest
 from kvnode.core.versions.duplicates import (
     CLIENTS_MAX,
     EXPLICIT_MAX,
-    Memory,
-    Named,
+    ReplacedWrites,
+    WriteIdentity,
     drop_duplicates,
     has_replaced,
     is_behind,
@@ -30,43 +30,45 @@ def put_of(client: str, number: int) -> bytes:
     return client.encode().ljust(8, b".") + number.to_bytes(8, "big")
 
 
-def plain(client: str, number: int) -> Named:
-    return Named(put_of(client, number), is_explicit=False)
+def plain(client: str, number: int) -> WriteIdentity:
+    return WriteIdentity(put_of(client, number), is_explicit=False)
 
 
-def explicit(client: str, number: int) -> Named:
-    return Named(put_of(client, number), is_explicit=True)
+def explicit(client: str, number: int) -> WriteIdentity:
+    return WriteIdentity(put_of(client, number), is_explicit=True)
 
 
-def heir(*replaced: Named) -> bytes:
+def heir(*replaced: WriteIdentity) -> bytes:
     """Return what a write of another client than any of these remembers."""
     return remember(plain("heir", 1), replaced, ())
 
 
-OLD = Named(write_id("b1"), is_explicit=False)
+OLD = WriteIdentity(write_id("b1"), is_explicit=False)
 
 
 def test_a_version_remembers_what_it_replaced_and_what_that_replaced() -> None:
     older = remember(plain("b", 1), [plain("a", 1)], ())
     memory = remember(plain("c", 1), [plain("b", 1)], [older])
-    assert read_memory(memory) == Memory((put_of("b", 1), put_of("a", 1)))
+    assert read_memory(memory) == ReplacedWrites((put_of("b", 1), put_of("a", 1)))
 
 
 def test_of_a_client_its_last_plain_put_stands_for_all_before_it() -> None:
     memory = heir(plain("a", 3), plain("a", 9), plain("a", 5))
-    assert read_memory(memory) == Memory((put_of("a", 9),))
+    assert read_memory(memory) == ReplacedWrites((put_of("a", 9),))
     assert remember(plain("b", 1), [plain("a", 2)], [memory]) == memory
 
 
 def test_a_put_stands_by_its_own_id_for_its_client_and_an_explicit_one_for_nothing_else() -> None:
     assert remember(plain("a", 2), [plain("a", 1)], ()) == b""
     memory = remember(explicit("a", 2), [plain("a", 1)], ())
-    assert read_memory(memory) == Memory((put_of("a", 1),))
+    assert read_memory(memory) == ReplacedWrites((put_of("a", 1),))
 
 
 def test_explicit_puts_are_remembered_one_by_one() -> None:
     memory = heir(explicit("a", 3), plain("a", 2), explicit("a", 1))
-    assert read_memory(memory) == Memory((put_of("a", 2),), (put_of("a", 3), put_of("a", 1)))
+    assert read_memory(memory) == ReplacedWrites(
+        (put_of("a", 2),), (put_of("a", 3), put_of("a", 1))
+    )
 
 
 def test_only_the_newest_few_are_remembered() -> None:
@@ -82,7 +84,7 @@ def test_only_the_newest_few_are_remembered() -> None:
 
 def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
     assert remember(plain("a", 1), [], ()) == b""
-    assert remember_one(plain("a", 1), Named(b"", is_explicit=False), b"") == b""
+    assert remember_one(plain("a", 1), WriteIdentity(b"", is_explicit=False), b"") == b""
 
 
 @pytest.mark.parametrize("new", [plain("a", 2), explicit("a", 2), plain("b", 1)])
@@ -99,14 +101,14 @@ def test_a_write_that_replaced_nothing_remembers_nothing() -> None:
     ],
 )
 def test_for_one_that_is_replaced_the_quick_way_comes_to_the_same(
-    new: Named, old: Named, memory: bytes
+    new: WriteIdentity, old: WriteIdentity, memory: bytes
 ) -> None:
     assert remember_one(new, old, memory) == remember(new, [old], [memory])
 
 
 @pytest.mark.parametrize("strange", [b"\x01" + bytes(8), b"\x02\x01short", b"\x03"])
 def test_an_extension_of_another_format_says_nothing(strange: bytes) -> None:
-    assert read_memory(strange) == Memory()
+    assert read_memory(strange) == ReplacedWrites()
 
 
 def test_a_late_duplicate_finds_that_it_is_replaced() -> None:
@@ -117,7 +119,7 @@ def test_a_late_duplicate_finds_that_it_is_replaced() -> None:
     assert covers(merged.context, dot("c1"))
 
 
-def made(name: str, write: Named, *, ms: int, extension: bytes = b"") -> Version:
+def made(name: str, write: WriteIdentity, *, ms: int, extension: bytes = b"") -> Version:
     """Return a client's write as some coordinator made it."""
     return version(
         name, write_id=write.write_id, is_explicit=write.is_explicit, ms=ms, extension=extension

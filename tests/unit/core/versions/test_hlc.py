@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.versions.hlc import Clock, Timestamp, timestamp, wall_ms
+from kvnode.core.versions.hlc import HybridClock, Timestamp, timestamp, wall_ms
 
 SKEW_MS = 60_000
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock(max_skew_ms=SKEW_MS)
+def clock() -> HybridClock:
+    return HybridClock(max_skew_ms=SKEW_MS)
 
 
 def test_a_timestamp_is_its_milliseconds_and_then_its_count() -> None:
@@ -20,37 +20,37 @@ def test_a_timestamp_is_its_milliseconds_and_then_its_count() -> None:
     assert timestamp(5, 65_535) < timestamp(6)
 
 
-def test_ticks_within_one_millisecond_rise_by_the_count(clock: Clock) -> None:
+def test_ticks_within_one_millisecond_rise_by_the_count(clock: HybridClock) -> None:
     assert [clock.tick(1_000), clock.tick(1_000)] == [timestamp(1_000), timestamp(1_000, 1)]
 
 
-def test_ticks_rise_when_physical_time_runs_backwards(clock: Clock) -> None:
+def test_ticks_rise_when_physical_time_runs_backwards(clock: HybridClock) -> None:
     first = clock.tick(1_000)
     assert clock.tick(500) == first + 1
 
 
-def test_more_ticks_than_a_millisecond_counts_carry_into_the_next(clock: Clock) -> None:
+def test_more_ticks_than_a_millisecond_counts_carry_into_the_next(clock: HybridClock) -> None:
     clock.observe(timestamp(1_000, 65_535), 1_000)
     assert clock.tick(1_000) == timestamp(1_001)
 
 
-def test_reading_claims_nothing(clock: Clock) -> None:
+def test_reading_claims_nothing(clock: HybridClock) -> None:
     assert clock.read(1_000) == clock.read(1_000) == timestamp(1_000)
     assert clock.last == 0
     assert clock.tick(1_000) == timestamp(1_000)
 
 
-def test_reading_never_falls_below_what_was_observed(clock: Clock) -> None:
+def test_reading_never_falls_below_what_was_observed(clock: HybridClock) -> None:
     clock.observe(timestamp(1_500), 1_000)
     assert clock.read(1_200) == timestamp(1_500)
 
 
-def test_the_next_tick_is_above_what_was_observed(clock: Clock) -> None:
+def test_the_next_tick_is_above_what_was_observed(clock: HybridClock) -> None:
     clock.observe(timestamp(1_500, 7), 1_000)
     assert clock.tick(1_000) == timestamp(1_500, 8)
 
 
-def test_an_older_timestamp_changes_nothing(clock: Clock) -> None:
+def test_an_older_timestamp_changes_nothing(clock: HybridClock) -> None:
     clock.observe(timestamp(1_500), 1_000)
     clock.observe(timestamp(1_400), 9_000)
     assert clock.last == timestamp(1_500)
@@ -58,13 +58,13 @@ def test_an_older_timestamp_changes_nothing(clock: Clock) -> None:
 
 @pytest.mark.parametrize(("ahead_ms", "is_taken"), [(SKEW_MS, True), (SKEW_MS + 1, False)])
 def test_a_clock_that_is_too_far_ahead_does_not_raise_ours(
-    clock: Clock, ahead_ms: int, is_taken: bool
+    clock: HybridClock, ahead_ms: int, is_taken: bool
 ) -> None:
     clock.observe(timestamp(1_000 + ahead_ms), 1_000)
     assert clock.read(1_000) == timestamp(1_000 + ahead_ms * is_taken)
 
 
-def test_after_physical_time_was_set_right_it_is_followed_again(clock: Clock) -> None:
+def test_after_physical_time_was_set_right_it_is_followed_again(clock: HybridClock) -> None:
     wrong_ms = 1_000 + 365 * 86_400_000
     for _ in range(2):
         clock.tick(wrong_ms)
@@ -77,7 +77,7 @@ def test_after_physical_time_was_set_right_it_is_followed_again(clock: Clock) ->
 
 
 def test_what_a_clock_noted_while_it_was_wrong_does_not_count_once_that_time_comes(
-    clock: Clock,
+    clock: HybridClock,
 ) -> None:
     clock.tick(1_000 + 2 * SKEW_MS)
     clock.read(1_000)
@@ -88,13 +88,13 @@ def test_what_a_clock_noted_while_it_was_wrong_does_not_count_once_that_time_com
     ("ahead_ms", "is_refused"), [(-1_000_000, False), (SKEW_MS, False), (SKEW_MS + 1, True)]
 )
 def test_a_write_is_too_far_ahead_beyond_max_skew(
-    clock: Clock, ahead_ms: int, is_refused: bool
+    clock: HybridClock, ahead_ms: int, is_refused: bool
 ) -> None:
     now_ms = 10_000_000
     assert clock.is_too_far(timestamp(now_ms + ahead_ms, 65_535), now_ms) is is_refused
 
 
-def test_the_greatest_possible_timestamp_is_refused_and_drags_nothing(clock: Clock) -> None:
+def test_the_greatest_possible_timestamp_is_refused_and_drags_nothing(clock: HybridClock) -> None:
     utmost = Timestamp((1 << 64) - 1)
     assert clock.is_too_far(utmost, 1_000)
     clock.observe(utmost, 1_000)

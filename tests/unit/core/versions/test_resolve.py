@@ -15,7 +15,7 @@ from kvnode.core.versions.resolve import (
     AT_A_TIME_MS,
     Confidence,
     Decision,
-    Verdict,
+    SettlementDecision,
     counted_votes,
     decide,
     is_conflict,
@@ -250,7 +250,9 @@ def test_one_value_is_agreed_under_every_rule(resolve: Resolve) -> None:
 # ---- settling -----------------------------------------------------------------------------------
 
 
-def verdict(state: Record, ms: int = 0, resolve: Resolve = Resolve.MAJORITY) -> Verdict | None:
+def verdict(
+    state: Record, ms: int = 0, resolve: Resolve = Resolve.MAJORITY
+) -> SettlementDecision | None:
     return settle(state, owners=OWNERS, now_ms=WALL_MS + ms, resolve=resolve)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.core.messages import ClientPut, ErrorCode, Failure, Outcome, PutResult, Result
 from kvnode.core.ring.topology import Keyspace
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.runtime.clients.increments import Increments
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, put, topology
@@ -25,7 +25,7 @@ class Desk:
     def __init__(self) -> None:
         self.sent: list[tuple[ClientPut, asyncio.Future[Result]]] = []
         self.failed: list[BaseException] = []
-        clock = Clock(max_skew_ms=60_000)
+        clock = HybridClock(max_skew_ms=60_000)
         self.increments = Increments(self.begin, clock, lambda: WALL_MS, self.failed.append)
 
     def begin(self, request: ClientPut, *_: object) -> asyncio.Future[Result]:

@@ -26,7 +26,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
 from kvnode.core.versions.dvvset import Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import (
     CLUSTER_KEY,
@@ -57,7 +57,7 @@ class Desk:
 
     def __init__(self, held: Record | None = None, *, away: Sequence[int] = ()) -> None:
         """`held`: of the first key."""
-        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.desk = BatchingCoordinator(
             self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100

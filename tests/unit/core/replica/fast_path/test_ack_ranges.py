@@ -9,7 +9,7 @@ from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWrit
 from kvnode.core.replica.fast_path.ack_ranges import take_common
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import NOW, WALL_MS, at, record, replica_write, topology, version
 
@@ -25,7 +25,7 @@ def write(number: int, **changes: Any) -> ReplicaWrite:
 
 def heard(*writes: ReplicaWrite, in_runs: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
     """Return what is left to the general way, and what is answered."""
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
     left = [*take_common(replica, PeerRequests(2, writes, in_runs=in_runs), NOW, out)]

@@ -7,7 +7,7 @@ from kvnode.core.replica.fast_path.apply import FastPath
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.versions.dvvset import Dot
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
     KEY,
@@ -26,7 +26,7 @@ WRITE = replica_write(record(version("b1", ms=5)), "b1")
 
 
 def owner(data: bytes | None = None, *, unreadable: bool = False) -> FastPath:
-    replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+    replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin({KEY: data}, frozenset((KEY,) if unreadable else ()), WALL_MS)
     return replica
 

@@ -1,4 +1,4 @@
-"""_lone.c, where there was a compiler."""
+"""_fast_record.c, where there was a compiler."""
 
 from collections.abc import Mapping, Sequence
 

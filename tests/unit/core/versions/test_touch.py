@@ -1,9 +1,9 @@
-"""A touch at its coordinator: kvnode.core.versions.renewing."""
+"""A touch at its coordinator: kvnode.core.versions.touch."""
 
 from __future__ import annotations
 
 from kvnode.core.versions.dvvset import check
-from kvnode.core.versions.renewing import renew
+from kvnode.core.versions.touch import renew
 from tests.unit.core.builders import (
     WALL_MS,
     dot,

@@ -1,16 +1,16 @@
-"""The state of a counter and its bytes: kvnode.core.versions.counter."""
+"""The state of a counter and its bytes: kvnode.core.versions.counter_state."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvnode.core.bounds import COUNTER_WRITERS_MAX
-from kvnode.core.versions.counter import (
-    Base,
-    Count,
+from kvnode.core.versions.counter_state import (
+    CounterBase,
+    CounterState,
     NotCountable,
-    Total,
-    Totals,
+    WriterTotal,
+    WriterTotals,
     decode,
     encode,
     merge,
@@ -20,79 +20,86 @@ from kvnode.core.versions.counter import (
 NOW_MS = 1_000
 
 
-def totals(**of: tuple[int, int]) -> Totals:
-    return Totals({ord(name): Total(*total) for name, total in of.items()})
+def totals(**of: tuple[int, int]) -> WriterTotals:
+    return WriterTotals({ord(name): WriterTotal(*total) for name, total in of.items()})
 
 
-def base(stamp: int, value: bytes | None, cut: Totals | None = None, **more: object) -> Base:
-    return Base(stamp, b"p%015d" % stamp, value, cut=cut, **more)  # type: ignore[arg-type]
+def base(
+    stamp: int, value: bytes | None, cut: WriterTotals | None = None, **more: object
+) -> CounterBase:
+    return CounterBase(stamp, b"p%015d" % stamp, value, cut=cut, **more)  # type: ignore[arg-type]
 
 
 def test_a_counter_shows_the_sum_of_its_writers() -> None:
-    assert Count(None, totals(a=(1, 5), b=(7, -2))).shown(NOW_MS) == b"3"
+    assert CounterState(None, totals(a=(1, 5), b=(7, -2))).shown(NOW_MS) == b"3"
 
 
 def test_a_number_that_was_put_is_added_to_and_what_the_put_had_seen_is_not() -> None:
-    count = Count(base(1, b"100", cut=totals(a=(1, 5))), totals(a=(2, 7), b=(1, 1)))
+    count = CounterState(base(1, b"100", cut=totals(a=(1, 5))), totals(a=(2, 7), b=(1, 1)))
     assert count.shown(NOW_MS) == b"103"
 
 
 def test_a_deleted_counter_is_absent_until_somebody_counts_on() -> None:
-    deleted = Count(None, totals(a=(1, 5))).put(base(1, None))
+    deleted = CounterState(None, totals(a=(1, 5))).put(base(1, None))
     assert deleted.shown(NOW_MS) is None
-    again = deleted.add(ord("a"), Total(2, 6)).add(ord("b"), Total(1, -1))
+    again = deleted.add(ord("a"), WriterTotal(2, 6)).add(ord("b"), WriterTotal(1, -1))
     assert again.shown(NOW_MS) == b"0"
 
 
 def test_with_its_base_a_counter_expires() -> None:
-    count = Count(base(1, b"7", expires_ms=NOW_MS), totals(a=(1, 5)))
+    count = CounterState(base(1, b"7", expires_ms=NOW_MS), totals(a=(1, 5)))
     assert count.shown(NOW_MS - 1) == b"12"
     assert count.shown(NOW_MS) is None
 
 
 @pytest.mark.parametrize("value", [b"x", b"", b"1.5", b"1 ", b"-", b"1_0", "\u0663".encode()])
 def test_what_is_no_whole_number_is_shown_and_not_counted(value: bytes) -> None:
-    count = Count(base(1, value))
+    count = CounterState(base(1, value))
     assert count.shown(NOW_MS) == value
     with pytest.raises(NotCountable, match="no whole number"):
-        count.add(1, Total(1, 1))
+        count.add(1, WriterTotal(1, 1))
 
 
 def test_an_attempt_that_comes_late_or_again_changes_nothing() -> None:
-    count = Count().add(1, Total(2, 20))
-    assert count.add(1, Total(1, 10)) == count
-    assert count.add(1, Total(2, 20)) == count
+    count = CounterState().add(1, WriterTotal(2, 20))
+    assert count.add(1, WriterTotal(1, 10)) == count
+    assert count.add(1, WriterTotal(2, 20)) == count
 
 
 def test_more_writers_than_a_counter_knows_are_refused_and_those_known_go_on() -> None:
-    full = Count(None, Totals({n: Total(1, 1) for n in range(COUNTER_WRITERS_MAX)}))
+    full = CounterState(
+        None, WriterTotals({n: WriterTotal(1, 1) for n in range(COUNTER_WRITERS_MAX)})
+    )
     with pytest.raises(NotCountable, match="4,096 writers"):
-        full.add(COUNTER_WRITERS_MAX, Total(1, 1))
-    assert full.add(0, Total(2, 2)).shown(NOW_MS) == b"4097"
+        full.add(COUNTER_WRITERS_MAX, WriterTotal(1, 1))
+    assert full.add(0, WriterTotal(2, 2)).shown(NOW_MS) == b"4097"
 
 
 def test_writers_that_are_long_gone_are_one_sum_and_never_come_back() -> None:
-    whole = Count(base(1, b"0", cut=totals(a=(1, 5))), totals(a=(2, 7), c=(1, 1)))
+    whole = CounterState(base(1, b"0", cut=totals(a=(1, 5))), totals(a=(2, 7), c=(1, 1)))
     folded = whole.fold(ord("b"))
     assert [*folded.totals.of] == [ord("c")]
     assert folded.shown(NOW_MS) == whole.shown(NOW_MS) == b"3"
     assert merge(folded, whole) == merge(whole, folded) == folded
     with pytest.raises(NotCountable, match="so long ago"):
-        folded.add(ord("a"), Total(3, 9))
+        folded.add(ord("a"), WriterTotal(3, 9))
 
 
 def test_of_one_put_the_attempt_counts_that_knew_most() -> None:
     """A stand-in that nobody told had seen little; a late one may have seen what came after."""
-    alone = Count(base(1, b"0", cut=totals()))
-    sure = Count(base(1, b"0", cut=totals(a=(1, 5)), is_sure=True), totals(a=(1, 5)))
-    late = Count(base(1, b"0", cut=totals(a=(2, 6)), is_sure=True), totals(a=(2, 6)))
+    alone = CounterState(base(1, b"0", cut=totals()))
+    sure = CounterState(base(1, b"0", cut=totals(a=(1, 5)), is_sure=True), totals(a=(1, 5)))
+    late = CounterState(base(1, b"0", cut=totals(a=(2, 6)), is_sure=True), totals(a=(2, 6)))
     assert merge(alone, sure).shown(NOW_MS) == b"0"
     assert merge(late, sure).shown(NOW_MS) == b"1"
 
 
 def test_of_several_states_those_are_outdone_whose_all_is_in_another() -> None:
-    less, more = Count(None, totals(a=(1, 5))), Count(None, totals(a=(2, 7), b=(1, 1)))
-    other = Count(None, totals(c=(1, 1)))
+    less, more = (
+        CounterState(None, totals(a=(1, 5))),
+        CounterState(None, totals(a=(2, 7), b=(1, 1))),
+    )
+    other = CounterState(None, totals(c=(1, 1)))
     states = {1: encode(less), 2: encode(more), 3: encode(other), 4: encode(other)}
     assert outdone(states) == [1, 3]
 
@@ -100,8 +107,8 @@ def test_of_several_states_those_are_outdone_whose_all_is_in_another() -> None:
 def test_decoding_inverts_encoding() -> None:
     put = base(3, b"12", cut=totals(a=(1, -5)), expires_ms=9, is_sure=True)
     for count in (
-        Count(),
-        Count(put, totals(a=(1, -5), b=(2, 8))),
-        Count(base(4, None), Totals({}, horizon=9, folded=-(1 << 70))),
+        CounterState(),
+        CounterState(put, totals(a=(1, -5), b=(2, 8))),
+        CounterState(base(4, None), WriterTotals({}, horizon=9, folded=-(1 << 70))),
     ):
         assert decode(encode(count)) == count

@@ -19,9 +19,9 @@ greatest number counts, whatever the stamps. Of two puts the newer is the base. 
 tried at several coordinators the cut of who had asked r owners counts; of several such only what
 all of them had seen: a late one may have seen increments that were made after the first was
 acknowledged.
-Tests: tests/unit/core/versions/test_counter.py, tests/property/test_counter_laws.py; with cuts,
+Tests: tests/unit/core/versions/test_counter_state.py, tests/property/test_counter_laws.py; with cuts,
 lost disks and retries: tests/property/test_counter_histories.py.
-Left out: which versions a record keeps of it (kvnode.core.versions.counted).
+Left out: which versions a record keeps of it (kvnode.core.versions.counter_read).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class NotCountable(Exception):
     """An increment cannot be made, whoever tries; the text says why."""
 
 
-class Total(NamedTuple):
+class WriterTotal(NamedTuple):
     """What one writer has added so far."""
 
     number: int
@@ -58,10 +58,10 @@ class Total(NamedTuple):
     total: int
 
 
-class Totals(NamedTuple):
+class WriterTotals(NamedTuple):
     """What all writers have added."""
 
-    of: Mapping[int, Total]
+    of: Mapping[int, WriterTotal]
     """By writer."""
     horizon: int = 0
     """Writers below it are folded."""
@@ -71,17 +71,17 @@ class Totals(NamedTuple):
         """Return all of it."""
         return self.folded + sum(each.total for each in self.of.values())
 
-    def fold(self, horizon: int) -> Totals:
+    def fold(self, horizon: int) -> WriterTotals:
         """Return the same with all writers below a horizon as one sum."""
         gone = sum(each.total for writer, each in self.of.items() if writer < horizon)
         of = {writer: each for writer, each in self.of.items() if writer >= horizon}
-        return Totals(of, max(horizon, self.horizon), self.folded + gone)
+        return WriterTotals(of, max(horizon, self.horizon), self.folded + gone)
 
 
-NO_TOTALS = Totals({})
+NO_TOTALS = WriterTotals({})
 
 
-class Base(NamedTuple):
+class CounterBase(NamedTuple):
     """What a put or a delete has set the counter to."""
 
     stamp: int
@@ -89,7 +89,7 @@ class Base(NamedTuple):
     value: bytes | None
     """None: deleted."""
     expires_ms: int = 0
-    cut: Totals | None = None
+    cut: WriterTotals | None = None
     """None: the put had not heard of any counter."""
     is_sure: bool = False
     """r owners were asked for the cut: it has all that was acknowledged before the put began."""
@@ -102,14 +102,14 @@ class Base(NamedTuple):
         return 2 if self.is_sure else self.cut is None
 
 
-_NO_BASE = Base(0, bytes(16), None)
+_NO_BASE = CounterBase(0, bytes(16), None)
 
 
-class Count(NamedTuple):
+class CounterState(NamedTuple):
     """The state of a counter at one holder. Never mutated."""
 
-    base: Base | None = None
-    totals: Totals = NO_TOTALS
+    base: CounterBase | None = None
+    totals: WriterTotals = NO_TOTALS
 
     def shown(self, now_ms: int) -> bytes | None:
         """Return what a reader gets: digits, or the base itself if it is no number. None: it is
@@ -135,7 +135,7 @@ class Count(NamedTuple):
         """Say whether it had expired by cluster time `now_ms`."""
         return self.base is not None and 0 < self.base.expires_ms <= now_ms
 
-    def add(self, writer: int, total: Total) -> Count:
+    def add(self, writer: int, total: WriterTotal) -> CounterState:
         """Return the state with a writer's new total; the same if that is known. Raises:
         NotCountable."""
         base, totals = self.base, self.totals
@@ -149,39 +149,39 @@ class Count(NamedTuple):
             raise NotCountable(f"{text}: have fewer processes count, or nodes for them (Increment)")
         if known is not None and known.number >= total.number:
             return self
-        return Count(base, totals._replace(of={**totals.of, writer: total}))
+        return CounterState(base, totals._replace(of={**totals.of, writer: total}))
 
-    def put(self, base: Base) -> Count:
+    def put(self, base: CounterBase) -> CounterState:
         """Return the state after a put or delete, which has seen all of this one."""
-        return merge(self, Count(base._replace(cut=self.totals), self.totals))
+        return merge(self, CounterState(base._replace(cut=self.totals), self.totals))
 
-    def touch(self, stamp: int, expires_ms: int) -> Count:
+    def touch(self, stamp: int, expires_ms: int) -> CounterState:
         """Return the same with another expiry, unless it was put or touched later."""
         base = self.base or _NO_BASE
         if max(base.stamp, base.touched) >= stamp:
             return self
-        return Count(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
+        return CounterState(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
 
-    def fold(self, horizon: int) -> Count:
+    def fold(self, horizon: int) -> CounterState:
         """Return the same with all writers below a horizon as one sum. They must be gone, and this
         must be all that is held of them anywhere."""
         base = self.base
         if base is not None and base.cut is not None:
             base = base._replace(cut=base.cut.fold(horizon))
-        return Count(base, self.totals.fold(horizon))
+        return CounterState(base, self.totals.fold(horizon))
 
 
-class Heard(NamedTuple):
+class RemoteCounterState(NamedTuple):
     """What other owners hold of a counter that is to be put."""
 
-    held: Count
+    held: CounterState
     is_sure: bool
     """r of them have answered."""
 
 
-def merge(left: Count, right: Count) -> Count:
+def merge(left: CounterState, right: CounterState) -> CounterState:
     """Return the least state that has all of both."""
-    return Count(_newer(left.base, right.base), _join(left.totals, right.totals))
+    return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
 
 
 def outdone(states: Mapping[Name, bytes]) -> list[Name]:
@@ -197,7 +197,7 @@ def outdone(states: Mapping[Name, bytes]) -> list[Name]:
     ]
 
 
-def _is_within(name: Any, count: Count, other: Any, beside: Count) -> bool:
+def _is_within(name: Any, count: CounterState, other: Any, beside: CounterState) -> bool:
     if name == other or merge(count, beside) != beside:
         return False
     return count != beside or bool(name < other)
@@ -208,7 +208,7 @@ def born_at(minute: int) -> int:
     return minute << _BIRTH_SHIFT
 
 
-def encode(count: Count) -> bytes:
+def encode(count: CounterState) -> bytes:
     """Return the bytes: one state has one encoding."""
     base, parts = count.base, [b""]
     has = 0
@@ -223,7 +223,7 @@ def encode(count: Count) -> bytes:
     return b"".join((*parts, _pack(count.totals)))
 
 
-def decode(data: bytes) -> Count:
+def decode(data: bytes) -> CounterState:
     """Return what `encode` was given. `data` is of a record whose checksums were compared."""
     form, has = _HEAD.unpack_from(data)
     assert form == FORMAT, "a newer format comes with a newer type"
@@ -235,18 +235,18 @@ def decode(data: bytes) -> Count:
         cut = None
         if has & _CUT:
             cut, at = _unpack(data, at)
-        base = Base(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
-    return Count(base, _unpack(data, at)[0])
+        base = CounterBase(stamp, write_id, value, expires_ms, cut, has & _SURE != 0, touched)
+    return CounterState(base, _unpack(data, at)[0])
 
 
-def _newer(left: Base | None, right: Base | None) -> Base | None:
+def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase | None:
     if left is None or right is None:
         return left or right
     if left[:2] != right[:2]:
         return max(left, right, key=lambda base: base[:2])
     # The one touched last; of equal ones each may have begun it anew.
     touched, expires_ms = max((base.touched, base.expires_ms) for base in (left, right))
-    kept, cut = max(left, right, key=Base.rank), left.cut
+    kept, cut = max(left, right, key=CounterBase.rank), left.cut
     if left.rank() != right.rank():
         cut = kept.cut
     elif left.cut is not None and right.cut is not None:
@@ -254,7 +254,7 @@ def _newer(left: Base | None, right: Base | None) -> Base | None:
     return kept._replace(cut=cut, expires_ms=expires_ms, touched=touched)
 
 
-def _join(left: Totals, right: Totals) -> Totals:
+def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
     """What both know together."""
     if left.horizon < right.horizon:
         left, right = right, left
@@ -265,7 +265,7 @@ def _join(left: Totals, right: Totals) -> Totals:
     return left._replace(of=of)
 
 
-def _meet(left: Totals, right: Totals) -> Totals:
+def _meet(left: WriterTotals, right: WriterTotals) -> WriterTotals:
     """What each of two attempts of one put had seen."""
     if left.horizon != right.horizon:
         return max(left, right, key=lambda cut: cut.horizon)
@@ -276,22 +276,22 @@ def _meet(left: Totals, right: Totals) -> Totals:
     return left._replace(of=of)
 
 
-_NONE = Total(0, 0)
+_NONE = WriterTotal(0, 0)
 
 
-def _pack(totals: Totals) -> bytes:
+def _pack(totals: WriterTotals) -> bytes:
     folded = totals.folded.to_bytes(16, "little", signed=True)
     head = _FOLD.pack(totals.horizon, folded, len(totals.of))
     entries = (_TOTAL.pack(writer, *totals.of[writer]) for writer in sorted(totals.of))
     return b"".join((head, *entries))
 
 
-def _unpack(data: bytes, at: int) -> tuple[Totals, int]:
+def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
     horizon, folded, count = _FOLD.unpack_from(data, at)
     at += _FOLD.size
     end = at + count * _TOTAL.size
-    of = {writer: Total(*total) for writer, *total in _TOTAL.iter_unpack(data[at:end])}
-    return Totals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
+    of = {writer: WriterTotal(*total) for writer, *total in _TOTAL.iter_unpack(data[at:end])}
+    return WriterTotals(of, horizon, int.from_bytes(folded, "little", signed=True)), end
 
 
 def _number(value: bytes) -> int | None:

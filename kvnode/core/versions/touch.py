@@ -1,7 +1,7 @@
 """A touch at its coordinator: what it makes of a record. Whatever is there gets the new expiry:
 also siblings, or those that clients have yet to merge would be lost by it.
 
-Tests: tests/unit/core/versions/test_renewing.py, tests/property/test_touch_histories.py.
+Tests: tests/unit/core/versions/test_touch.py, tests/property/test_touch_histories.py.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, join, sync
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import seal
-from kvnode.core.versions.touches import Note, is_touched, note_of, touched_at, with_note
+from kvnode.core.versions.touch_note import TouchNote, is_touched, note_of, touched_at, with_note
 
 
 class Touch(Protocol):
@@ -71,5 +71,5 @@ def _touched(touch: Touch, old: Version, dot: Dot) -> Version:
         is_explicit=old.is_explicit,
         type_tag=old.type_tag,
         compression=old.compression,
-        extension=with_note(old.extension, Note(*first, touch.timestamp)),
+        extension=with_note(old.extension, TouchNote(*first, touch.timestamp)),
     )

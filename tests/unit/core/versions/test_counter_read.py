@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvnode.core.ring.topology import Resolve
-from kvnode.core.versions.counted import count_of, is_counter, shown
-from kvnode.core.versions.counter import TYPE, Count, Total, encode
+from kvnode.core.versions.counter_read import count_of, is_counter, shown
+from kvnode.core.versions.counter_state import TYPE, CounterState, WriterTotal, encode
 from kvnode.core.versions.duplicates import drop_duplicates
 from kvnode.core.versions.dvvset import Context, Version, accept, prune, put, sync, take_over
 from kvnode.core.versions.resolve import decide, is_conflict, is_open, settle
@@ -13,9 +13,9 @@ from tests.unit.core.builders import WALL_MS, dot, names, record, tombstone, ver
 
 def counted(name: str, ms: int = 0, **of: int) -> Version:
     """Return a version in which each writer has added so much, in as many increments."""
-    count = Count()
+    count = CounterState()
     for writer, total in of.items():
-        count = count.add(ord(writer), Total(total, total))
+        count = count.add(ord(writer), WriterTotal(total, total))
     return version(name, encode(count), ms, type_tag=TYPE, is_explicit=True)
 
 

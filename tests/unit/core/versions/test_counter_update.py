@@ -8,11 +8,18 @@ from kvnode.core.bounds import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.versions.counted import count_of
-from kvnode.core.versions.counter import Base, Count, Heard, NotCountable, Total, born_at
-from kvnode.core.versions.counting import Unheard, after, told
+from kvnode.core.versions.counter_read import count_of
+from kvnode.core.versions.counter_state import (
+    CounterBase,
+    CounterState,
+    NotCountable,
+    RemoteCounterState,
+    WriterTotal,
+    born_at,
+)
+from kvnode.core.versions.counter_update import NeedsRemoteState, after, told
 from kvnode.core.versions.dvvset import EMPTY, Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, topology
 
 WRITER = born_at(WALL_MS // 60_000) + 5
@@ -22,7 +29,7 @@ class Owner:
     """Node 1, and what it holds of the key."""
 
     def __init__(self) -> None:
-        self.replica = Replica(1, 1, topology(), Clock(max_skew_ms=60_000), NodeClock())
+        self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         self.held: bytes | None = None
 
     def take(self, request: ClientPut) -> Record:
@@ -70,10 +77,10 @@ def test_what_is_no_number_is_left_as_it_is() -> None:
 def test_a_put_over_a_counter_asks_others_first_and_takes_away_what_they_have_counted() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         owner.take(put(value=b"0", ms=1))
-    elsewhere = Count().add(WRITER + 1, Total(1, 20))
-    owner.take(put(value=b"0", ms=1, beside=Heard(elsewhere, is_sure=True)))
+    elsewhere = CounterState().add(WRITER + 1, WriterTotal(1, 20))
+    owner.take(put(value=b"0", ms=1, beside=RemoteCounterState(elsewhere, is_sure=True)))
     assert owner.shows() == b"0"
     owner.take(increment(2, 6))
     assert owner.shows() == b"1"
@@ -82,19 +89,19 @@ def test_a_put_over_a_counter_asks_others_first_and_takes_away_what_they_have_co
 def test_a_late_attempt_of_a_put_takes_nothing_away_that_was_counted_since() -> None:
     owner = Owner()
     owner.take(increment(1, 5))
-    reset = put(value=b"0", ms=1, beside=Heard(Count(), is_sure=True))
+    reset = put(value=b"0", ms=1, beside=RemoteCounterState(CounterState(), is_sure=True))
     owner.take(reset)
     owner.take(increment(2, 6))
     owner.take(reset)
     assert owner.shows() == b"1"
 
 
-ALONE = Heard(Count(), is_sure=True)
+ALONE = RemoteCounterState(CounterState(), is_sure=True)
 
 
 def test_the_first_increment_of_a_window_says_when_it_ends_and_later_ones_do_not() -> None:
     owner = Owner()
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         owner.take(increment(1, 1, expires_ms=WALL_MS + 60))
     owner.take(increment(1, 1, expires_ms=WALL_MS + 60, beside=ALONE))
     owner.take(increment(2, 2, expires_ms=WALL_MS + 90))
@@ -103,9 +110,15 @@ def test_the_first_increment_of_a_window_says_when_it_ends_and_later_ones_do_not
 
 
 def test_a_window_that_ended_elsewhere_is_not_counted_again() -> None:
-    over = Count().put(Base(1, bytes(16), None, WALL_MS - 1)).add(WRITER + 1, Total(1, 20))
+    over = (
+        CounterState()
+        .put(CounterBase(1, bytes(16), None, WALL_MS - 1))
+        .add(WRITER + 1, WriterTotal(1, 20))
+    )
     owner = Owner()
-    owner.take(increment(1, 1, expires_ms=WALL_MS + 60, beside=Heard(over, is_sure=True)))
+    owner.take(
+        increment(1, 1, expires_ms=WALL_MS + 60, beside=RemoteCounterState(over, is_sure=True))
+    )
     assert owner.shows() == b"1"
 
 
@@ -122,9 +135,13 @@ def test_a_counter_that_has_expired_begins_at_nothing() -> None:
     owner = Owner()
     owner.take(increment(1, 5, expires_ms=WALL_MS - 1, beside=ALONE))
     assert owner.shows() is None
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         owner.take(increment(2, 7))
-    owner.take(increment(2, 7, beside=Heard(Count(), is_sure=True), expires_ms=WALL_MS + 9))
+    owner.take(
+        increment(
+            2, 7, beside=RemoteCounterState(CounterState(), is_sure=True), expires_ms=WALL_MS + 9
+        )
+    )
     assert owner.shows() == b"2"
 
 
@@ -135,12 +152,12 @@ def test_a_writer_that_began_days_ago_must_take_another_name() -> None:
 
 
 def test_a_writer_is_told_the_number_and_whether_its_name_is_anothers() -> None:
-    known = Count().add(WRITER, Total(3, 9)).add(WRITER + 1, Total(1, 1))
+    known = CounterState().add(WRITER, WriterTotal(3, 9)).add(WRITER + 1, WriterTotal(1, 1))
     assert told(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
     assert told(increment(2, 8), known, WALL_MS).latest == 3
 
 
-NOTHING_ELSEWHERE = Heard(Count(), True)
+NOTHING_ELSEWHERE = RemoteCounterState(CounterState(), True)
 
 
 @pytest.mark.parametrize(
@@ -169,9 +186,9 @@ def test_an_increment_keeps_an_expiry_that_only_other_replicas_know() -> None:
     owner = Owner()
     held = count_of(owner.take(increment(1, 5)))
     request = increment(2, 6, expires_ms=WALL_MS + 900, ms=5)
-    with pytest.raises(Unheard):
+    with pytest.raises(NeedsRemoteState):
         owner.take(request)
-    owner.take(request._replace(beside=Heard(held.touch(1, WALL_MS + 100), True)))
+    owner.take(request._replace(beside=RemoteCounterState(held.touch(1, WALL_MS + 100), True)))
     assert (owner.shows(WALL_MS + 99), owner.shows(WALL_MS + 100)) == (b"6", None)
 
 

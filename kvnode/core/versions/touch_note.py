@@ -11,10 +11,10 @@ that comes late brings nothing back. The note stands before the memory of what t
 Laws: of the versions of one write that was touched the one stays that was touched last, and has the
 votes of all; a shorter expiry counts like a longer one; touches change which expiry a value has,
 and nothing else.
-Tests: tests/unit/core/versions/test_touches.py, tests/property/test_touch_histories.py; as whole
+Tests: tests/unit/core/versions/test_touch_note.py, tests/property/test_touch_histories.py; as whole
 clusters: tests/sim/test_touches.py.
 Source: docs/decisions/0025-touches.md.
-Left out: making such versions (kvnode.core.versions.renewing).
+Left out: making such versions (kvnode.core.versions.touch).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _TAG = 3
 _NOTE = struct.Struct("<BQQQ")
 
 
-class Note(NamedTuple):
+class TouchNote(NamedTuple):
     """Of a version that was touched."""
 
     actor: int
@@ -65,12 +65,12 @@ def is_touched(extension: bytes) -> bool:
     return extension[:1] == b"\x03"
 
 
-def note_of(extension: bytes) -> Note:
+def note_of(extension: bytes) -> TouchNote:
     """Return the note of a version that was touched."""
-    return Note(*_NOTE.unpack_from(extension)[1:])
+    return TouchNote(*_NOTE.unpack_from(extension)[1:])
 
 
-def with_note(extension: bytes, note: Note) -> bytes:
+def with_note(extension: bytes, note: TouchNote) -> bytes:
     """Return the extension of the version that a touch makes of one with this extension."""
     return _NOTE.pack(_TAG, *note) + without_note(extension)
 

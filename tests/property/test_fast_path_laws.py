@@ -24,7 +24,7 @@ from kvnode.core.versions.context import (
     seal_vector,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record
-from kvnode.core.versions.hlc import Clock
+from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.layout import MASK
 from kvnode.core.versions.record import (
     decode,
@@ -104,7 +104,7 @@ steps = st.lists(
 def played(kind: type[Replica], history: list[Step]) -> list[object]:
     """Return all that three owners have stored, turn by turn, and what they know."""
     owners = [
-        kind(number, number, topology(), Clock(max_skew_ms=60_000), NodeClock())
+        kind(number, number, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         for number in (1, 2, 3)
     ]
     stores: list[dict[bytes, bytes | None]] = [{KEY: None} for _ in owners]
@@ -158,7 +158,7 @@ def test_what_was_worked_out_ahead_changes_nothing(history: list[Step]) -> None:
 @pytest.mark.slow
 @given(steps)
 def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> None:
-    pytest.importorskip("kvnode.core.versions._lone", reason="no compiler was there")
+    pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")
     held: bytes | None = None
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
@@ -245,7 +245,7 @@ _records = st.sampled_from(
 def test_a_compiled_slice_is_what_the_text_gives(
     stored: list[tuple[bytes, bytes, Record]], is_plain: bool, prefix: bytes, cut: int | None
 ) -> None:
-    made = pytest.importorskip("kvnode.core.versions._lone", reason="no compiler was there")
+    made = pytest.importorskip("kvnode.core.versions._fast_record", reason="no compiler was there")
     pairs = []
     for name, entry, state in stored:
         key = encode_key("default", name, entry)

@@ -537,5 +537,5 @@ static PyMethodDef methods[] = {
     {"taken", (PyCFunction)(void (*)(void))taken, METH_FASTCALL, "What an owner stores of a write."},
     {"renewed", (PyCFunction)(void (*)(void))renewed, METH_FASTCALL, "What a write leaves."},
     {NULL, NULL, 0, NULL}};
-static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_lone", NULL, -1, methods, NULL, NULL, NULL, NULL};
-PyMODINIT_FUNC PyInit__lone(void) { return PyModule_Create(&module); }
+static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_fast_record", NULL, -1, methods, NULL, NULL, NULL, NULL};
+PyMODINIT_FUNC PyInit__fast_record(void) { return PyModule_Create(&module); }

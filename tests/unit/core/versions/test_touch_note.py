@@ -1,11 +1,11 @@
-"""What a touch writes down, and what a merge makes of it: kvnode.core.versions.touches."""
+"""What a touch writes down, and what a merge makes of it: kvnode.core.versions.touch_note."""
 
 from __future__ import annotations
 
-from kvnode.core.versions.duplicates import Named, drop_duplicates, read_memory, remember
+from kvnode.core.versions.duplicates import WriteIdentity, drop_duplicates, read_memory, remember
 from kvnode.core.versions.dvvset import Record, Version, put, sync
-from kvnode.core.versions.touches import (
-    Note,
+from kvnode.core.versions.touch_note import (
+    TouchNote,
     is_touched,
     note_of,
     touched_after,
@@ -20,7 +20,7 @@ OLD = version("a1", ms=1)
 
 def touched(name: str, ms: int, old: Version = OLD) -> Version:
     """Return what a touch at that time makes of a version."""
-    note = Note(*old.dot, stamp(ms))
+    note = TouchNote(*old.dot, stamp(ms))
     more = {"write_id": old.write_id, "extension": with_note(old.extension, note)}
     return version(name, old.value, ms=1, expires_ms=ms, is_explicit=old.is_explicit, **more)
 
@@ -31,9 +31,11 @@ def after(*versions: Version) -> Record:
 
 
 def test_a_note_stands_before_what_an_extension_says_besides() -> None:
-    memory = remember(Named(write_id("b1"), is_explicit=False), [Named(write_id("a1"), False)], ())
-    twice = with_note(with_note(memory, Note(1, 2, 3)), Note(1, 2, 9))
-    assert note_of(twice) == Note(1, 2, 9)
+    memory = remember(
+        WriteIdentity(write_id("b1"), is_explicit=False), [WriteIdentity(write_id("a1"), False)], ()
+    )
+    twice = with_note(with_note(memory, TouchNote(1, 2, 3)), TouchNote(1, 2, 9))
+    assert note_of(twice) == TouchNote(1, 2, 9)
     assert without_note(twice) == without_note(memory) == memory
     assert read_memory(twice) == read_memory(memory)
     assert is_touched(twice)

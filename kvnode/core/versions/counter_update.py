@@ -11,7 +11,7 @@ is held here. An increment of a counter that has expired begins it anew, and is 
 An increment with an expiry gives that expiry to a counter that has none. Here too r owners are
 asked first, because this node may have missed the write that gave the counter an earlier expiry.
 
-Tests: tests/unit/core/versions/test_counting.py, tests/property/test_counter_histories.py.
+Tests: tests/unit/core/versions/test_counter_update.py, tests/property/test_counter_histories.py.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from kvnode.core.bounds import COUNTER_WRITER_MS, EXPIRES_MS_MAX
-from kvnode.core.versions.counted import count_of, is_counter
-from kvnode.core.versions.counter import (
-    Base,
-    Count,
-    Heard,
+from kvnode.core.versions.counter_read import count_of, is_counter
+from kvnode.core.versions.counter_state import (
+    CounterBase,
+    CounterState,
     NotCountable,
-    Total,
+    RemoteCounterState,
+    WriterTotal,
     born_at,
     encode,
     merge,
@@ -37,7 +37,7 @@ from kvnode.core.versions.hlc import timestamp
 _MINUTE_MS = 60_000
 
 
-class Write(Protocol):
+class CounterWrite(Protocol):
     """A client's write, as far as counters go (kvnode.core.messages.ClientPut)."""
 
     @property
@@ -69,11 +69,11 @@ class Write(Protocol):
         """Whether it gives what there is another expiry."""
 
     @property
-    def beside(self) -> Heard | None:
+    def beside(self) -> RemoteCounterState | None:
         """What others hold; None: they were not asked."""
 
 
-class Told(NamedTuple):
+class IncrementResult(NamedTuple):
     """What the writer of a counter is told, as PutResult has it."""
 
     newer: int = 0
@@ -81,18 +81,18 @@ class Told(NamedTuple):
     number: bytes = b""
 
 
-class Unheard(Exception):
+class NeedsRemoteState(Exception):
     """What other owners hold must be known before this can be written."""
 
 
-def counts(mine: Record, request: Write) -> bool:
+def counts(mine: Record, request: CounterWrite) -> bool:
     """Say whether a write is one of a counter."""
     return request.is_increment or is_counter(mine)
 
 
 def count_on(
     mine: Record,
-    request: Write,
+    request: CounterWrite,
     seal: Callable[[bytes], Version],
     now_ms: int,
     *,
@@ -109,25 +109,29 @@ def count_on(
     return put(held, version, seen=mine.context, holds_all=holds_all), version
 
 
-def told(request: Write, count: Count, now_ms: int) -> Told:
+def told(request: CounterWrite, count: CounterState, now_ms: int) -> IncrementResult:
     """Return what the writer is told, who has reached w owners that hold `count` together."""
     if request.is_touch:
         latest = max(count.base.stamp, count.base.touched) if count.base else 0
-        return Told(newer=latest if latest > request.timestamp else 0)
+        return IncrementResult(newer=latest if latest > request.timestamp else 0)
     if not request.is_increment:
         base = count.base
         is_behind = base is not None and base.write_id != request.write_id
-        return Told(newer=base.stamp) if base is not None and is_behind else Told()
+        return (
+            IncrementResult(newer=base.stamp)
+            if base is not None and is_behind
+            else IncrementResult()
+        )
     writer, number = split_id(request.write_id)
     known = count.totals.of.get(writer)
-    is_disowned = known is not None and known != Total(number, int(request.value))
-    return Told(
+    is_disowned = known is not None and known != WriterTotal(number, int(request.value))
+    return IncrementResult(
         latest=known.number if known is not None and is_disowned else 0,
         number=b"%d" % (0 if count.is_over(now_ms) else count.number()),
     )
 
 
-def require_heard(mine: Record, request: Write, now_ms: int) -> None:
+def require_heard(mine: Record, request: CounterWrite, now_ms: int) -> None:
     """Raises: Unheard, if a write sets the base of a counter and others were not asked yet."""
     if request.beside is not None:
         return
@@ -140,10 +144,10 @@ def require_heard(mine: Record, request: Write, now_ms: int) -> None:
     else:
         is_base = True
     if is_base:
-        raise Unheard
+        raise NeedsRemoteState
 
 
-def after(mine: Record, request: Write, now_ms: int) -> Count:
+def after(mine: Record, request: CounterWrite, now_ms: int) -> CounterState:
     """Return the state of a counter after a write. Raises: NotCountable."""
     count, is_sure = count_of(mine), False
     if request.is_touch:
@@ -154,14 +158,16 @@ def after(mine: Record, request: Write, now_ms: int) -> Count:
         if count.base is not None and count.base.write_id == request.write_id:
             return count  # a late attempt: what was counted since is none of its business
         value = None if request.is_delete else request.value
-        base = Base(request.timestamp, request.write_id, value, request.expires_ms)
+        base = CounterBase(request.timestamp, request.write_id, value, request.expires_ms)
         return count.put(base._replace(is_sure=is_sure))
     if count.base is not None and _begins_anew(count, request, now_ms):
         ended = max(timestamp(count.base.expires_ms), count.base.stamp + 1)
-        base = Base(ended, count.base.write_id, None, request.expires_ms, is_sure=is_sure)
+        base = CounterBase(ended, count.base.write_id, None, request.expires_ms, is_sure=is_sure)
         count = count.put(base)
-    elif count == Count() and request.expires_ms:
-        count = Count(Base(request.timestamp, request.write_id, None, request.expires_ms))
+    elif count == CounterState() and request.expires_ms:
+        count = CounterState(
+            CounterBase(request.timestamp, request.write_id, None, request.expires_ms)
+        )
     elif _gives_expiry(count, request):
         # The increment comes after all that is held here, even if its writer's clock is behind.
         latest = max(count.base.stamp, count.base.touched) if count.base else 0
@@ -169,10 +175,10 @@ def after(mine: Record, request: Write, now_ms: int) -> Count:
     writer, number = split_id(request.write_id)
     if writer < born_at((now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
         raise NotCountable("this writer began more than a day ago: it must begin anew")
-    return count.add(writer, Total(number, int(request.value)))
+    return count.add(writer, WriterTotal(number, int(request.value)))
 
 
-def _begins_anew(count: Count, request: Write, now_ms: int) -> bool:
+def _begins_anew(count: CounterState, request: CounterWrite, now_ms: int) -> bool:
     """Say whether an increment finds a counter that has expired; or one that was deleted, and is to
     expire from now on."""
     return count.is_over(now_ms) or bool(
@@ -180,7 +186,7 @@ def _begins_anew(count: Count, request: Write, now_ms: int) -> bool:
     )
 
 
-def _gives_expiry(count: Count, request: Write) -> bool:
+def _gives_expiry(count: CounterState, request: CounterWrite) -> bool:
     """Return whether an increment gives its expiry to a counter that has none.
 
     A late attempt of an increment that is already counted does not: a put or a touch may have
