@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol, TypeVar
 
 from kvnode.cli.errors import CommandError
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvproto import kv_pb2
 from kvproto.status import Code, Status, StreamEnded, is_denial
 from kvproto.stream import ask

@@ -28,7 +28,6 @@ from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.keyspace_cleanup import KeyspaceCleanup
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     NodeNumber,
 )
@@ -36,6 +35,7 @@ from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
+from kvnode.core.settings import Limits
 
 
 @dataclass(frozen=True, slots=True)

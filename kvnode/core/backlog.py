@@ -23,18 +23,18 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import TURN_BYTES, TURN_OPERATIONS
+from kvnode.core.constants import TURN_BYTES, TURN_OPERATIONS
 from kvnode.core.event_split import part, pieces
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Event, Instant
-from kvnode.core.turns.needs import Needs
+from kvnode.core.turns.prefetch import PrefetchKeys
 
 _FIRST_KEYS = 4
 _GROWTH = 4
 """How long a record is shows once it is read. So a turn begins with a few, and reads four times as
 many at once for as long as they are small."""
 
-Plan = Callable[[Sequence[Event]], Needs]
+Plan = Callable[[Sequence[Event]], PrefetchKeys]
 Read = Callable[[Family, Sequence[Any]], dict[Any, bytes | None]]
 """Returns what is stored under each key."""
 
@@ -76,7 +76,7 @@ class Backlog:
         """Have these heard as soon as there is room."""
         self._waiting.extend((now, event) for event in events)
 
-    def take(self, fresh: list[Event], needs: Needs, now: Instant) -> Portion:
+    def take(self, fresh: list[Event], needs: PrefetchKeys, now: Instant) -> Portion:
         """Return what the next turn hears; the rest waits.
 
         Args:
@@ -132,19 +132,19 @@ class _Load:
         self.records: dict[StorageKey, bytes | None] = {}
         self.hints: dict[bytes, bytes | None] = {}
 
-    def add(self, needs: Needs) -> bool:
+    def add(self, needs: PrefetchKeys) -> bool:
         """Read what is needed, in order, while there is room; return whether that was all."""
         is_whole = self._add(Family.RECORDS, needs.records, self.records)
         if needs.hints:  # seldom
             is_whole = self._add(Family.HINTS, needs.hints, self.hints) and is_whole
         return is_whole
 
-    def add_all(self, needs: Needs) -> None:
+    def add_all(self, needs: PrefetchKeys) -> None:
         """Read what one operation needs, however much it is."""
         self.records |= self._read(Family.RECORDS, _missing(needs.records, self.records))
         self.hints |= self._read(Family.HINTS, _missing(needs.hints, self.hints))
 
-    def has(self, needs: Needs) -> bool:
+    def has(self, needs: PrefetchKeys) -> bool:
         """Say whether all that is needed was read."""
         return all(key in self.records for key in needs.records) and all(
             name in self.hints for name in needs.hints

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import TypeAlias
 
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 
 Change: TypeAlias = "tuple[Family, bytes, bytes | None]"
 """(family, key, value); a value of None deletes the key."""

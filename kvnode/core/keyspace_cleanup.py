@@ -10,7 +10,7 @@ those that have fewer copies than before, where this node owns none of them any 
                               | u8 which family, and 128 if some was left | where in it
 
 Nobody can read any of this, and nothing is added to it (kvnode.core.replica.changes,
-kvnode.core.turns.strays): it only takes room, and sets owners apart of whom one is further than
+kvnode.core.turns.misrouted_writes): it only takes room, and sets owners apart of whom one is further than
 another. While clients are served it rests after each slice in proportion to the time that it took
 (kvnode.core.pacing).
 

@@ -244,14 +244,14 @@ class PeerDown:
 
 
 @dataclass(slots=True)
-class PeerSilent:
+class PeerSuspect:
     """A peer owes answers and says nothing, or is about to stop: it may still answer."""
 
     node: NodeNumber
 
 
 @dataclass(slots=True)
-class PeerHeard:
+class PeerResponsive:
     """A peer that was silent is there after all."""
 
     node: NodeNumber
@@ -293,7 +293,7 @@ class PeerBallots:
 
 
 @dataclass(slots=True)
-class PeerStanding:
+class PeerStatus:
     """A member tells how it stands, for those who have copies move."""
 
     sender: NodeNumber
@@ -324,15 +324,15 @@ Event = (
     | PeerReplies
     | PeerUp
     | PeerDown
-    | PeerSilent
-    | PeerHeard
+    | PeerSuspect
+    | PeerResponsive
     | PeerClock
     | SyncedUpTo
     | BackgroundRequests
     | BackgroundResponses
     | Scanned
     | PeerBallots
-    | PeerStanding
+    | PeerStatus
     | TopologyChanged
     | ConflictsRestored
 )

@@ -27,8 +27,8 @@ from kvnode.core.background_messages import (
     BackgroundResponses,
 )
 from kvnode.core.batch import WriteBatch
-from kvnode.core.bounds import SERVED_US
 from kvnode.core.conflicts.restoring import restore
+from kvnode.core.constants import SERVED_US
 from kvnode.core.handoff.delivery import Handoff
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
@@ -38,7 +38,6 @@ from kvnode.core.jobs.failures import JobFailures, JobName
 from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.clock_skew import ClockSkews
 from kvnode.core.messages import (
     ClientOps,
@@ -50,11 +49,11 @@ from kvnode.core.messages import (
     PeerBallots,
     PeerClock,
     PeerDown,
-    PeerHeard,
     PeerReplies,
     PeerRequests,
-    PeerSilent,
-    PeerStanding,
+    PeerResponsive,
+    PeerStatus,
+    PeerSuspect,
     PeerUp,
     ReplicaRead,
     ReplicaReadReply,
@@ -79,16 +78,17 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.scan.coordinator import ScanCoordinator, is_list
 from kvnode.core.scan.slices import is_slice
 from kvnode.core.scan_messages import ClientLists, SliceRequest, SliceResponse
+from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
-from kvnode.core.turns.needs import Needs, Planner
-from kvnode.core.turns.strays import without_strays
-from kvnode.core.turns.upkeep import Upkeep
+from kvnode.core.turns.background_scheduler import BackgroundScheduler
+from kvnode.core.turns.misrouted_writes import without_strays
+from kvnode.core.turns.prefetch import PrefetchKeys, PrefetchPlanner
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 
 _News = (
-    PeerUp | PeerDown | PeerSilent | PeerHeard | PeerClock | BackgroundRequests | BackgroundResponses | Scanned
-    | PeerBallots | PeerStanding | TopologyChanged | ConflictsRestored
+    PeerUp | PeerDown | PeerSuspect | PeerResponsive | PeerClock | BackgroundRequests | BackgroundResponses | Scanned
+    | PeerBallots | PeerStatus | TopologyChanged | ConflictsRestored
 )  # fmt: skip
 _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)
 _NOTHING = Encoded(b"")
@@ -149,9 +149,11 @@ class Node:
         )
         jobs = all_jobs(self.replica, self.integrity, self.moving, handoff, behind)
         self.jobs = Supervisor(self.replica, jobs, job_failures or {})
-        self._upkeep = Upkeep(self.replica, self.agreement, self.jobs)
+        self._upkeep = BackgroundScheduler(self.replica, self.agreement, self.jobs)
         self._skews = ClockSkews(max_skew_ms=limits.max_skew_ms)
-        self._planner = Planner(self.coordinator, self.stand_in, self.integrity, behind, self.jobs)
+        self._planner = PrefetchPlanner(
+            self.coordinator, self.stand_in, self.integrity, behind, self.jobs
+        )
         self._now, self._served_at = Instant(0), Instant(-SERVED_US)
         """The latter: when a client last asked for something, here or through another node."""
 
@@ -196,7 +198,7 @@ class Node:
             self.coordinator.next_wake(), self.pages.next_wake(), self._upkeep.next_wake()
         )
 
-    def plan(self, events: Sequence[Event]) -> Needs:
+    def plan(self, events: Sequence[Event]) -> PrefetchKeys:
         """Return the keys that the turn must see."""
         return self._planner.plan(events)
 
@@ -275,7 +277,7 @@ class Node:
         """Handle an event that is not part of a client's operation."""
         out = tick.out
         match event:
-            case PeerUp() | PeerDown() | PeerSilent() | PeerHeard():
+            case PeerUp() | PeerDown() | PeerSuspect() | PeerResponsive():
                 self._on_peer(event, tick)
             case PeerClock():
                 self._skews.on_clock(event)
@@ -290,7 +292,7 @@ class Node:
                 self.jobs.on_scanned(event, tick)
             case PeerBallots(sender, ballots):
                 self.agreement.on_ballots(sender, ballots, self.replica.batch, out)
-            case PeerStanding(sender, standing):
+            case PeerStatus(sender, standing):
                 self.jobs.run(JobName.REBALANCING, self.moving.on_standing, sender, standing)
             case ConflictsRestored():
                 restore(self.replica, event, out)
@@ -305,7 +307,7 @@ class Node:
             case _:
                 assert_never(event)
 
-    def _on_peer(self, event: PeerUp | PeerDown | PeerSilent | PeerHeard, tick: Tick) -> None:
+    def _on_peer(self, event: PeerUp | PeerDown | PeerSuspect | PeerResponsive, tick: Tick) -> None:
         match event:
             case PeerUp(node):
                 self._skews.on_up(node)
@@ -318,10 +320,10 @@ class Node:
                 self.pages.on_silent()
                 self.jobs.on_down(node, tick)
                 self.agreement.on_down(node)
-            case PeerSilent(node):
+            case PeerSuspect(node):
                 self.coordinator.on_peer_silent(node)
                 self.pages.on_silent()
-            case PeerHeard(node):
+            case PeerResponsive(node):
                 self.coordinator.on_peer_heard(node)
             case _:
                 assert_never(event)

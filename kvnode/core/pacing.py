@@ -10,7 +10,7 @@ Tests: tests/unit/core/test_pacing.py. Left out: whether clients are served (kvn
 
 from __future__ import annotations
 
-from kvnode.core.bounds import PAGE_REST_TIMES, PAGE_REST_US, REST_TIMES, REST_US_MAX
+from kvnode.core.constants import PAGE_REST_TIMES, PAGE_REST_US, REST_TIMES, REST_US_MAX
 from kvnode.core.messages import Instant
 
 

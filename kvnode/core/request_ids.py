@@ -16,7 +16,7 @@ def prefix_of(request_id: int) -> int:
     return request_id & 0b1111 << 60
 
 
-class Questions:
+class RequestIdAllocator:
     """The numbers of one life."""
 
     __slots__ = ("_last",)

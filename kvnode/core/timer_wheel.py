@@ -34,7 +34,7 @@ def at_common_instant(at: int, *, now: Instant) -> Instant:
     return Instant(at | (1 << _COARSE_BITS) - 1 if at - now > _NEAR_US else at)
 
 
-class Wheel:
+class TimerWheel:
     """Operations by the notch at which they are due."""
 
     __slots__ = ("_next", "_notches")

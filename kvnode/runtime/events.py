@@ -17,7 +17,7 @@ from kvnode.core.background_messages import (
     BackgroundResponses,
     KeysResponse,
 )
-from kvnode.core.bounds import TURN_OPERATIONS
+from kvnode.core.constants import TURN_OPERATIONS
 from kvnode.core.messages import (
     ClientOps,
     ClientPut,
@@ -28,7 +28,7 @@ from kvnode.core.messages import (
     PeerMessage,
     PeerReplies,
     PeerRequests,
-    PeerStanding,
+    PeerStatus,
     PutResult,
     ReplicaRead,
     ReplicaReadReply,
@@ -95,5 +95,5 @@ def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event
         events.append(BackgroundResponses(sender, tells))
     if ballots := boxes.get(Ballot):
         events.append(PeerBallots(sender, ballots))
-    events += [PeerStanding(sender, standing) for standing in boxes.get(MemberStatus, ())]
+    events += [PeerStatus(sender, standing) for standing in boxes.get(MemberStatus, ())]
     return events

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.core.bounds import CALLS_PENDING_MAX
-from kvnode.core.limits import Limits
+from kvnode.core.constants import CALLS_PENDING_MAX
+from kvnode.core.settings import Limits
 from kvproto.http2 import CLUSTER_HEADER
 from kvproto.messages import MESSAGE_BYTES_MAX
 from kvproto.status import Code, StreamEnded

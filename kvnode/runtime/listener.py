@@ -25,7 +25,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import PLAIN, Gate, Way
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.access.visitors import HERE

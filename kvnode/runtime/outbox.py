@@ -27,10 +27,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Any, Generic, Protocol, TypeVar
 
-from kvnode.core.bounds import FLUSH_MS_MOST, FLUSH_SHARE
-from kvnode.core.limits import Limits
+from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE
 from kvnode.core.messages import ReplicaWriteReply
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
+from kvnode.core.settings import Limits
 from kvnode.runtime.memory_budget import Budget
 
 _ROOM_SHARE = 0.75

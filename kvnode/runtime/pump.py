@@ -25,7 +25,7 @@ from typing import Protocol, TypeVar
 
 from kvnode.core.backlog import Backlog
 from kvnode.core.batch import Family
-from kvnode.core.bounds import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
+from kvnode.core.constants import COLD_KEYS_MAX, INBOX_EVENTS_MAX, SCAN_BYTES
 from kvnode.core.jobs.failures import JobFailed
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -44,7 +44,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.scan_messages import ListResult
-from kvnode.core.turns.foresight import foresee
+from kvnode.core.turns.precompute import foresee
 from kvnode.runtime.clock import now_us as now_us
 from kvnode.runtime.clock import wall_ms as wall_ms
 from kvnode.runtime.disk.cold_reads import ColdReads

@@ -34,7 +34,7 @@ from struct import Struct
 from typing import Any, NamedTuple
 
 from kvnode.core.batch import Change, Family, Range
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.port import CHUNK_REFERENCE, Found, StorageError
 from kvnode.storage.rocks import CHUNKS, UNKNOWN, RocksStore
 

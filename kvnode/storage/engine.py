@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import MIN_FREE_BYTES
+from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.storage.chunks import ChunkedStore
 from kvnode.storage.damage import forget_damage, known_damage, note_damage
 from kvnode.storage.durable import empty_drive

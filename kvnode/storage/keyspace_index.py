@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from kvnode.core.batch import is_end
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
 Read: TypeAlias = Callable[[bytes, bytes | None, int], Pairs]

@@ -25,7 +25,7 @@ from typing import Any
 import rocksdict
 
 from kvnode.core.batch import Change, Family, Range
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 from kvnode.storage.fragments import disarm
 from kvnode.storage.port import (
     BEHIND_ALL,

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp

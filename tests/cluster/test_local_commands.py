@@ -17,7 +17,7 @@ from kvnode.cli.cluster import joining
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.data import notes
 from kvnode.cli.main import main
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvproto import parts
 from tests.support.nodes import free_base

@@ -14,16 +14,16 @@ import pytest
 
 from kvclient import collection
 from kvclient.bounds import BOUNDS
-from kvnode.core import bounds, keyspace_cleanup
+from kvnode.core import constants, keyspace_cleanup
 from kvnode.core.antientropy import exchange, exchange_runner, range_cursor, streaming, tree_rebuild
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import GONE_MAX, decode_hint
 from kvnode.core.integrity import recovery as damage_recovery
 from kvnode.core.integrity import scrub
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.reaping import reaper
 from kvnode.core.replica import chunk_digests, leaves
+from kvnode.core.settings import Limits
 from kvnode.storage.engine import open_engine
 from tests.support.nodes import until
 from tests.support.outages import BRISK, VICTIM, Recovery, Rig, rig_for
@@ -64,7 +64,7 @@ def check_listings(rig: Rig, name: bytes, *, r: int) -> None:
             plain[first] = value
         elif keyspace == "default" and first == name:
             room[second] = value
-    assert min(len(plain), len(room)) > max(bounds.PAGE_KEYS, bounds.SLICE_KEYS)
+    assert min(len(plain), len(room)) > max(constants.PAGE_KEYS, constants.SLICE_KEYS)
     assert dict(rig.db.items(r=r)) == plain
     assert list(rig.db.collection(name).range(r=r)) == sorted(room.items())
     assert list(rig.db.collection(name).keys(reverse=True, r=r)) == sorted(room, reverse=True)
@@ -74,13 +74,13 @@ def check_listings(rig: Rig, name: bytes, *, r: int) -> None:
 def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
 ) -> None:
-    spread = max(bounds.PAGE_KEYS, LIMITS.frame_operations, BOUNDS.batch_in_flight) + 100
+    spread = max(constants.PAGE_KEYS, LIMITS.frame_operations, BOUNDS.batch_in_flight) + 100
     crowded = max(streaming.SLICE, exchange._SUSPECTS, 2 * leaves._SPARSE_BELOW) + 100
     deleted = max(collection.AT_ONCE, reaper._SLICE) + 100
     dropped = keyspace_cleanup._SLICE + 100
     with rig_for(tmp_path, recovery, limits=QUICK_REAPING) as rig:
         [room] = rig.names("room ", 1)
-        rig.put(entries(range(deleted + bounds.PAGE_KEYS + 1)), collection=room)
+        rig.put(entries(range(deleted + constants.PAGE_KEYS + 1)), collection=room)
         rig.db.create_keyspace("doomed")
         [doomed] = rig.names("doomed ", 1, "doomed")
         rig.db.keyspace("doomed").collection(doomed).put_many(entries(range(dropped)), w=3)
@@ -106,7 +106,7 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
 
 
 def test_listings_merge_thousands_of_differences_with_a_stale_replica(tmp_path: Path) -> None:
-    count = max(bounds.PAGE_KEYS, bounds.SLICE_KEYS) + 300
+    count = max(constants.PAGE_KEYS, constants.SLICE_KEYS) + 300
     # Anti-entropy does not repair a key before the grace period is over, so only reads do.
     with rig_for(
         tmp_path, Recovery.ANTI_ENTROPY, limits=BRISK | {"exchange_grace_ms": 60_000}
@@ -172,8 +172,8 @@ def test_chunk_digests_find_differences_anywhere_in_a_collection_that_keeps_chan
 def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_path: Path) -> None:
     kept, chunks, chunk_entries, pages = 2, 4, 32, 2
     lowered = {
-        "kvnode.core.bounds.SUMMED_MAX": kept,
-        "kvnode.core.bounds.RUNS_MAX": chunks,
+        "kvnode.core.constants.SUMMED_MAX": kept,
+        "kvnode.core.constants.RUNS_MAX": chunks,
         "kvnode.core.replica.chunk_digests.RUN": chunk_entries,
         "kvnode.core.antientropy.range_cursor.FEW": pages,
     }
@@ -196,7 +196,7 @@ def test_more_large_collections_than_a_node_keeps_digests_for_are_repaired(tmp_p
 def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path) -> None:
     value, fitting, remembered = bytes(1_000), 400, 16
     limits = BRISK | {"hint_bytes": fitting * len(value)}
-    lowered = {"kvnode.core.bounds.OWN_WRITES_MAX": remembered}
+    lowered = {"kvnode.core.constants.OWN_WRITES_MAX": remembered}
     with rig_for(tmp_path, Recovery.HINTS, limits=limits, lowered=lowered) as rig:
         [room] = rig.names("room ", 1)
         hot, *lonely = rig.names_in_one_partition("hot ", 2 * remembered)
@@ -227,11 +227,11 @@ def test_writes_beyond_the_limits_of_hints_arrive_by_anti_entropy(tmp_path: Path
 
 def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_path: Path) -> None:
     ring = 64
-    lowered = {"kvnode.core.bounds.TREE_RING": ring}
+    lowered = {"kvnode.core.constants.TREE_RING": ring}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered) as rig:
         rig.db.create_keyspace("thin", n=2, r=1, w=1)
         crowd = rig.names_in_one_partition("crowded ", 2 * leaves._SPARSE_BELOW + 100, "thin")
-        assert len(crowd) > max(tree_rebuild.SLICE, bounds.TREE_STEP)
+        assert len(crowd) > max(tree_rebuild.SLICE, constants.TREE_STEP)
         rig.put(dict.fromkeys(crowd, b"first"), keyspace="thin")
         for key in rig.names("single ", 2 * ring):  # each takes a turn, and so a slot of the ring
             rig.db.put(key, b"first", w=3)
@@ -256,7 +256,7 @@ def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_p
 def test_the_scrub_repairs_more_damaged_records_than_a_node_remembers(tmp_path: Path) -> None:
     remembered = 2 * damage_recovery._WINDOW
     lowered = {
-        "kvnode.core.bounds.DAMAGED_KEYS_MAX": remembered,
+        "kvnode.core.constants.DAMAGED_KEYS_MAX": remembered,
         "kvnode.core.integrity.scrub.FIRST_US": 100_000,
         "kvnode.core.integrity.scrub.PASS_US": 500_000,
     }

@@ -14,10 +14,10 @@ from kvclient import large
 from kvclient.bounds import BOUNDS
 from kvnode.cli.backup import restoring, segments
 from kvnode.cli.exports import importing
-from kvnode.core import bounds
+from kvnode.core import constants
 from kvnode.core.batch import Family
-from kvnode.core.limits import Limits
-from kvnode.core.turns.foresight import FORESEEN_FROM
+from kvnode.core.settings import Limits
+from kvnode.core.turns.precompute import FORESEEN_FROM
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.storage.chunks import CHUNK_BYTES
 from kvnode.storage.rocks import BLOB_BYTES
@@ -30,7 +30,7 @@ from tests.support.stores import chunks_held, chunks_needed, opened
 
 LIMITS = Limits()
 BOUNDARIES = {
-    bounds.CORE_WILL_DO_BYTES,
+    constants.CORE_WILL_DO_BYTES,
     BLOB_BYTES,
     CHUNK_BYTES,
     FORESEEN_FROM,
@@ -39,7 +39,7 @@ BOUNDARIES = {
     BOUNDS.bulk_bytes,
     STAGED_FROM,
     STAGED_FROM + CHUNK_BYTES,
-    bounds.SLICE_BYTES,
+    constants.SLICE_BYTES,
     http2.FRAME_BYTES_MAX,
 }
 RECORD_OVERHEAD = 256
@@ -79,8 +79,8 @@ def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: R
     chance = random.Random(1)
     with rig_for(tmp_path, recovery) as rig:
         keys = rig.names("size ", len(SIZES))
-        keys += rig.names("k" * (bounds.KEY_BYTES_MAX - 1), 1)
-        assert len(keys[-1]) == bounds.KEY_BYTES_MAX
+        keys += rig.names("k" * (constants.KEY_BYTES_MAX - 1), 1)
+        assert len(keys[-1]) == constants.KEY_BYTES_MAX
         sizes = [*SIZES, 1]
         # Small values replace large ones and large values replace small ones.
         rig.put({key: chance.randbytes(size) for key, size in zip(keys, sizes[::-1], strict=True)})
@@ -91,7 +91,7 @@ def test_values_of_every_size_reach_a_restarted_node(tmp_path: Path, recovery: R
                 rig.db.put(keys[0], bytes(LIMITS.value_bytes + 1))
             with pytest.raises(kvclient.InvalidRequest):
                 rig.db.put(keys[-1] + b"k", b"")
-            assert sum(sizes) > max(bounds.PAGE_BYTES, bounds.TURN_BYTES, LIMITS.frame_bytes)
+            assert sum(sizes) > max(constants.PAGE_BYTES, constants.TURN_BYTES, LIMITS.frame_bytes)
             assert dict(rig.db.items()) == values
         rig.check_recovered_by_its_mechanism(len(keys))
         assert rig.db.get_many(keys, r=3) == list(values.values())

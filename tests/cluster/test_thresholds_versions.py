@@ -15,11 +15,11 @@ import pytest
 
 import kvclient
 from kvclient import asking, counting
-from kvnode.core import bounds
+from kvnode.core import constants
 from kvnode.core.batch import Family
 from kvnode.core.conflicts import settler
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.core.versions import duplicates, record
 from kvnode.core.versions.counter_read import count_of
 from kvnode.core.versions.counter_state import born_at
@@ -64,18 +64,20 @@ def logged_losers(rig: Rig) -> dict[bytes, set[bytes | None]]:
 def test_records_with_the_most_siblings_reach_a_restarted_node(
     tmp_path: Path, recovery: Recovery
 ) -> None:
-    record_bytes = scaled(bounds.RECORD_BYTES_MAX // 8, soak=bounds.RECORD_BYTES_MAX)
-    kept_bytes = scaled(bounds.SIBLINGS_KEPT_BYTES // 8, soak=bounds.SIBLINGS_KEPT_BYTES)
+    record_bytes = scaled(constants.RECORD_BYTES_MAX // 8, soak=constants.RECORD_BYTES_MAX)
+    kept_bytes = scaled(constants.SIBLINGS_KEPT_BYTES // 8, soak=constants.SIBLINGS_KEPT_BYTES)
     lowered = {
-        "kvnode.core.bounds.RECORD_BYTES_MAX": record_bytes,
-        "kvnode.core.bounds.SIBLINGS_KEPT_BYTES": kept_bytes,
+        "kvnode.core.constants.RECORD_BYTES_MAX": record_bytes,
+        "kvnode.core.constants.SIBLINGS_KEPT_BYTES": kept_bytes,
     }
     value_bytes = record_bytes // 4
     limits = BRISK | {"value_bytes": value_bytes, "settle_after_ms": HOUR_MS}
-    many = [b"sibling %d" % number for number in range(bounds.SIBLINGS_MAX)]
+    many = [b"sibling %d" % number for number in range(constants.SIBLINGS_MAX)]
     huge = [bytes([number]) * value_bytes for number in range(4)]
-    rewrites = 3 * (bounds.WRITER_DOTS_MAX + 2)  # the limit applies to each of three coordinators
-    few = many[: bounds.SIBLINGS_KEPT + 3]
+    rewrites = 3 * (
+        constants.WRITER_DOTS_MAX + 2
+    )  # the limit applies to each of three coordinators
+    few = many[: constants.SIBLINGS_KEPT + 3]
     heavy = huge[: kept_bytes // value_bytes + 1]
     with rig_for(tmp_path, recovery, limits=limits, keyspaces=KEPT, lowered=lowered) as rig:
         kept = rig.db.keyspace("kept")
@@ -119,7 +121,7 @@ def test_records_with_the_most_siblings_reach_a_restarted_node(
 def test_replicas_whose_siblings_exceed_the_limit_together_converge_once_a_client_merges(
     tmp_path: Path,
 ) -> None:
-    half = bounds.SIBLINGS_MAX // 2 + 1
+    half = constants.SIBLINGS_MAX // 2 + 1
     values = [b"sibling %03d" % number for number in range(2 * half)]
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, keyspaces=KEPT) as rig:
         rig.allowed_errors += ("refused a record of another node",)
@@ -154,7 +156,7 @@ def send_puts(
             id=range(1, len(keys) + 1),
             key=keys,
             value=[value] * len(keys),
-            write_id=write_ids or [os.urandom(bounds.WRITE_ID_BYTES) for _ in keys],
+            write_id=write_ids or [os.urandom(constants.WRITE_ID_BYTES) for _ in keys],
             timestamp=[wire.hlc()] * len(keys),
             timeout_ms=[int(1_000 * 2 * wire.TIMEOUT_S)] * len(keys),
             flags=[flag] * len(keys),
@@ -178,10 +180,10 @@ def increment(rig: Rig, node: str, key: bytes, writers: list[int], *, number: in
 def test_a_counter_with_the_most_writers_reaches_a_restarted_node_and_is_folded(
     tmp_path: Path, recovery: Recovery
 ) -> None:
-    most, gone = bounds.COUNTER_WRITERS_KEPT + 20, 100
+    most, gone = constants.COUNTER_WRITERS_KEPT + 20, 100
     lowered = {
-        "kvnode.core.bounds.COUNTER_WRITERS_MAX": most,
-        "kvnode.core.bounds.COUNTER_GONE_MS": HOUR_MS,
+        "kvnode.core.constants.COUNTER_WRITERS_MAX": most,
+        "kvnode.core.constants.COUNTER_GONE_MS": HOUR_MS,
     }
     minute = int(time.time()) // 60
     old = [born_at(minute - 120) + number for number in range(gone)]
@@ -209,7 +211,7 @@ def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
     tmp_path: Path,
 ) -> None:
     actors = 3
-    lowered = {"kvnode.core.bounds.CONTEXT_ENTRIES_MAX": actors}
+    lowered = {"kvnode.core.constants.CONTEXT_ENTRIES_MAX": actors}
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, lowered=lowered) as rig:
 
         def put_through_each_node(value: bytes) -> None:
@@ -228,17 +230,17 @@ def test_a_key_written_by_more_actors_and_clients_than_it_remembers_stays_right(
         stored = stored_record(rig, VICTIM, b"key")
         assert len(stored.context.vector) + len(stored.context.dots) == actors
         [version] = stored.versions
-        assert len(version.extension) // bounds.WRITE_ID_BYTES == duplicates.CLIENTS_MAX
+        assert len(version.extension) // constants.WRITE_ID_BYTES == duplicates.CLIENTS_MAX
 
 
 def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
     tmp_path: Path,
 ) -> None:
     watched = 2 * settler._SLICE
-    count = max(asking.CONFLICTS_A_PAGE, 2 * watched, bounds.LOG_HANDOFF_ENTRIES) + 20
+    count = max(asking.CONFLICTS_A_PAGE, 2 * watched, constants.LOG_HANDOFF_ENTRIES) + 20
     lowered = {
-        "kvnode.core.bounds.SETTLING_KEYS_MAX": watched,
-        "kvnode.core.bounds.LOGGED_NAMES_MAX": watched,
+        "kvnode.core.constants.SETTLING_KEYS_MAX": watched,
+        "kvnode.core.constants.LOGGED_NAMES_MAX": watched,
     }
     limits = BRISK | {"settle_after_ms": 300}
     with rig_for(tmp_path, Recovery.HINTS, limits=limits, lowered=lowered) as rig:
@@ -270,13 +272,13 @@ def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflo
     remembered = 2
     monkeypatch.setattr(counting, "TALLIES", remembered)
     lowered = {
-        "kvnode.core.bounds.DROPPED_MAX": remembered,
-        "kvnode.core.bounds.CHANGES_KNOWN": remembered,
+        "kvnode.core.constants.DROPPED_MAX": remembered,
+        "kvnode.core.constants.CHANGES_KNOWN": remembered,
     }
     limits = BRISK | {"conflict_log_bytes": 1_000}
     keyspaces = [f"doomed{number}" for number in range(remembered + 2)]
     counters = [b"counter %d" % number for number in range(remembered + 2)]
-    siblings = [bytes([number]) * 1_000 for number in range(bounds.SIBLINGS_KEPT + 2)]
+    siblings = [bytes([number]) * 1_000 for number in range(constants.SIBLINGS_KEPT + 2)]
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, limits=limits, lowered=lowered) as rig:
         for name in keyspaces:
             # The first keyspace has no other replica from which the victim could learn of its end.

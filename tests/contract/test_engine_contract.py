@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from kvnode.core.batch import Family, WriteBatch, is_end
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.keys import encode_key, keyspace_of
 from kvnode.core.messages import Scan
 from kvnode.storage import engine as rocks_engine

@@ -24,9 +24,8 @@ from kvnode.core.background_messages import (
     KeysRequest,
     KeysResponse,
 )
-from kvnode.core.bounds import FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
+from kvnode.core.constants import FRAME_OPERATIONS_MAX, RECORD_BYTES_MAX
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Event,
     Instant,
@@ -42,6 +41,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.ring.topology import PLANNED_EPOCH
+from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.lifecycle import server

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.context import ForgedContext, open_context, seal_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot

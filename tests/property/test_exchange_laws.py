@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import PeerMessage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, covers, find, put, sync
 from tests.support.sides import Sides, keys_of
 from tests.unit.core.builders import version

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import SEEN_INTERVALS_MAX
+from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.versions.dvvset import Dot

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.limits import Limits
 from kvnode.core.quorum.hedging import Hedging
+from kvnode.core.settings import Limits
 
 SHARES = st.sampled_from([0.0, 0.01, 0.05, 0.5, 1.0])
 

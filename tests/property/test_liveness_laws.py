@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import FailureDetector
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import Instant
+from kvnode.core.settings import Limits
 from tests.support.heartbeats import MINUTE_US, Pair
 from tests.support.scale import scaled
 
@@ -55,7 +55,7 @@ def test_a_link_that_is_cut_one_way_goes_down_once_on_both_sides_and_stays_down(
         pair.run(3 * MINUTE_US)
         for one in (1, 2):
             told = pair.told(one, since_us=cut)
-            assert [what for what in told if what != "PeerSilent"] == ["PeerDown"]
+            assert [what for what in told if what != "PeerSuspect"] == ["PeerDown"]
             assert pair.changes[one][-1][0] - cut <= 2 * S
         pair.wires[1].loss = 0.0
         pair.run(5 * S)
@@ -100,8 +100,8 @@ def take(detector: FailureDetector, step: str, number: int, now: Instant) -> lis
 
 NEXT = {
     PeerState.DOWN: {"PeerUp": PeerState.UP},
-    PeerState.SILENT: {"PeerHeard": PeerState.UP, "PeerDown": PeerState.DOWN},
-    PeerState.UP: {"PeerSilent": PeerState.SILENT, "PeerDown": PeerState.DOWN},
+    PeerState.SILENT: {"PeerResponsive": PeerState.UP, "PeerDown": PeerState.DOWN},
+    PeerState.UP: {"PeerSuspect": PeerState.SILENT, "PeerDown": PeerState.DOWN},
 }
 
 

@@ -19,7 +19,6 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, hint_key
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -42,6 +41,7 @@ from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import CLUSTER_KEY, WALL_MS, at, put, topology

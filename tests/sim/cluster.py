@@ -20,7 +20,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NoReturn
 
 from kvnode.core.keys import Partition, StorageKey, keyspace_of, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
@@ -40,6 +39,7 @@ from kvnode.core.replica.dots import new_actor
 from kvnode.core.ring.changes import Change as TopologyChange
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, ReplicationSettings, Topology
 from kvnode.core.ring.types import NOBODY
+from kvnode.core.settings import Limits
 from kvnode.runtime.events import as_events
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull, StorageStalled

@@ -35,7 +35,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
-from kvnode.core.turns.foresight import foresee
+from kvnode.core.turns.precompute import foresee
 from kvnode.runtime.events import as_events
 from kvnode.storage.port import (
     ReadFailure,

@@ -82,7 +82,7 @@ class Plan:
     nodes: int
     keyspaces: tuple[Keyspace, ...]
     limits: dict[str, float] = field(default_factory=dict)
-    """Fields of `kvnode.core.limits.Limits` that differ from what is usual."""
+    """Fields of `kvnode.core.settings.Limits` that differ from what is usual."""
     knobs: dict[str, float] = field(default_factory=dict)
     """What else of the nodes or the world differs: see tests/sim/knobs.py."""
     clients: tuple[ClientPlan, ...]

@@ -21,9 +21,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import AppliedChange, Keyspace
+from kvnode.core.settings import Limits
 from tests.sim import knobs
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster

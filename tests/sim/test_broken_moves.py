@@ -12,7 +12,6 @@ from kvnode.core.antientropy.former_replica import FormerReplica
 from kvnode.core.background_messages import KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, ReplicaReadReply, ReplicaWrite, WriteKind
 from kvnode.core.reaping.reap_proof import ReapBlocker, ReapProof
 from kvnode.core.ring.ballots import Ballot
@@ -21,6 +20,7 @@ from kvnode.core.ring.membership import SetNode, SteerTransfers, TransferAction
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Keyspace, Topology, Transfer
 from kvnode.core.ring.types import NOBODY
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.resolve import counted_votes
 from tests.sim.client import Client

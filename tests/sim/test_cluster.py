@@ -14,7 +14,6 @@ import pytest
 from kvclient.retry import Code, Refusal
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     NodeNumber,
     PeerMessage,
@@ -23,6 +22,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record, check
 from kvnode.core.versions.record import Encoded, decode, encode, seal
 from tests.sim.checks import FAILED, NOT_APPLIED, OK, UNCERTAIN, cores

@@ -6,9 +6,9 @@ import pytest
 
 from kvclient.direct import Agreement
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, ReplicaWrite
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from tests.sim.checks import OK, Broken, Read
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster

@@ -20,12 +20,12 @@ from kvclient.session import CONTEXT_HEAD_BYTES, MAC_BYTES, Pairs, Session, pack
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from kvnode.runtime.lifecycle import startup
 from kvnode.runtime.peers.identity import Identity
 from kvnode.storage.port import Engine

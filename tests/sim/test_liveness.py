@@ -156,7 +156,7 @@ def test_a_one_way_cut_under_load_changes_minds_once_and_fails_nothing(seed: int
     ask_until(cluster, clients, cut_us + 2 * MINUTE_US)
     for here, there in ((1, 3), (3, 1)):
         changes = told(cluster, here, there, cut_us)
-        assert [what for what in changes if what != "PeerSilent"] == ["PeerDown"]
+        assert [what for what in changes if what != "PeerSuspect"] == ["PeerDown"]
     assert most_in_a_minute(cluster, cut_us) <= 2
     writes = [write for write in cluster.watch.writes if write.began_us >= cut_us]
     assert {write.outcome for write in writes} == {OK}
@@ -205,7 +205,7 @@ def test_a_node_that_hears_nobody_gives_late_links_no_more_than_failover_ms(seed
     cut_us = cluster.now_us
     Client(cluster, 1).put(KEY, b"v", at=a, wait=False)
     cluster.run(320 * MS)  # with the patience that it has learnt: 400
-    assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSilent"]] * 2
+    assert [told(cluster, a, other, cut_us) for other in others] == [["PeerSuspect"]] * 2
 
 
 @pytest.mark.slow

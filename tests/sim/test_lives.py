@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.messages import Instant, NodeNumber, ReplicaWrite, WriteKind
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp

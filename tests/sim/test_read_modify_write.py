@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from kvnode.core.bounds import SIBLINGS_KEPT
+from kvnode.core.constants import SIBLINGS_KEPT
 from kvnode.core.quorum import explain
 from kvnode.core.ring.topology import Keyspace, Resolve
 from kvnode.core.versions.resolve import AT_A_TIME_MS

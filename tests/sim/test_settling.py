@@ -20,7 +20,6 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.conflicts.settler import Settler
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ConflictsRestored,
     Instant,
@@ -33,6 +32,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.conflict_log import encode_entry
 from kvnode.core.ring.membership import ReplaceNode
 from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Context, Record
 from kvnode.core.versions.record import encode
 from tests.sim.checks import OK, Read, Write

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvclient import answers
 from kvclient.errors import MultipleValues
 from kvclient.results import Record
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from tests.sim.checks import OK, Read
 from tests.sim.client import Client
 from tests.sim.cluster import Cluster

@@ -15,7 +15,6 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ConflictsRestored,
     Instant,
@@ -27,6 +26,7 @@ from kvnode.core.messages import (
     Scanned,
 )
 from kvnode.core.node import Turn
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 from tests.sim.cluster import Cluster

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from tests.sim.bugs import MUTANTS
 from tests.sim.checks import OK
 from tests.sim.client import Client

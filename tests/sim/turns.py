@@ -22,10 +22,9 @@ from kvnode.core.background_messages import (
     LogLosers,
 )
 from kvnode.core.batch import Family
-from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
 from kvnode.core.conflicts.log_handoff import is_log_handoff
+from kvnode.core.constants import LOG_HANDOFF_ENTRIES, OWN_WRITES_MAX, SETTLING_KEYS_MAX
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientOps,
     ConflictsRestored,
@@ -39,6 +38,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.node import Node, Turn
 from kvnode.core.ring.topology import Topology
+from kvnode.core.settings import Limits
 from tests.sim.story import Broken
 
 _SLICE_MAX = 512

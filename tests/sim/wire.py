@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientPut, Instant, ReplicaRead, ReplicaWrite
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec
 from kvnode.runtime.peers.identity import Identity

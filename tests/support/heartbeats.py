@@ -13,9 +13,9 @@ import itertools
 import random
 from collections.abc import Callable
 
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.messages import Instant
+from kvnode.core.settings import Limits
 
 MINUTE_US = 60_000_000
 

@@ -12,14 +12,13 @@ from collections.abc import Sequence
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Event,
     Failure,
     Instant,
     PeerDown,
     PeerMessage,
-    PeerSilent,
+    PeerSuspect,
     PeerUp,
     Scanned,
     TopologyChanged,
@@ -35,6 +34,7 @@ from kvnode.core.scan_messages import (
     ListResult,
     ScanDetail,
 )
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.runtime.events import as_events
@@ -96,7 +96,7 @@ class Cores:
     def silence(self, number: int) -> None:
         """A node owes answers and says nothing."""
         for other in self.nodes.keys() - self.deaf:
-            self.hear(other, PeerSilent(number))
+            self.hear(other, PeerSuspect(number))
         self.run()
 
     def follow(self, topology: Topology) -> None:

@@ -1,7 +1,7 @@
 """The `kvnode` command with some constants replaced, for thresholds that are too costly to reach.
 
-`KVNODE_TEST_CONSTANTS` holds a JSON object such as `{"kvnode.core.bounds.RUNS_MAX": 2}`. Other
-modules copy the constants of kvnode.core.bounds when they are imported, so those are set first.
+`KVNODE_TEST_CONSTANTS` holds a JSON object such as `{"kvnode.core.constants.RUNS_MAX": 2}`. Other
+modules copy the constants of kvnode.core.constants when they are imported, so those are set first.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import os
 import sys
 
 VARIABLE = "KVNODE_TEST_CONSTANTS"
-BOUNDS = "kvnode.core.bounds"
+BOUNDS = "kvnode.core.constants"
 
 
 def main() -> int:

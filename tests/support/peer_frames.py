@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, PeerMessage
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
 from kvnode.runtime.peers.link import payload

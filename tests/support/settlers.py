@@ -16,7 +16,6 @@ from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import Partition, StorageKey, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -29,6 +28,7 @@ from kvnode.core.replica.conflict_log import ConflictLog, ConflictLogEntry, deco
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology, Transfer
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import decode, encode

@@ -18,7 +18,6 @@ from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.background_messages import ASKS, TELLS
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -35,9 +34,10 @@ from kvnode.core.messages import (
 from kvnode.core.replica.hash_trees import HashTrees, fingerprint
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.ownership_epochs import changed_partitions
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, covers, find, join, sync
 from kvnode.core.versions.record import Encoded, core_of, decode, encode
 from tests.support.peer_frames import check_sendable
@@ -89,7 +89,7 @@ class Side:
             self.proving,
             lambda: self.topology,
         )
-        questions = Questions(1_000 + number)
+        questions = RequestIdAllocator(1_000 + number)
         self.mender = KeyRepairer(
             number, questions, window=limits.exchange_window, per_s=limits.exchange_keys_per_s
         )

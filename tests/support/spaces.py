@@ -19,7 +19,7 @@ from typing import TypeAlias
 from sortedcontainers import SortedDict
 
 from kvnode.core.batch import Change, Family, Range
-from kvnode.core.bounds import SCAN_BYTES
+from kvnode.core.constants import SCAN_BYTES
 from kvnode.core.messages import Scan
 from kvnode.storage.port import (
     Found,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import VOTES_MAX
+from kvnode.core.constants import VOTES_MAX
 from kvnode.core.replica.fast_path import encoded
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.dvvset import Context, Dot

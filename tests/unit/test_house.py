@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from tests.support import house
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvnode.core.bounds import KEY_BYTES_MAX
+from kvnode.core.constants import KEY_BYTES_MAX
 from kvproto import parts
 from kvproto.parts import BadManifest, Manifest
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kvclient.bounds import Bounds
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "thresholds.md").read_text(encoding="utf-8")

@@ -19,7 +19,7 @@ from typing import Protocol
 
 from kvclient.stored import Saved
 from kvnode.cli import terminal
-from kvnode.core.bounds import WRITE_ID_BYTES
+from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
 from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, split
 

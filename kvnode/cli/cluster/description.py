@@ -17,7 +17,7 @@ from kvnode.cli import ask
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster.local import CONFIG_FILE, LocalCluster
 from kvnode.cli.errors import CommandError, told
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.topology_codec import decode_topology

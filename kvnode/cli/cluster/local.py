@@ -35,7 +35,7 @@ from kvnode.cli.arguments import spelled
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_words, placed
 from kvnode.cli.cluster.process import Process
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.storage.durable import make_folder, write_file

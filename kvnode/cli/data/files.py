@@ -27,7 +27,7 @@ from kvnode.cli.cluster import target
 from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
 from kvnode.cli.errors import FAILED
 from kvnode.cli.progress import Progress, progress
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, manifest_of, split, whole
 
 SHOWN_MAX = 20

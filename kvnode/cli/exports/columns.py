@@ -15,7 +15,7 @@ from typing import Any
 from kvnode.cli.exports import expiry, json_values
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BASE64, COLLECTION, EXPIRES, KEY, TTL, VALUE, BadRow, Row
-from kvnode.core.bounds import KEY_BYTES_MAX
+from kvnode.core.constants import KEY_BYTES_MAX
 
 Record = Mapping[str, Any]
 _LISTED_MAX = 40

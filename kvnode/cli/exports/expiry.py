@@ -12,7 +12,7 @@ from decimal import Decimal
 
 from kvclient.bounds import TTL_S
 from kvnode.cli.exports.options import Notes
-from kvnode.core.bounds import EXPIRES_MS_MAX
+from kvnode.core.constants import EXPIRES_MS_MAX
 
 NEVER = "never"
 

@@ -41,11 +41,11 @@ from kvnode.core.antientropy.streaming import StreamReceiver
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.batch import Family
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan
 from kvnode.core.pacing import rests_until
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, GROUPS
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.settings import Limits
 
 EXCHANGE_ID = 0b1100 << 60
 """The top four bits of ids that belong to exchanges: of asks and of scans."""
@@ -100,7 +100,7 @@ class ExchangeRunner:
         mender: KeyRepairer,
         limits: Limits,
         on_end: OnEnd,
-        questions: Questions,
+        questions: RequestIdAllocator,
     ) -> None:
         self._holdings = holdings
         self._mender = mender

@@ -30,7 +30,7 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
 
 MEND_ID = 0b1010 << 60
@@ -82,7 +82,9 @@ class KeyRepairer:
         "_window",
     )
 
-    def __init__(self, here: NodeNumber, questions: Questions, *, window: int, per_s: int) -> None:
+    def __init__(
+        self, here: NodeNumber, questions: RequestIdAllocator, *, window: int, per_s: int
+    ) -> None:
         """Mend at most `window` keys at a time, and begin at most `per_s` in a second."""
         self._here = here
         self._questions = questions

@@ -39,10 +39,10 @@ from kvnode.core.background_messages import (
     Tell,
 )
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox
 from kvnode.core.replica.node_clock import BadClockReport
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 
 SWEEP_ID = EXCHANGE_ID
@@ -101,7 +101,7 @@ class ExchangeSchedule:
         mender: KeyRepairer,
         limits: Limits,
         on_peer_floors: OnHeard,
-        questions: Questions,
+        questions: RequestIdAllocator,
     ) -> None:
         self._holdings = holdings
         self._limits = limits

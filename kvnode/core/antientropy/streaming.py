@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from kvnode.core.background_messages import KeysResponse
-from kvnode.core.bounds import SERVED_US
+from kvnode.core.constants import SERVED_US
 from kvnode.core.keys import Partition, StorageKey
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.versions.record import Encoded

@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 
 from kvnode.core.background_messages import KeepLosers, LoggedResponse
 from kvnode.core.batch import Family, is_end
-from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
 from kvnode.core.conflicts.settler import SETTLE_ID
+from kvnode.core.constants import LOG_HANDOFF_ENTRIES
 from kvnode.core.keys import keyspace_of, partition_of_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until

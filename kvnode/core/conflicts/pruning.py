@@ -28,12 +28,12 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber, Outbox
 from kvnode.core.replica.conflict_log import entry_of
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Dot, Record, find
 from kvnode.core.versions.record import decode
 

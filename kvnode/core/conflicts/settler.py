@@ -35,14 +35,14 @@ from typing import NamedTuple
 
 from kvnode.core.background_messages import SettleTell
 from kvnode.core.batch import Family, is_end
-from kvnode.core.bounds import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.conflicts.settlement import Settlement, SettlementStage
+from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.keys import Partition, StorageKey, is_storage_key, keyspace_of, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaWriteReply, Scan
 from kvnode.core.replica.conflict_log import end_before
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import settle
 

@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, Hints, owner_bounds, split_hint_key, told
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -39,7 +38,8 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.pacing import rests_until
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
 
@@ -126,7 +126,7 @@ class Handoff:
         hints: Hints,
         limits: Limits,
         owners_of: OwnersOf,
-        questions: Questions,
+        questions: RequestIdAllocator,
         *,
         number: NodeNumber,
     ) -> None:

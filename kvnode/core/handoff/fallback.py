@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.bounds import OWN_WRITES_MAX
+from kvnode.core.constants import OWN_WRITES_MAX
 from kvnode.core.handoff.hints import Hints, HintsFull, UnreadableHint, hint_key
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
 from kvnode.core.messages import (

@@ -15,10 +15,10 @@ from kvnode.core.integrity.disputes import Disputes, is_dispute
 from kvnode.core.integrity.recovery import RecordRecovery, RecoveryRule, is_recovery
 from kvnode.core.integrity.scrub import Scrub, is_scrub
 from kvnode.core.keys import StorageKey, keyspace_of, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaReadReply
 from kvnode.core.replica.fetched import UnreadableRecord
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica
+from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.dvvset import Record
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvnode.core.bounds import DISPUTED_KEYS_MAX
+from kvnode.core.constants import DISPUTED_KEYS_MAX
 from kvnode.core.integrity.inquiry import TIMEOUT_US, Inquiries, Inquiry
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
@@ -32,7 +32,7 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record, sync
 from kvnode.core.versions.payloads import prevailing, with_payloads
 from kvnode.core.versions.record import DamagedRecord, core_of, decode, encode
@@ -63,7 +63,9 @@ class Disputes:
     __slots__ = ("_inquiries", "_owners_of", "settled")
 
     def __init__(
-        self, owners_of: Callable[[StorageKey], tuple[NodeNumber, ...]], questions: Questions
+        self,
+        owners_of: Callable[[StorageKey], tuple[NodeNumber, ...]],
+        questions: RequestIdAllocator,
     ) -> None:
         """`owners_of` a key: all n, this node among them; nobody: it is not this node's."""
         self._owners_of = owners_of

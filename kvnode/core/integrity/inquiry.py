@@ -21,7 +21,7 @@ from typing import Generic, TypeVar
 
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 
 REST_US = 5_000_000
 """Between two attempts at one key."""
@@ -55,7 +55,7 @@ class Inquiries(Generic[InquiryT]):
     def __init__(
         self,
         kind: int,
-        questions: Questions,
+        questions: RequestIdAllocator,
         begin: Begin[InquiryT],
         *,
         window: int,

@@ -22,11 +22,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvnode.core.bounds import DAMAGED_KEYS_MAX
+from kvnode.core.constants import DAMAGED_KEYS_MAX
 from kvnode.core.integrity.inquiry import Inquiries, Inquiry
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record, sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
@@ -80,7 +80,7 @@ class RecordRecovery:
         self,
         rule_of: Callable[[StorageKey], RecoveryRule | None],
         overwrite: Overwrite,
-        questions: Questions,
+        questions: RequestIdAllocator,
     ) -> None:
         """`rule_of` a key that nobody owns is None; it is then left alone."""
         self._rule_of = rule_of

@@ -35,10 +35,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.accrual import WINDOW, RoundTripWindow
 from kvnode.core.liveness.peer import UNASKED, UNHEARD, PeerHealth, PeerState
-from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerHeard, PeerSilent, PeerUp
+from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerResponsive, PeerSuspect, PeerUp
+from kvnode.core.settings import Limits
 
 _LONGEST = 1.75
 """Times `silence_ms` that any peer is given: silence is noticed within 2 s by default."""
@@ -60,7 +60,7 @@ and a short one no more than once."""
 class PeerStateChange(NamedTuple):
     """A peer's standing has changed."""
 
-    event: PeerUp | PeerDown | PeerSilent | PeerHeard
+    event: PeerUp | PeerDown | PeerSuspect | PeerResponsive
     why: str
 
 
@@ -317,9 +317,9 @@ class FailureDetector:
 
 def _event(
     node: NodeNumber, was: PeerState, standing: PeerState
-) -> PeerUp | PeerDown | PeerSilent | PeerHeard:
+) -> PeerUp | PeerDown | PeerSuspect | PeerResponsive:
     if standing is PeerState.DOWN:
         return PeerDown(node)
     if standing is PeerState.SILENT:
-        return PeerSilent(node)
-    return PeerUp(node) if was is PeerState.DOWN else PeerHeard(node)
+        return PeerSuspect(node)
+    return PeerUp(node) if was is PeerState.DOWN else PeerResponsive(node)

@@ -14,10 +14,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import assert_never
 
-from kvnode.core.bounds import CORE_WILL_DO_BYTES
+from kvnode.core.constants import CORE_WILL_DO_BYTES
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientGet,
     ClientPut,
@@ -43,6 +42,7 @@ from kvnode.core.quorum.put_op import ForwardOp, PutOp
 from kvnode.core.quorum.read import ReadOp, Then
 from kvnode.core.quorum.refusals import refuse, refuse_skew
 from kvnode.core.replica.replica import Replica
+from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import at_common_instant
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded

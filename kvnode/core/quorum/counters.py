@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from kvnode.core.bounds import COUNTER_GONE_MS, COUNTER_WRITERS_KEPT
+from kvnode.core.constants import COUNTER_GONE_MS, COUNTER_WRITERS_KEPT
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     ClientGet,

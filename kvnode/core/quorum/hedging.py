@@ -17,8 +17,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
+from kvnode.core.settings import Limits
 
 _USUAL = 0.97
 """The share of answers that are no later than usual."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from kvnode.core.bounds import SILENT_MS
+from kvnode.core.constants import SILENT_MS
 from kvnode.core.keys import StorageKey, partition_of_key
 from kvnode.core.messages import (
     ClientGet,
@@ -29,7 +29,7 @@ from kvnode.core.quorum.put_op import ForwardOp, PutOp, Rows, WriteQuorum
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
-from kvnode.core.timer_wheel import Wheel, at_common_instant
+from kvnode.core.timer_wheel import TimerWheel, at_common_instant
 
 _Request = TypeVar("_Request", ClientGet, ClientPut)
 Operation = ReadOp | PutOp | ForwardOp
@@ -60,7 +60,7 @@ class Operations:
         self._row_epochs = OwnershipEpochs(replica.topology)
         self._next_id = first_id
         self.table: dict[int, Operation] = {}
-        self.wheel = Wheel()
+        self.wheel = TimerWheel()
         self.out = Outbox()
         self.now = Instant(0)
         self.wall_ms = 0

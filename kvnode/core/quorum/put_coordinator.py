@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import HintsFull
 from kvnode.core.keys import StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -39,6 +38,7 @@ from kvnode.core.quorum.put_op import PutOp, by_need, lacking
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.replica import RecordLimitExceeded, Replica, UnreadableRecord
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import seal_context
 from kvnode.core.versions.counter_state import NotCountable
 from kvnode.core.versions.counter_update import NeedsRemoteState, told

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
-from kvnode.core.bounds import WRITER_DOTS_MAX
+from kvnode.core.constants import WRITER_DOTS_MAX
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,

@@ -26,8 +26,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import TypeAlias
 
-from kvnode.core.bounds import SILENT_MS
-from kvnode.core.limits import Limits
+from kvnode.core.constants import SILENT_MS
 from kvnode.core.messages import (
     ClientGet,
     ErrorCode,
@@ -43,6 +42,7 @@ from kvnode.core.quorum.asking import Asking
 from kvnode.core.quorum.read_effects import ReadEffects
 from kvnode.core.quorum.replies import UNREACHED, ReadReplies, asking_floors
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.record_size import fits

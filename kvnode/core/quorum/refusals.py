@@ -8,9 +8,9 @@ Left out: what only an owner can know (its records, its space): kvnode.core.repl
 
 from __future__ import annotations
 
-from kvnode.core.bounds import OVERLOADED_RETRY_MS
-from kvnode.core.limits import Limits
+from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Instant, Outcome
+from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
 
 CLOCK_IS_OFF = "this node's clock differs from most of its peers'; it coordinates nothing"

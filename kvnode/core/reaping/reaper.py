@@ -48,7 +48,6 @@ from kvnode.core.background_messages import (
 )
 from kvnode.core.batch import Family, is_end
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, NodeNumber, Outbox, Scan, Scanned
 from kvnode.core.pacing import rests_until
 from kvnode.core.reaping.reap_proof import ReapBlocker as ReapBlocker
@@ -57,6 +56,7 @@ from kvnode.core.reaping.reaped_expiry import ReapedExpiry
 from kvnode.core.replica.node_clock import MissingDots
 from kvnode.core.replica.replica import Replica, UnreadableRecord
 from kvnode.core.replica.tombstones import due_at, key_at
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 

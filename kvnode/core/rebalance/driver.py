@@ -11,7 +11,7 @@ Tests: tests/unit/core/rebalance/test_driver.py. Left out: which steps are due
 
 from __future__ import annotations
 
-from kvnode.core.bounds import EPOCH_US, STEP_LATE_US
+from kvnode.core.constants import EPOCH_US, STEP_LATE_US
 from kvnode.core.rebalance.steps import due, is_moving
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.topology import Topology

@@ -20,7 +20,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from kvnode.core.bounds import TRANSFER_ROOM, TRANSFER_WINDOW_BYTES
+from kvnode.core.constants import TRANSFER_ROOM, TRANSFER_WINDOW_BYTES
 from kvnode.core.ring.keyspaces import replication_change
 from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists, terms_after

@@ -24,7 +24,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.tombstones import ReapedRecord, Tombstones, memory_of, reaped_of
 from kvnode.core.replica.unsynced import UnsyncedKeys
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Durability, Topology
 from kvnode.core.versions.dvvset import Dot, Record, prune
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode, encode, verify
@@ -67,7 +67,7 @@ class Changes(Fetched):
         trees: HashTrees,
         proving: UnprovenPartitions,
         conflicts: ConflictLog,
-        questions: Questions,
+        questions: RequestIdAllocator,
     ) -> None:
         super().__init__()
         self.floors = floors

@@ -26,7 +26,7 @@ from collections.abc import Mapping, Sequence
 
 import mmh3
 
-from kvnode.core.bounds import RUNS_MAX, SUMMED_MAX
+from kvnode.core.constants import RUNS_MAX, SUMMED_MAX
 from kvnode.core.keys import StorageKey, sort_part_at
 
 RUN = 2_048

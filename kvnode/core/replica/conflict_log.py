@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import LOGGED_NAMES_MAX
+from kvnode.core.constants import LOGGED_NAMES_MAX
 from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote, find
 from kvnode.core.versions.hlc import Timestamp

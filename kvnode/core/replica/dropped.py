@@ -7,7 +7,7 @@ too. Anti-entropy would do that only where another replica knows them to be supe
 
 from __future__ import annotations
 
-from kvnode.core.bounds import DROPPED_MAX
+from kvnode.core.constants import DROPPED_MAX
 from kvnode.core.keys import split_stored
 from kvnode.core.ring.topology import Topology
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
 
-from kvnode.core.ahead import Ahead
 from kvnode.core.keys import StorageKey, keyspace_of
+from kvnode.core.precompute import Precomputed
 from kvnode.core.replica.dropped import DroppedKeyspaces
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import (
@@ -42,7 +42,7 @@ class Fetched:
         """Keys whose records fail their checksums, as this turn found."""
         self.disputed: dict[StorageKey, None] = {}
         """Keys of which another node holds other bytes under a dot that is held here."""
-        self.ahead = Ahead()
+        self.ahead = Precomputed()
         self._records: dict[StorageKey, bytes | None] = {}
         self._unreadable: Set[bytes] = frozenset()
         self._dropped: DroppedKeyspaces | None = None

@@ -33,7 +33,7 @@ from array import array
 from collections.abc import Iterable, Mapping, Sequence
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import TREE_RING, TREE_STEP
+from kvnode.core.constants import TREE_RING, TREE_STEP
 from kvnode.core.keys import LIFE_MARK, Partition, StorageKey, keyspace_of
 from kvnode.core.replica.chunk_digests import ChunkDigests
 from kvnode.core.replica.dropped import DroppedKeyspaces, dropped_in

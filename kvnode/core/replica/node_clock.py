@@ -34,7 +34,7 @@ from typing import NamedTuple
 import mmh3
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import SEEN_INTERVALS_MAX
+from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.ring.topology import FIRST_EPOCH
 from kvnode.core.versions.dvvset import Context, Dot

@@ -39,7 +39,7 @@ from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UnprovenPartitions
 from kvnode.core.replica.sibling_limit import log_given_up, make_room
 from kvnode.core.replica.tombstones import superseded
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Topology
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.counter_update import count_on, counts, require_heard
@@ -113,7 +113,7 @@ class Replica(FastPath):
             proving or UnprovenPartitions(number, topology),
         )
         conflicts = conflicts or ConflictLog(bytes_max=0)
-        super().__init__(topology, floors, trees, proving, conflicts, Questions(actor))
+        super().__init__(topology, floors, trees, proving, conflicts, RequestIdAllocator(actor))
         self.number = number
         self.clock = clock
         self._issuer = DotIssuer(actor)
@@ -122,7 +122,7 @@ class Replica(FastPath):
         """Whether there is room for deletes where there is none for puts."""
         self.early = 0
         """Writes that were taken though others hold their keys, by the topology that was in force:
-        who sent them went by a later one (kvnode.core.turns.strays)."""
+        who sent them went by a later one (kvnode.core.turns.misrouted_writes)."""
 
     @property
     def actor(self) -> int:

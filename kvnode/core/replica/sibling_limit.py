@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvnode.core.batch import WriteBatch
-from kvnode.core.bounds import SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES
+from kvnode.core.constants import SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES
 from kvnode.core.keys import StorageKey, keyspace_of
 from kvnode.core.replica.conflict_log import ConflictLog, entry_of
 from kvnode.core.ring.topology import Resolve, Topology

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, assert_never
 
-from kvnode.core.bounds import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTES_MAX, KEYSPACES_MAX
+from kvnode.core.constants import CHANGES_KNOWN, DROPPED_MAX, KEYSPACE_NAME_BYTES_MAX, KEYSPACES_MAX
 from kvnode.core.ring.errors import InvalidChange as InvalidChange
 from kvnode.core.ring.errors import UnknownName as UnknownName
 from kvnode.core.ring.keyspaces.list_length import closed_up, with_keyspaces

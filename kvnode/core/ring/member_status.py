@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvnode.core.bounds import MIN_FREE_BYTES
+from kvnode.core.constants import MIN_FREE_BYTES
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import NOBODY, Member
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import NamedTuple, assert_never
 
-from kvnode.core.bounds import NODES_MAX
+from kvnode.core.constants import NODES_MAX
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import Member, MemberState, NodeId

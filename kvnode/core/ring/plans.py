@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from kvnode.core.bounds import TRANSFER_BUSY_BYTES_PER_S, TRANSFER_BYTES_PER_S, TRANSFER_ROOM
+from kvnode.core.constants import TRANSFER_BUSY_BYTES_PER_S, TRANSFER_BYTES_PER_S, TRANSFER_ROOM
 from kvnode.core.ring.changes import AlterKeyspace, Change, changed
 from kvnode.core.ring.errors import InvalidChange
 from kvnode.core.ring.keyspaces import replication_change

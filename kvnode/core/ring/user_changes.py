@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple, assert_never
 
-from kvnode.core.bounds import KEY_BYTES_MAX, RIGHTS_MAX, USERS_MAX
+from kvnode.core.constants import KEY_BYTES_MAX, RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, everybody
 

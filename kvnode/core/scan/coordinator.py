@@ -21,7 +21,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.bounds import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.constants import OVERLOADED_RETRY_MS, PAGE_READS, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
 from kvnode.core.keys import StorageKey, is_entry
 from kvnode.core.messages import (
     ClientGet,

@@ -10,7 +10,7 @@ tombstones, expired values and keys that the listing is not about. Each step the
 records per missing key as the previous step needed for each key that it found.
 
 Laws: what a page tells lies before its place, and nothing that it does not tell does; it holds no
-more than the bounds of kvnode.core.bounds allow, whatever is stored; each step brings it on.
+more than the bounds of kvnode.core.constants allow, whatever is stored; each step brings it on.
 Tests: tests/unit/core/scan/test_page.py.
 Left out: who is asked, and when (kvnode.core.scan.coordinator).
 """
@@ -21,7 +21,7 @@ from collections.abc import Sequence, Set
 from itertools import accumulate, islice
 from typing import NamedTuple
 
-from kvnode.core.bounds import (
+from kvnode.core.constants import (
     PAGE_BYTES,
     PAGE_KEYS,
     PAGE_KEYS_BUSY,

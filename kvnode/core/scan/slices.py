@@ -18,7 +18,7 @@ from itertools import accumulate
 from typing import cast
 
 from kvnode.core.batch import Family, is_end
-from kvnode.core.bounds import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
+from kvnode.core.constants import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
 from kvnode.core.keys import (
     StorageKey,
     has_head,

@@ -19,7 +19,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from hmac import compare_digest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, WATERMARK_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, WATERMARK_ENTRIES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context, Dot
 from kvnode.core.versions.record import compiled, decode_pairs, encode_pairs

@@ -30,7 +30,7 @@ import struct
 from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from kvnode.core.bounds import COUNTER_WRITERS_MAX
+from kvnode.core.constants import COUNTER_WRITERS_MAX
 
 TYPE = 1
 """Of the versions whose value is a counter's state."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from kvnode.core.bounds import COUNTER_WRITER_MS, EXPIRES_MS_MAX
+from kvnode.core.constants import COUNTER_WRITER_MS, EXPIRES_MS_MAX
 from kvnode.core.versions.counter_read import count_of, is_counter
 from kvnode.core.versions.counter_state import (
     CounterBase,

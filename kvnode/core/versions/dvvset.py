@@ -32,7 +32,7 @@ from collections.abc import Collection, Container, Mapping
 from itertools import chain
 from typing import NamedTuple
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.counter_state import TYPE as COUNTER
 from kvnode.core.versions.counter_state import outdone
 from kvnode.core.versions.hlc import Timestamp

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, NewType
 
 import mmh3
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, EXPIRES_MS_MAX, SIBLINGS_MAX, VOTES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, EXPIRES_MS_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.versions.dvvset import Context, Dot, Record, Version, Vote
 from kvnode.core.versions.hlc import Timestamp

@@ -5,7 +5,7 @@ Tests: tests/unit/core/versions/test_record.py.
 
 from __future__ import annotations
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, RECORD_BYTES_MAX, SIBLINGS_MAX, VOTES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, RECORD_BYTES_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.versions.dvvset import Record
 
 

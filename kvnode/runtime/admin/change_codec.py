@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from kvnode.core.bounds import RECORD_BYTES_MAX
+from kvnode.core.constants import RECORD_BYTES_MAX
 from kvnode.core.ring.changes import (
     AlterKeyspace,
     AlterUser,

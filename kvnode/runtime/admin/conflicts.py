@@ -23,7 +23,7 @@ from typing import Any
 import grpc
 
 from kvnode.core.batch import Family, is_end
-from kvnode.core.bounds import WRITE_ID_BYTES
+from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.keys import (
     StorageKey,
     decode_key,

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientOps, DigestResult, Instant, Result, SessionId
 from kvnode.core.quorum.admission import Admission, AdmissionDecision
+from kvnode.core.settings import Limits
 
 _BULK_WAITING_EACH = 64
 """Writes of large values that may wait for each that may run."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from kvnode.core.bounds import FRAME_OPERATIONS_MAX
 from kvnode.core.codes import ErrorCode
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
 
 
 class Refused(Exception):

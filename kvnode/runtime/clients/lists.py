@@ -19,7 +19,7 @@ import struct
 from collections.abc import Callable, Sequence
 from typing import assert_never
 
-from kvnode.core.bounds import KEY_BYTES_MAX, PAGE_KEYS
+from kvnode.core.constants import KEY_BYTES_MAX, PAGE_KEYS
 from kvnode.core.key_ranges import all_entries_of, behind_all, entries_of, keys_of
 from kvnode.core.keys import called, decode_key, sort_part_at
 from kvnode.core.messages import ClientPut, ErrorCode, Event, Failure, Outcome, SessionId

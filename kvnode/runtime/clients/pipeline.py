@@ -16,8 +16,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from kvnode.core.bounds import OVERLOADED_RETRY_MS
-from kvnode.core.limits import Limits
+from kvnode.core.constants import OVERLOADED_RETRY_MS
 from kvnode.core.messages import (
     ClientDigest,
     ClientOps,
@@ -30,6 +29,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.latencies import Latencies, Unanswered
 from kvnode.runtime.memory_budget import Budget
 from kvnode.runtime.outbox import AnswerTime, Outgoing

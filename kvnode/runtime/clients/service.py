@@ -16,8 +16,7 @@ from typing import TypeVar
 
 import grpc
 
-from kvnode.core.bounds import FRAME_OPERATIONS_MAX, OVERLOADED_RETRY_MS
-from kvnode.core.limits import Limits
+from kvnode.core.constants import FRAME_OPERATIONS_MAX, OVERLOADED_RETRY_MS
 from kvnode.core.messages import (
     ClientGet,
     ClientOps,
@@ -29,6 +28,7 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.node import Node
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from kvnode.runtime.clients.busy_keys import BusyKeys
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all, serialized

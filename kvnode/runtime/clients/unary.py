@@ -15,7 +15,6 @@ from typing import Any, Protocol
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientOps,
     ClientPut,
@@ -27,6 +26,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
 from kvnode.runtime.clients.increments import Increments

@@ -12,14 +12,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from kvnode.core.bounds import (
+from kvnode.core.constants import (
     CLIENT_TIMEOUT_MS_MAX,
     KEY_BYTES_MAX,
     KEYSPACE_NAME_BYTES_MAX,
     WRITE_ID_BYTES,
 )
 from kvnode.core.keys import StorageKey, decode_key, encode_key, split_stored
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientDigest,
     ClientGet,
@@ -32,6 +31,7 @@ from kvnode.core.messages import (
     ReplyReport,
 )
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, seal_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of

@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import COLD_READERS
+from kvnode.core.constants import COLD_READERS
 from kvnode.core.messages import Instant
 from kvnode.runtime.clock import now_us
 from kvnode.storage.port import Engine, OnRead

@@ -21,7 +21,7 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientOps, ClientPut, Event, PeerRequests, ReplicaWrite
-from kvnode.core.turns.needs import Needs
+from kvnode.core.turns.prefetch import PrefetchKeys
 from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end
 from kvnode.storage.port import Engine
 
@@ -44,7 +44,7 @@ def is_large(event: Event) -> bool:
     )
 
 
-def ends_of(event: Event, needs: Needs) -> list[End]:
+def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
     """Return what an event brings of large values. `needs`: what its turn must see; of a put whose
     key this node does not own that is the hint that it may become."""
     puts: Sequence[ClientPut] = ()

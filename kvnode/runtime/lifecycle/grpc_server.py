@@ -13,7 +13,7 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.access.behind import interceptors
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.health import Health

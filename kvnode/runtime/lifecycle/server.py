@@ -16,7 +16,6 @@ import grpc
 
 from kvnode.core.background_messages import ASKS, SETTLE_REQUESTS
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     Failure,
@@ -33,6 +32,7 @@ from kvnode.core.rebalance.rebalancer import DiskUsage
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import ListResult
+from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Figure
 from kvnode.runtime.admin.failed_jobs import JobMetrics

@@ -20,7 +20,6 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.jobs.failures import JobFailures
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.paxos.acceptor import BALLOT, VOTER, Acceptor
@@ -31,6 +30,7 @@ from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
+from kvnode.core.settings import Limits
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.lifecycle.store_doubts import Marker, judge
 from kvnode.runtime.peers.following import TOPOLOGY, on_loop

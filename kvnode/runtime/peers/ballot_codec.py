@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.core.messages import NodeNumber, PeerBallots, PeerStanding
+from kvnode.core.messages import NodeNumber, PeerBallots, PeerStatus
 from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
 from kvproto import peer_pb2
 
-Letter = PeerBallots | PeerStanding
+Letter = PeerBallots | PeerStatus
 
 
 def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberStatus]) -> None:
@@ -31,7 +31,7 @@ def decode_letters(sender: NodeNumber, frame: peer_pb2.PeerFrame) -> list[Letter
     if frame.ballots:
         letters.append(PeerBallots(sender, [decode_ballot(each) for each in frame.ballots]))
     if frame.HasField("standing"):
-        letters.append(PeerStanding(sender, decode_standing(frame.standing)))
+        letters.append(PeerStatus(sender, decode_standing(frame.standing)))
     return letters
 
 

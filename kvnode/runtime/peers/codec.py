@@ -20,7 +20,7 @@ from kvnode.core.background_messages import (
     BackgroundRequests,
     BackgroundResponses,
 )
-from kvnode.core.bounds import FRAME_OPERATIONS_MAX
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.keys import is_storage_key
 from kvnode.core.messages import (
     ClientPut,

@@ -21,7 +21,6 @@ from kvnode.core.background_messages import (
     TELLS,
     BackgroundResponses,
 )
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     NodeNumber,
@@ -34,6 +33,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.ring.ballots import Ballot
 from kvnode.core.ring.topology import NodeId
+from kvnode.core.settings import Limits
 from kvnode.runtime.outbox import InFlight, Outgoing
 from kvnode.runtime.peers.codec import (
     BadFrame,

@@ -20,20 +20,20 @@ from collections.abc import Collection, Mapping
 from typing import Any, NoReturn
 
 from kvnode.core.background_messages import BackgroundResponses
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.clock_skew import PeerClockReport
 from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
 from kvnode.core.messages import (
     NodeNumber,
     PeerDown,
-    PeerHeard,
     PeerMessage,
     PeerReplies,
-    PeerSilent,
+    PeerResponsive,
+    PeerSuspect,
     PeerUp,
 )
 from kvnode.core.ring.topology import Member, Topology
+from kvnode.core.settings import Limits
 from kvnode.runtime.outbox import InFlight
 from kvnode.runtime.peers.claims import judge
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 _OUTSIDE_S = 5.0
 """Between two attempts of a node that its cluster does not know: somebody must change that."""
-_NAMES = {PeerUp: "up", PeerDown: "down", PeerSilent: "silent", PeerHeard: "heard"}
+_NAMES = {PeerUp: "up", PeerDown: "down", PeerSuspect: "silent", PeerResponsive: "heard"}
 
 
 class Peer:

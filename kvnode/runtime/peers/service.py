@@ -17,7 +17,6 @@ from typing import Any
 import grpc
 
 from kvnode.core.background_messages import BackgroundRequests
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -34,6 +33,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.refusals import refused
 from kvnode.core.ring.topology import Member, NodeId
 from kvnode.core.scan_messages import SliceResponse, refuse_slice
+from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.access.visitors import HERE
 from kvnode.runtime.duplex import converse

@@ -22,7 +22,7 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.bounds import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
+from kvnode.core.constants import LOG_HANDOFF_ENTRIES, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, is_storage_key
 from kvnode.core.versions.dvvset import Dot
 from kvproto import peer_pb2

@@ -8,7 +8,7 @@ Source: docs/storage-format.md.
 
 from __future__ import annotations
 
-from kvnode.core.bounds import SLICE_KEYS
+from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import Partition, StorageKey, is_storage_key
 from kvnode.core.messages import Status
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse

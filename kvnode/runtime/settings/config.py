@@ -19,9 +19,9 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
-from kvnode.core.bounds import NODES_MAX, RECORD_BYTES_MAX
-from kvnode.core.limits import Limits
+from kvnode.core.constants import NODES_MAX, RECORD_BYTES_MAX
 from kvnode.core.ring.topology import Durability, Keyspace, Member, NodeId, Resolve, Topology
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.keys import (
     CLUSTER,

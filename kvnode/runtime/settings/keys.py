@@ -10,9 +10,9 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Final, NamedTuple
 
-from kvnode.core.bounds import KEYSPACE_NAME_BYTES_MAX
-from kvnode.core.limits import Limits
+from kvnode.core.constants import KEYSPACE_NAME_BYTES_MAX
 from kvnode.core.ring.topology import Durability, Resolve
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings import toml
 from kvnode.runtime.settings.toml import Setting
 

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvnode.core.bounds import STARVED_SHARE, TURN_GAP_MS_MOST, TURN_GAP_SHARE
-from kvnode.core.limits import Limits
+from kvnode.core.constants import STARVED_SHARE, TURN_GAP_MS_MOST, TURN_GAP_SHARE
+from kvnode.core.settings import Limits
 
 _LOOK_S = 0.1
 """Between two questions to the system."""

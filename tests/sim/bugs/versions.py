@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from kvnode.core.ahead import Ahead
 from kvnode.core.background_messages import Fence
 from kvnode.core.conflicts.pruning import Pruner
 from kvnode.core.conflicts.settlement import Settlement, SettlementStage
@@ -22,6 +21,7 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     WriteKind,
 )
+from kvnode.core.precompute import Precomputed
 from kvnode.core.quorum import explain
 from kvnode.core.quorum.read import Effects, ReadOp
 from kvnode.core.replica import sibling_limit
@@ -51,16 +51,16 @@ def _repair_overwrites() -> Sequence[Place]:
 @mutant("what was foreseen is taken for what is", breaks="3-one-payload-a-dot", seed=9)
 def _foreseen_taken() -> Sequence[Place]:
     """What a thread worked out of a record stands, though another write has come between."""
-    call = Ahead.call
+    call = Precomputed.call
 
-    def broken(self: Ahead, function: Any, about: Any, *arguments: Any) -> Any:
+    def broken(self: Precomputed, function: Any, about: Any, *arguments: Any) -> Any:
         for each in [*self.done]:
             if each.function is function and each.about == about:
                 self.done.remove(each)
                 return each.result
         return call(self, function, about, *arguments)
 
-    return [(Ahead, "call", broken)]
+    return [(Precomputed, "call", broken)]
 
 
 @mutant("a sibling dropped", breaks="1-nothing-vanishes", seed=1)

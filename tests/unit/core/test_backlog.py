@@ -12,7 +12,7 @@ from kvnode.core.backlog import Backlog, Portion
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ClientOps, Event, Instant, PeerUp, Scanned, SessionId
-from kvnode.core.node import Needs
+from kvnode.core.node import PrefetchKeys
 from tests.unit.core.builders import get, put
 
 NOW = Instant(1_000)
@@ -28,7 +28,7 @@ def name(number: int) -> StorageKey:
     return encode_key("default", b"%03d" % number)
 
 
-def plan(events: Sequence[Event]) -> Needs:
+def plan(events: Sequence[Event]) -> PrefetchKeys:
     """A get needs its record, a put its hint, a slice the records and tombstones that it names."""
     records: dict[StorageKey, None] = {}
     hints: dict[bytes, None] = {}
@@ -41,7 +41,7 @@ def plan(events: Sequence[Event]) -> Needs:
             case Scanned(_, pairs):
                 tombstones.update((StorageKey(key), None) for key, _ in pairs or ())
                 records.update(tombstones)
-    return Needs(list(records), list(hints), list(tombstones))
+    return PrefetchKeys(list(records), list(hints), list(tombstones))
 
 
 class Bench:

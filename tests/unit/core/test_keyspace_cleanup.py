@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import DROPPED_MAX, REST_TIMES
+from kvnode.core.constants import DROPPED_MAX, REST_TIMES
 from kvnode.core.keys import Partition, StorageKey, encode_key, keyspace_of, stored_name
 from kvnode.core.keyspace_cleanup import CLEANED, CleanupProgress, KeyspaceCleanup
 from kvnode.core.messages import Instant, Outbox, Scanned

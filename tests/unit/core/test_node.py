@@ -15,12 +15,11 @@ from kvnode.core.background_messages import (
     RootsResponse,
 )
 from kvnode.core.batch import Family
-from kvnode.core.bounds import SERVED_US, UPKEEP_US
+from kvnode.core.constants import SERVED_US, UPKEEP_US
 from kvnode.core.handoff.delivery import HANDOFF_ID
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.integrity.scrub import is_scrub
 from kvnode.core.keys import StorageKey, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientOps,
     ClientPut,
@@ -49,6 +48,7 @@ from kvnode.core.node import Node, Turn
 from kvnode.core.replica.hash_trees import fingerprint
 from kvnode.core.replica.node_clock import ClockReport, NodeClock
 from kvnode.core.ring.topology import OwnerTerm, Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import (

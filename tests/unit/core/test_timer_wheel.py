@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.messages import Instant
-from kvnode.core.timer_wheel import Wheel, at_common_instant, earliest
+from kvnode.core.timer_wheel import TimerWheel, at_common_instant, earliest
 
 NOTCH = 4_096
 ALL = range(100)
@@ -17,14 +17,14 @@ def test_the_earliest_is_the_first_that_is_due_at_all() -> None:
 
 
 def test_an_empty_wheel_is_never_due() -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     assert wheel.next_due(ALL) is None
     assert wheel.take_due(Instant(10**12)) == []
 
 
 @pytest.mark.parametrize("at", [0, 1, NOTCH - 1, NOTCH, NOTCH + 1, 10 * NOTCH])
 def test_nothing_is_woken_early_or_more_than_a_notch_late(at: int) -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     wheel.add(Instant(at), 5)
     due = wheel.next_due(ALL)
     assert due is not None
@@ -34,14 +34,14 @@ def test_nothing_is_woken_early_or_more_than_a_notch_late(at: int) -> None:
 
 
 def test_what_is_due_comes_in_order_of_instants_and_then_of_arrival() -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     for at, op_id in [(9 * NOTCH, 1), (NOTCH, 2), (9 * NOTCH + 1, 3), (5 * NOTCH, 4)]:
         wheel.add(Instant(at), op_id)
     assert wheel.take_due(Instant(20 * NOTCH)) == [2, 4, 1, 3]
 
 
 def test_what_is_taken_is_gone_and_the_rest_stays_due() -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     wheel.add(Instant(NOTCH), 1)
     wheel.add(Instant(9 * NOTCH), 2)
     assert wheel.take_due(Instant(2 * NOTCH)) == [1]
@@ -51,7 +51,7 @@ def test_what_is_taken_is_gone_and_the_rest_stays_due() -> None:
 
 
 def test_an_earlier_instant_added_later_moves_the_next_one_forward() -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     wheel.add(Instant(9 * NOTCH), 1)
     wheel.add(Instant(3 * NOTCH), 2)
     wheel.add(Instant(5 * NOTCH), 3)
@@ -59,7 +59,7 @@ def test_an_earlier_instant_added_later_moves_the_next_one_forward() -> None:
 
 
 def test_nobody_is_woken_for_operations_that_have_ended() -> None:
-    wheel = Wheel()
+    wheel = TimerWheel()
     for at, op_id in [(NOTCH, 1), (NOTCH, 2), (NOTCH + 1, 3), (3 * NOTCH, 4), (9 * NOTCH, 5)]:
         wheel.add(Instant(at), op_id)
     assert wheel.next_due({1, 5}) == 2 * NOTCH

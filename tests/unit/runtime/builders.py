@@ -15,12 +15,12 @@ import grpc
 from google.protobuf.message import Message
 
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Failure, Instant, NodeNumber, PeerMessage, Result, SessionId
 from kvnode.core.node import Node
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.ring.topology import NodeId, Topology
 from kvnode.core.scan_messages import ListResult
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import server_options

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run

@@ -18,7 +18,7 @@ from typing import Any, cast
 import grpc
 import pytest
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.runtime import listener as door_module
 from kvnode.runtime.access import unauthenticated
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options

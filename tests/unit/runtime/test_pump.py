@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import TURN_OPERATIONS
+from kvnode.core.constants import TURN_OPERATIONS
 from kvnode.core.messages import (
     ClientOps,
     ErrorCode,

@@ -23,7 +23,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.replica import fetched
 from kvnode.core.replica.fast_path import apply
-from kvnode.core.turns import foresight
+from kvnode.core.turns import precompute
 from kvnode.runtime.disk.staging import STAGED_FROM
 from kvnode.runtime.pump import now_us
 from kvnode.storage.port import OnRead, ReadFailure, StorageDamaged, StorageFenced, StorageFull
@@ -314,7 +314,7 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(apply, "renewed", noting(apply.renewed))
     told = noting(fetched.told)
     monkeypatch.setattr(fetched, "told", told)
-    monkeypatch.setattr(foresight, "told", told)
+    monkeypatch.setattr(precompute, "told", told)
     large = b"v" * STAGED_FROM
 
     async def test() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import TURN_BYTES
+from kvnode.core.constants import TURN_BYTES
 from kvnode.storage.engine import RocksEngine
 from kvnode.storage.port import Found, ReadFailure, StorageDamaged
 from kvnode.storage.read_ahead import ReadAhead

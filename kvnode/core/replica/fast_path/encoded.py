@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import mmh3
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.leaves import SEED as TREE_SEED

@@ -11,7 +11,7 @@ import struct
 from contextlib import suppress
 from itertools import pairwise
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, VOTES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
 from kvnode.core.replica.fast_path import encoded as lone
 from kvnode.core.scan.slices import sliced_by_text

@@ -16,10 +16,10 @@ from kvnode.core.antientropy.streaming import SLICE
 from kvnode.core.background_messages import KeysRequest
 from kvnode.core.batch import WriteBatch
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, PeerMessage, ReplicaWrite
 from kvnode.core.replica.hash_trees import LEAVES
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.builders import context, dot, record, tombstone, version

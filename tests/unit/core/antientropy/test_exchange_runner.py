@@ -7,11 +7,11 @@ from kvnode.core.antientropy.exchange_runner import EXCHANGE_ID, ExchangeRunner
 from kvnode.core.antientropy.responder import ExchangeStart, PeerClocks
 from kvnode.core.background_messages import HashesRequest, HashesResponse, KeysRequest, KeysResponse
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, PeerMessage, Scan
 from kvnode.core.replica.hash_trees import GROUP_LEAVES, HashTrees
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import Keyspace, Member, NodeId, Topology
+from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from tests.support.sides import Side, Sides, three_owners
 
@@ -38,7 +38,9 @@ class Ended:
         holdings = side.holdings._replace(trees=HashTrees(5, {"default": 3}))
         self.complete: dict[Partition, bool] = {}
         self.scans: list[Scan] = []
-        self.runs = ExchangeRunner(holdings, side.mender, Limits(), self._on_end, Questions(0))
+        self.runs = ExchangeRunner(
+            holdings, side.mender, Limits(), self._on_end, RequestIdAllocator(0)
+        )
         for number in range(32):
             view = shared(topology, 1, 2, Partition(number))
             assert view is not None

@@ -16,7 +16,7 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
 from tests.unit.core.builders import KEY, NOW, at
 
@@ -29,7 +29,7 @@ class Told:
     """What a mender said, and was told to say."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
-        self.mender = KeyRepairer(ME, Questions(0), window=window, per_s=per_s)
+        self.mender = KeyRepairer(ME, RequestIdAllocator(0), window=window, per_s=per_s)
         self.done: list[bool] = []
         self.now = NOW
         self.mender.on_time(NOW, Outbox())

@@ -10,9 +10,9 @@ from kvnode.core.antientropy.responder import ExchangeResponder
 from kvnode.core.antientropy.streaming import SLICE
 from kvnode.core.background_messages import KeysRequest, KeysResponse
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import PeerMessage
 from kvnode.core.replica import chunk_digests
+from kvnode.core.settings import Limits
 from tests.support.sides import BITS, Side, Sides, three_owners
 from tests.unit.core.antientropy.test_exchange import SWEEP_S, assert_equal, fill, of
 

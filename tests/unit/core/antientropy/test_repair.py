@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvnode.core.antientropy.repair import Repair, RepairPair, RepairPairState, RepairState
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from tests.support.sides import Sides, keys_of, three_owners
 from tests.unit.core.builders import WALL_MS, record, version
 

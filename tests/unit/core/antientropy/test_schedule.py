@@ -17,12 +17,12 @@ from kvnode.core.background_messages import (
     RootsResponse,
 )
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox
 from kvnode.core.replica.hash_trees import HashTrees
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.changes import AlterKeyspace, changed
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from tests.support.sides import Side, Sides, keys_of, three_owners
 from tests.unit.core.antientropy.test_former_replica import FILLING, A, B, C, D, cluster
 from tests.unit.core.builders import dot, record, version
@@ -194,7 +194,7 @@ class Asking:
         trees = HashTrees(6, {"default": 3})
         holdings = self.side.holdings._replace(trees=trees, topology=lambda: self.topology)
         self.schedule = ExchangeSchedule(
-            holdings, self.side.mender, Limits(), lambda *_: None, Questions(0)
+            holdings, self.side.mender, Limits(), lambda *_: None, RequestIdAllocator(0)
         )
         self.now = Instant(0)
         self.hints = 0

@@ -8,14 +8,14 @@ import pytest
 
 from kvnode.core.background_messages import KeepLosers, LoggedResponse
 from kvnode.core.batch import Family
-from kvnode.core.bounds import LOG_HANDOFF_ENTRIES
 from kvnode.core.conflicts.log_handoff import ANSWER_US, LogHandoff
+from kvnode.core.constants import LOG_HANDOFF_ENTRIES
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Scanned, Status
 from kvnode.core.replica.conflict_log import encode_entry
 from kvnode.core.ring.membership import SetNode
 from kvnode.core.ring.topology import MemberState
+from kvnode.core.settings import Limits
 from tests.support.movers import born, settled
 from tests.support.settlers import Owner
 from tests.support.spaces import answer_scan

@@ -11,10 +11,10 @@ from kvnode.core.background_messages import Fence, LogLosers, Prune, StateReques
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.pruning import digest
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Outbox, Status
 from kvnode.core.replica.tombstones import key_at
 from kvnode.core.ring.topology import Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import check
 from kvnode.core.versions.record import encode
 from tests.support.settlers import Owner, Settlers

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kvnode.core.conflicts.restoring import restore
 from kvnode.core.keys import StorageKey, encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ConflictsRestored, Outbox, Status
 from kvnode.core.replica.conflict_log import ConflictLogEntry, alone, encode_entry
+from kvnode.core.settings import Limits
 from tests.support.settlers import Owner
 from tests.unit.core.builders import WALL_MS, dot, owned_by, stamp, topology, version
 

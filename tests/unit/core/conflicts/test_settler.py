@@ -15,11 +15,11 @@ from kvnode.core.background_messages import (
     StateResponse,
 )
 from kvnode.core.batch import Family
-from kvnode.core.bounds import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
+from kvnode.core.constants import LOGGED_MS_LEAST, SETTLING_KEYS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Outbox, ReplicaWrite
 from kvnode.core.ring.topology import DroppedKeyspace, Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record, sync
 from tests.support.settlers import A_WALK_US, Frame, Settlers
 from tests.unit.core.builders import KEY, SECOND_US, dot, record, tombstone, version

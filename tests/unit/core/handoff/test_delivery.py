@@ -17,7 +17,6 @@ from kvnode.core.batch import WriteBatch
 from kvnode.core.handoff.delivery import Handoff, is_handoff
 from kvnode.core.handoff.hints import Hints, hint_key
 from kvnode.core.keys import encode_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Instant,
     NodeNumber,
@@ -31,7 +30,8 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import Encoded, decode, encode
 from tests.support.spaces import answer_scan
@@ -62,7 +62,7 @@ class Keeper:
         self.owners: Sequence[NodeNumber] = (1, 2, 3)
         self.limits = replace(Limits(), **limits)
         self.handoff = Handoff(
-            self.hints, self.limits, lambda key: self.owners, Questions(0), number=ME
+            self.hints, self.limits, lambda key: self.owners, RequestIdAllocator(0), number=ME
         )
         self.now = NOW
         self.wall_ms = WALL_MS

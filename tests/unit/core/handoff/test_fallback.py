@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.handoff import fallback as stand_in
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, HintsFull, decode_hint, hint_key, split_hint_key

@@ -10,7 +10,6 @@ from kvnode.core.batch import Family
 from kvnode.core.integrity.damaged import Integrity
 from kvnode.core.integrity.scrub import FIRST_US, SCRUB_ID
 from kvnode.core.keys import StorageKey, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Instant,
     Outbox,
@@ -23,6 +22,7 @@ from kvnode.core.messages import (
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import DISPUTED_KEYS_MAX
+from kvnode.core.constants import DISPUTED_KEYS_MAX
 from kvnode.core.integrity.disputes import DISPUTE_ID, Disputes, is_dispute
 from kvnode.core.integrity.inquiry import REST_US
 from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
@@ -20,7 +20,7 @@ from kvnode.core.messages import (
     Status,
     WriteKind,
 )
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.payloads import prevailing, with_payloads
 from kvnode.core.versions.record import Encoded, decode, encode
@@ -34,7 +34,7 @@ class Rig:
     """The disputes of node 1, of keys owned by 1, 2 and 3."""
 
     def __init__(self, owners: tuple[NodeNumber, ...] = (1, 2, 3)) -> None:
-        self.disputes = Disputes(lambda _: owners, Questions(0))
+        self.disputes = Disputes(lambda _: owners, RequestIdAllocator(0))
         self.now = NOW
 
     def notice(self, key: StorageKey = KEY) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvnode.core.integrity.inquiry import REST_US, TIMEOUT_US, Inquiries, Inquiry
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from tests.unit.core.builders import NOW
 
 FIRST_ID = 1 << 60
@@ -20,7 +20,7 @@ class Rig:
         self.begun: list[Inquiry] = []
         self.foreign: set[StorageKey] = set()
         self.inquiries: Inquiries[Inquiry] = Inquiries(
-            FIRST_ID, Questions(0), self.begin, window=WINDOW, waiting_most=MOST
+            FIRST_ID, RequestIdAllocator(0), self.begin, window=WINDOW, waiting_most=MOST
         )
         self.now = NOW
 

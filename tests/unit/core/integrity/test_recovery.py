@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import DAMAGED_KEYS_MAX
+from kvnode.core.constants import DAMAGED_KEYS_MAX
 from kvnode.core.integrity.inquiry import REST_US
 from kvnode.core.integrity.inquiry import TIMEOUT_US as PATIENCE_US
 from kvnode.core.integrity.recovery import RECOVERY_ID, RecordRecovery, RecoveryRule, is_recovery
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import Instant, NodeNumber, Outbox, ReplicaRead, ReplicaReadReply, Status
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.dvvset import EMPTY, Record, sync
 from kvnode.core.versions.record import Encoded, encode
 from tests.unit.core.builders import KEY, NOW, at, names, record, tombstone, version
@@ -27,7 +27,9 @@ class Rig:
         self.rule = rule
         self.put: list[tuple[StorageKey, Record]] = []
         self.recovery = RecordRecovery(
-            lambda _: self.rule, lambda key, state: self.put.append((key, state)), Questions(0)
+            lambda _: self.rule,
+            lambda key, state: self.put.append((key, state)),
+            RequestIdAllocator(0),
         )
         self.now = NOW
 

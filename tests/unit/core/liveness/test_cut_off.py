@@ -6,9 +6,9 @@ from collections.abc import Collection
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import FailureDetector
-from kvnode.core.messages import Instant, PeerSilent
+from kvnode.core.messages import Instant, PeerSuspect
+from kvnode.core.settings import Limits
 
 MS = 1_000
 
@@ -35,7 +35,7 @@ def silent_after_ms(
     while (due := detector.next_look()) < now + 900 * MS:
         look = detector.look(due)
         for change in look.changes:
-            assert isinstance(change.event, PeerSilent)
+            assert isinstance(change.event, PeerSuspect)
             found[change.event.node] = (due - now) // MS
         for node in look.beats:
             number = detector.begin_beat(node, due)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.liveness.detector import FailureDetector, PeerStateChange
 from kvnode.core.liveness.peer import PeerState
-from kvnode.core.messages import Instant, PeerDown, PeerSilent, PeerUp
+from kvnode.core.messages import Instant, PeerDown, PeerSuspect, PeerUp
+from kvnode.core.settings import Limits
 from tests.support.heartbeats import MINUTE_US, Pair
 
 S = 1_000_000
@@ -116,7 +116,7 @@ def test_a_peer_that_owes_answers_is_silent_after_200_ms_and_then_down(bench: Be
     bench.ask()
     bench.run(2 * S)
     (silent, down) = bench.changes
-    assert (silent[1], down[1]) == ("PeerSilent", "PeerDown")
+    assert (silent[1], down[1]) == ("PeerSuspect", "PeerDown")
     assert 200 * MS <= silent[0] - 2 * MINUTE_US <= 300 * MS
 
 
@@ -128,7 +128,7 @@ def test_a_peer_that_owes_echoes_already_is_silent_soon_after_it_is_asked(bench:
     bench.ask()
     bench.run(200 * MS)
     ((at, what),) = bench.changes
-    assert what == "PeerSilent"
+    assert what == "PeerSuspect"
     assert 50 * MS <= START + at - asked_at <= 80 * MS
 
 
@@ -190,10 +190,10 @@ def test_a_peer_that_stays_silent_is_dialled_anew_once(bench: Bench) -> None:
 def test_a_peer_that_says_it_is_stopping_is_silent_until_it_is_linked_anew(bench: Bench) -> None:
     bench.note(bench.detector.on_leaving(2, bench.now))
     bench.run(S)
-    assert bench.told == ["PeerSilent"]
+    assert bench.told == ["PeerSuspect"]
     bench.lose()
     bench.open(LATER_LIFE)
-    assert bench.told == ["PeerSilent", "PeerDown", "PeerUp"]
+    assert bench.told == ["PeerSuspect", "PeerDown", "PeerUp"]
     bench.note(bench.detector.on_leaving(2, bench.now))
     bench.lose()
     bench.note(bench.detector.on_leaving(2, bench.now))
@@ -256,7 +256,7 @@ def accused_in_vain(bench: Bench) -> int:
     while bench.detector.standing(2) is not PeerState.UP:
         bench.run(10 * MS)
     bench.answer()
-    assert bench.told[-2:] == ["PeerSilent", "PeerHeard"]
+    assert bench.told[-2:] == ["PeerSuspect", "PeerResponsive"]
     return bench.now - begun
 
 
@@ -428,11 +428,11 @@ def test_a_stopped_peer_is_down_in_two_seconds_and_it_accuses_nobody_itself(seed
     pair.run(30 * S)
     pair.stopped.add(2)
     pair.run(2 * S)
-    assert pair.told(1) == ["PeerUp", "PeerSilent", "PeerDown"]
+    assert pair.told(1) == ["PeerUp", "PeerSuspect", "PeerDown"]
     pair.run(3 * S)
     pair.resume(2)
     pair.run(5 * S)
-    assert pair.told(1) == ["PeerUp", "PeerSilent", "PeerDown", "PeerUp"]
+    assert pair.told(1) == ["PeerUp", "PeerSuspect", "PeerDown", "PeerUp"]
     assert pair.told(2) == ["PeerUp"]
 
 
@@ -495,6 +495,6 @@ def test_events_say_whom_they_are_about(bench: Bench) -> None:
     (leaving,) = detector.on_leaving(2, now)
     (lost,) = detector.on_lost(2, "gone", now)
     (opened,) = detector.on_opened(2, LATER_LIFE, now)
-    assert leaving == (PeerSilent(2), "stopping")
+    assert leaving == (PeerSuspect(2), "stopping")
     assert lost == (PeerDown(2), "gone")
     assert opened == (PeerUp(2), "heard")

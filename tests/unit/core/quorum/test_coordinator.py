@@ -11,11 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import SIBLINGS_MAX
+from kvnode.core.constants import SIBLINGS_MAX
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -40,6 +39,7 @@ from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Context, Record, Vote
 from kvnode.core.versions.hlc import HybridClock

@@ -10,13 +10,13 @@ import pytest
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import StorageKey, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientDigest, DigestResult, GetResult, Outbox, SessionId
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.direct import NO_DIGEST
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import ReplicationSettings, Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
-from kvnode.core.limits import Limits
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.messages import Detail, ReplicaReadReply, ReplicaReport, Status
 from kvnode.core.quorum.explain import answer, describe, name_dot, sibling_reports
 from kvnode.core.quorum.read import ReadOp
 from kvnode.core.ring.topology import Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_context
 from kvnode.core.versions.counter_state import TYPE, CounterBase, CounterState, WriterTotal
 from kvnode.core.versions.counter_state import encode as encode_count

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.quorum.hedging import Hedging
+from kvnode.core.settings import Limits
 
 LIMITS = Limits()
 MOST_US = 1_000 * LIMITS.widen_after_ms

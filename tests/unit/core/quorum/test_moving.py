@@ -14,7 +14,6 @@ import pytest
 
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -36,6 +35,7 @@ from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, OwnerTerm, Topology, Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode

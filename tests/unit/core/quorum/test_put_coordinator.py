@@ -11,11 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import SIBLINGS_MAX, SILENT_MS
+from kvnode.core.constants import SIBLINGS_MAX, SILENT_MS
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints, decode_hint, hint_key
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     ErrorCode,
@@ -39,6 +38,7 @@ from kvnode.core.quorum.put_op import PutOp
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Keyspace, Topology
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, decode, encode

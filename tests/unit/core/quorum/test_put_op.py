@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, WRITER_DOTS_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, WRITER_DOTS_MAX
 from kvnode.core.messages import (
     ErrorCode,
     Failure,

@@ -11,8 +11,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX, SILENT_MS
-from kvnode.core.limits import Limits
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX, SILENT_MS
 from kvnode.core.messages import (
     ErrorCode,
     Failure,
@@ -26,6 +25,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.read import Phase, ReadOp
 from kvnode.core.quorum.read_effects import ReadEffects
 from kvnode.core.ring.topology import Keyspace
+from kvnode.core.settings import Limits
 from kvnode.core.versions.context import open_watermark
 from kvnode.core.versions.dvvset import EMPTY, Context, Record, covers, sync
 from kvnode.core.versions.record import Encoded, core_of, decode, encode

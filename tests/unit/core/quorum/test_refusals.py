@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Outcome
 from kvnode.core.quorum.refusals import refuse, refuse_skew, refused
+from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import NOW, WALL_MS, at, get, put, stamp
 

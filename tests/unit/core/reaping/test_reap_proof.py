@@ -6,10 +6,10 @@ from kvnode.core.antientropy.exchange import shared
 from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background import Background
 from kvnode.core.keys import Partition
-from kvnode.core.limits import Limits
 from kvnode.core.reaping.reap_proof import ReapBlocker
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, context, dot, record, tombstone, topology

@@ -11,15 +11,15 @@ from kvnode.core.antientropy.responder import PeerClocks
 from kvnode.core.background import Background
 from kvnode.core.background_messages import RootComparison, RootResult, RootsRequest, RootsResponse
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import REST_TIMES
+from kvnode.core.constants import REST_TIMES
 from kvnode.core.keys import Partition, StorageKey
-from kvnode.core.limits import Limits
 from kvnode.core.messages import Instant, Outbox, Scanned
 from kvnode.core.reaping.reaper import ReapBlocker
 from kvnode.core.replica.node_clock import MissingDots, NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import due_at, memory_of
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
@@ -301,7 +301,7 @@ def test_what_a_member_was_asked_before_it_was_reaped_says_nothing_of_it() -> No
 
 def test_what_an_earlier_life_reaped_is_older_than_whatever_this_one_asks() -> None:
     node = ripe()
-    node.remember(Questions(77).last)
+    node.remember(RequestIdAllocator(77).last)
     node.walk()
     assert node.entries == []
 

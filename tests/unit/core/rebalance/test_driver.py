@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvnode.core.bounds import EPOCH_US, STEP_LATE_US
+from kvnode.core.constants import EPOCH_US, STEP_LATE_US
 from kvnode.core.rebalance.driver import RebalanceDriver
 from kvnode.core.rebalance.steps import due
 from kvnode.core.ring.changes import AddNode, changed

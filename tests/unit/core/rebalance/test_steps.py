@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.bounds import MIN_FREE_BYTES, TRANSFER_WINDOW_BYTES
+from kvnode.core.constants import MIN_FREE_BYTES, TRANSFER_WINDOW_BYTES
 from kvnode.core.rebalance.steps import (
     BlockReason,
     TransferBlocker,

@@ -15,7 +15,7 @@ from kvnode.core.replica.hash_trees import fingerprint, trees_of
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.proofs import UNPROVEN, UnprovenPartitions
 from kvnode.core.replica.tombstones import due_at, key_at, reaped_of
-from kvnode.core.request_ids import Questions
+from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.ring.topology import (
     Keyspace,
     OwnerTerm,
@@ -53,7 +53,7 @@ def shelf() -> Changes:
         trees_of(TOPOLOGY),
         UnprovenPartitions(1, TOPOLOGY),
         conflicts,
-        Questions(9),
+        RequestIdAllocator(9),
     )
 
 
@@ -243,7 +243,7 @@ def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
     floors, proving = NodeClock(), UnprovenPartitions(1, followed)
     floors.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
-    each = Changes(followed, floors, trees, proving, log, Questions(10))
+    each = Changes(followed, floors, trees, proving, log, RequestIdAllocator(10))
     proving.load(dict(scan_all(engine, Family.META)).get(UNPROVEN))
     return each
 

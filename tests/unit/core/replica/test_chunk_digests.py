@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import SUMMED_MAX
+from kvnode.core.constants import SUMMED_MAX
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.replica import chunk_digests
 from kvnode.core.replica.chunk_digests import ChunkDigests, begins_run, differing

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import LOGGED_NAMES_MAX
+from kvnode.core.constants import LOGGED_NAMES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.replica.conflict_log import (
     ConflictLog,

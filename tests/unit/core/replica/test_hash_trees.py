@@ -9,7 +9,7 @@ import pytest
 
 from kvnode.core.antientropy.tree_rebuild import TreeRebuild
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import TREE_RING, TREE_STEP
+from kvnode.core.constants import TREE_RING, TREE_STEP
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_of_key
 from kvnode.core.replica.hash_trees import (
     GROUP_LEAVES,

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import SEEN_INTERVALS_MAX
+from kvnode.core.constants import SEEN_INTERVALS_MAX
 from kvnode.core.keys import Partition
 from kvnode.core.replica.node_clock import BadClockReport, ClockReport, MissingDots, NodeClock
 from kvnode.core.versions.dvvset import Dot

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, SIBLINGS_MAX
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.messages import Instant, ReplicaRead, ReplicaWriteReply, Status, WriteKind
 from kvnode.core.replica.local_write import LocalWrite

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import RIGHTS_MAX, USERS_MAX
+from kvnode.core.constants import RIGHTS_MAX, USERS_MAX
 from kvnode.core.ring.changes import changed
 from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.ring.user_changes import AlterUser, CreateUser, RemoveUser, with_user

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.background_messages import BackgroundResponses, KeysResponse
 from kvnode.core.batch import Family
-from kvnode.core.bounds import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
+from kvnode.core.constants import PAGE_KEYS_BUSY, PAGE_REST_TIMES, PAGES_MAX, SLICE_BUSY, SLICE_KEYS
 from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import StorageKey, decode_key, encode_key, partition_of_key
 from kvnode.core.messages import ClientOps, ErrorCode, Failure, ReplicaRead, SessionId

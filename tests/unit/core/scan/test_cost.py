@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from kvnode.core.bounds import PAGE_READS, SLICE_STEP
+from kvnode.core.constants import PAGE_READS, SLICE_STEP
 from kvnode.core.key_ranges import all_entries_of, entries_of, keys_of
 from kvnode.core.keys import encode_key
 from kvnode.core.scan_messages import ScanDetail, SliceRequest, SliceResponse

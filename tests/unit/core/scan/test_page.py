@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import PAGE_BYTES, PAGE_KEYS, PAGE_US, SLICE_KEYS, SLICES_AT_ONCE
+from kvnode.core.constants import PAGE_BYTES, PAGE_KEYS, PAGE_US, SLICE_KEYS, SLICES_AT_ONCE
 from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, Status

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.background_messages import BackgroundRequests
-from kvnode.core.bounds import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
+from kvnode.core.constants import SLICE_BYTES, SLICE_KEYS, SLICE_STEP, SLICES_MAX
 from kvnode.core.key_ranges import entries_of, keys_of
 from kvnode.core.keys import Partition, StorageKey, encode_key, partition_bounds, partition_of_key
 from kvnode.core.messages import Outbox, Scanned, Status

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, WATERMARK_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, WATERMARK_ENTRIES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.context import (
     MAC_BYTES,

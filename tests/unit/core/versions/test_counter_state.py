@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import COUNTER_WRITERS_MAX
+from kvnode.core.constants import COUNTER_WRITERS_MAX
 from kvnode.core.versions.counter_state import (
     CounterBase,
     CounterState,

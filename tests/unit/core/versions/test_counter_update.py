@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import COUNTER_WRITER_MS
+from kvnode.core.constants import COUNTER_WRITER_MS
 from kvnode.core.messages import ClientPut
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX
 from kvnode.core.versions.dvvset import (
     EMPTY,
     NOTHING_SEEN,

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from kvnode.core.bounds import CONTEXT_ENTRIES_MAX, RECORD_BYTES_MAX, SIBLINGS_MAX, VOTES_MAX
+from kvnode.core.constants import CONTEXT_ENTRIES_MAX, RECORD_BYTES_MAX, SIBLINGS_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import EMPTY, Context, Dot, Record, Version, Vote
 from kvnode.core.versions.record import (

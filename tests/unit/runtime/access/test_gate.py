@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from kvnode.core.limits import Limits
+from kvnode.core.settings import Limits
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
 from kvnode.runtime.access import needs, unauthenticated
 from kvnode.runtime.access.behind import Behind

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientOps,
     ErrorCode,
@@ -15,6 +14,7 @@ from kvnode.core.messages import (
     Result,
     SessionId,
 )
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
 from tests.unit.core.builders import NOW, at, get, put
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.core.keys import encode_key, head_of
-from kvnode.core.limits import Limits
 from kvnode.core.scan_messages import ListResult
+from kvnode.core.settings import Limits
 from kvnode.runtime.clients.cursors import CursorCipher, next_in_range
 from kvnode.runtime.clients.lists import encode_page, list_of
 from kvnode.runtime.clients.validation import Refused, Validator

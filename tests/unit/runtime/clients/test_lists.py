@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.bounds import PAGE_KEYS
+from kvnode.core.constants import PAGE_KEYS
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import ClientList, ListedKey, ListResult, ScanDetail

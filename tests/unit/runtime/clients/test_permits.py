@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import ErrorCode, Instant
+from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
 from kvnode.runtime.access.visitors import HERE, Visitor
 from kvnode.runtime.clients.rights.permits import Judge, list_for_caller

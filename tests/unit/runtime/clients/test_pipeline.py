@@ -11,7 +11,6 @@ from typing import Any
 import grpc
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Detail,
     ErrorCode,
@@ -21,6 +20,7 @@ from kvnode.core.messages import (
     SessionId,
     SiblingReport,
 )
+from kvnode.core.settings import Limits
 from kvnode.core.versions.resolve import Confidence
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.pipeline import ClientStream

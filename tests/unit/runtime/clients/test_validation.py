@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_OPERATIONS_MAX
+from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, EXPIRES_MS_MAX, FRAME_OPERATIONS_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ErrorCode, Failure, Instant, Outcome, ReplyReport
 from kvnode.core.ring.topology import Keyspace

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerUp, SessionId
-from kvnode.core.node import Needs
+from kvnode.core.node import PrefetchKeys
 from kvnode.runtime.disk.cold_reads import ColdReads
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import get
@@ -19,9 +19,9 @@ EVERYTHING: list[Event] = [
 ]
 
 
-def plan(events: Sequence[Event]) -> Needs:
+def plan(events: Sequence[Event]) -> PrefetchKeys:
     gets = [get for event in events if isinstance(event, ClientOps) for get in event.gets]
-    return Needs([get.key for get in gets], [], [])
+    return PrefetchKeys([get.key for get in gets], [], [])
 
 
 def ids(events: list[Event]) -> list[int]:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import COLD_READERS
+from kvnode.core.constants import COLD_READERS
 from kvnode.runtime.disk.readers import DiskReaders
 from kvnode.storage.port import OnRead
 from tests.support.memory_engine import MemoryEngine

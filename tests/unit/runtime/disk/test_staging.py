@@ -12,7 +12,7 @@ from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
-from kvnode.core.node import Needs
+from kvnode.core.node import PrefetchKeys
 from kvnode.core.replica.fast_path.encoded import renewed, taken
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, is_large
@@ -35,7 +35,7 @@ def sent(value: bytes = LARGE) -> ReplicaWrite:
 
 def test_what_is_written_ahead_is_how_the_record_will_end() -> None:
     """At its coordinator, and at other owners, who add their votes."""
-    owned = Needs([KEY], [], [])
+    owned = PrefetchKeys([KEY], [], [])
     ((family, key, end),) = ends_of(ClientOps(SESSION, (), [put(value=LARGE)]), owned)
     kept = renewed(put(value=LARGE), None, dot("a1"), 1)
     assert (family, key) == (Family.RECORDS, KEY)
@@ -71,13 +71,13 @@ def test_a_value_for_an_owner_that_is_away_is_written_ahead_as_its_hint() -> Non
     write = sent()._replace(stand_in_for=3)
     event = PeerRequests(1, writes=[*few, write])
     assert is_large(event)
-    ((family, key, end),) = ends_of(event, Needs([], [hint_key(3, KEY)], []))
+    ((family, key, end),) = ends_of(event, PrefetchKeys([], [hint_key(3, KEY)], []))
     assert (family, key) == (Family.HINTS, hint_key(3, KEY))
     assert encode_hint(Hint(1, 2, write.record)).endswith(end)
     assert len(end) >= len(LARGE)
     put_here = ClientOps(SESSION, (), [put(value=LARGE)])
     names = [hint_key(owner, KEY) for owner in (1, 3)]
-    assert ends_of(put_here, Needs([], names, [])) == [(Family.HINTS, names[0], LARGE)]
+    assert ends_of(put_here, PrefetchKeys([], names, [])) == [(Family.HINTS, names[0], LARGE)]
 
 
 def test_copies_that_move_are_written_ahead() -> None:
@@ -85,7 +85,7 @@ def test_copies_that_move_are_written_ahead() -> None:
     tell = KeysResponse(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
     event = BackgroundResponses(1, [RootsResponse(2, ()), tell])
     assert is_large(event)
-    ((family, key, end),) = ends_of(event, Needs([small, KEY], [], []))
+    ((family, key, end),) = ends_of(event, PrefetchKeys([small, KEY], [], []))
     assert (family, key) == (Family.RECORDS, KEY)
     assert sent().record.endswith(end)
     assert len(end) >= len(LARGE)
@@ -95,7 +95,7 @@ def test_bytes_that_are_no_record_are_left_to_the_turn() -> None:
     for first in (b"\x00", b"\xff"):
         event = PeerRequests(1, writes=[sent()._replace(record=first * STAGED_FROM)])  # type: ignore[arg-type]
         assert is_large(event)
-        ends = ends_of(event, Needs([KEY], [], []))
+        ends = ends_of(event, PrefetchKeys([KEY], [], []))
         assert all(len(end) >= STAGED_FROM for _, _, end in ends)
 
 
@@ -131,9 +131,9 @@ def test_a_store_that_fails_ends_the_node() -> None:
     run(test)
 
 
-def _plan(events: Sequence[Event]) -> Needs:
+def _plan(events: Sequence[Event]) -> PrefetchKeys:
     keys = [put.key for event in events if isinstance(event, ClientOps) for put in event.puts]
-    return Needs([*dict.fromkeys(keys)], [], [])
+    return PrefetchKeys([*dict.fromkeys(keys)], [], [])
 
 
 @pytest.mark.parametrize("is_cold", [False, True])
@@ -159,7 +159,7 @@ def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bo
 def test_what_becomes_a_hint_is_heard_once_it_is_written_ahead() -> None:
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
-        needs = Needs([], [hint_key(3, KEY)], [])
+        needs = PrefetchKeys([], [hint_key(3, KEY)], [])
         cold_reads = ColdReads(engine, lambda _: needs, hear=heard.extend, on_crash=unexpected)
         event = PeerRequests(1, writes=[sent()._replace(stand_in_for=3)])
         assert cold_reads.without_cold([event], []) == []
@@ -179,7 +179,7 @@ def test_what_becomes_a_hint_is_heard_once_it_is_written_ahead() -> None:
 def test_a_large_value_that_this_node_does_not_own_is_left_to_the_turn() -> None:
     async def test() -> None:
         engine = MemoryEngine()
-        plan = Needs([], [], [])
+        plan = PrefetchKeys([], [], [])
         cold_reads = ColdReads(engine, lambda _: plan, hear=unexpected, on_crash=unexpected)  # type: ignore[arg-type]
         event = ClientOps(SESSION, (), [put(value=LARGE)])
         assert cold_reads.without_cold([event], []) == [event]

@@ -22,7 +22,7 @@ from grpc_health.v1 import health_pb2
 
 from kvnode.core.antientropy.schedule import ExchangeSchedule
 from kvnode.core.batch import Family
-from kvnode.core.bounds import TURN_GAP_MS_MOST
+from kvnode.core.constants import TURN_GAP_MS_MOST
 from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.lifecycle.cluster_key import create

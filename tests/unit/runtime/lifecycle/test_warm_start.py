@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family
-from kvnode.core.bounds import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
+from kvnode.core.constants import WARM_KEY_BYTES_MAX, WARM_KEYS, WARM_STEP
 from kvnode.runtime.lifecycle.warm_start import WarmStart
 from kvnode.storage.port import OnRead
 from tests.support.memory_engine import MemoryEngine

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import FRAME_OPERATIONS_MAX
+from kvnode.core.constants import FRAME_OPERATIONS_MAX
 from kvnode.core.messages import (
     ErrorCode,
     Failure,

@@ -7,11 +7,11 @@ import logging
 
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     PeerDown,
     PeerUp,
 )
+from kvnode.core.settings import Limits
 from kvnode.runtime.grpc_wire import Stream
 from kvnode.runtime.peers import link
 from kvnode.runtime.peers.codec import new_frame

@@ -10,16 +10,15 @@ from unittest.mock import AsyncMock, Mock
 import grpc
 import pytest
 
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     Event,
     Instant,
     PeerClock,
     PeerDown,
-    PeerHeard,
     PeerMessage,
     PeerReplies,
-    PeerSilent,
+    PeerResponsive,
+    PeerSuspect,
     PeerUp,
     ReplicaRead,
     ReplicaReadReply,
@@ -28,6 +27,7 @@ from kvnode.core.messages import (
     WriteKind,
 )
 from kvnode.core.ring.topology import Member, NodeId, Topology
+from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
 from kvnode.runtime.peers import link, links
@@ -329,10 +329,10 @@ def test_a_peer_that_owes_answers_and_says_nothing_is_silent_and_back_when_it_an
             await rig.up()
             rig.other.answers_beats = False
             rig.links.send(2, [read(1)])
-            assert await rig.events.next(PeerSilent) == PeerSilent(2)
+            assert await rig.events.next(PeerSuspect) == PeerSuspect(2)
             rig.other.answers_beats = True
             await rig.other.say("Link", reply(1))
-            assert await rig.events.next(PeerHeard) == PeerHeard(2)
+            assert await rig.events.next(PeerResponsive) == PeerResponsive(2)
             assert rig.events.of(PeerDown) == []
 
     run(test)
@@ -343,7 +343,7 @@ def test_a_peer_that_is_stopping_is_silent_before_it_goes() -> None:
         async with Rig(heartbeat_ms=10) as rig:
             await rig.up()
             rig.other.is_draining = True
-            await rig.events.next(PeerSilent)
+            await rig.events.next(PeerSuspect)
             assert rig.events.of(PeerDown) == []
 
     run(test)

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvnode.core.batch import WriteBatch
-from kvnode.core.bounds import INBOX_EVENTS_MAX
+from kvnode.core.constants import INBOX_EVENTS_MAX
 from kvnode.core.messages import (
     Instant,
     PeerMessage,

@@ -16,7 +16,7 @@ from kvnode.core.background_messages import (
     StateRequest,
     StateResponse,
 )
-from kvnode.core.bounds import SIBLINGS_MAX
+from kvnode.core.constants import SIBLINGS_MAX
 from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Dot
 from kvnode.runtime.peers.codec import BadFrame

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.core.background_messages import Ask, KeysRequest, Tell
-from kvnode.core.bounds import SLICE_KEYS
+from kvnode.core.constants import SLICE_KEYS
 from kvnode.core.keys import Partition, encode_key
 from kvnode.core.messages import Status
 from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.core.limits import Limits
 from kvnode.core.ring.topology import Durability, Keyspace, Resolve
+from kvnode.core.settings import Limits
 from kvnode.runtime.settings.config import (
     ClusterConfig,
     ConfigError,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.bounds import STARVED_SHARE, TURN_GAP_MS_MOST
-from kvnode.core.limits import Limits
+from kvnode.core.constants import STARVED_SHARE, TURN_GAP_MS_MOST
+from kvnode.core.settings import Limits
 from kvnode.runtime.turns.coalescing import Coalescing
 
 STEP_S = 0.01

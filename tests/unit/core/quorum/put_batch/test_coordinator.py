@@ -11,7 +11,6 @@ import pytest
 from kvnode.core.handoff.fallback import Fallback
 from kvnode.core.handoff.hints import Hints
 from kvnode.core.keys import encode_key, partition_of_key
-from kvnode.core.limits import Limits
 from kvnode.core.messages import (
     ClientPut,
     Outbox,
@@ -25,6 +24,7 @@ from kvnode.core.quorum.put_batch.coordinator import BatchingCoordinator
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Transfer, TransferStage
+from kvnode.core.settings import Limits
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded, encode

@@ -10,7 +10,7 @@ when a timer is due.
 
 from __future__ import annotations
 
-from kvnode.core.bounds import UPKEEP_US
+from kvnode.core.constants import UPKEEP_US
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.jobs.supervisor import Supervisor
@@ -25,7 +25,7 @@ _DISK_POLL_US = 1_000_000
 """How often an idle node with a full disk checks whether there is space again."""
 
 
-class Upkeep:
+class BackgroundScheduler:
     """The timer for everything that a node does on its own initiative."""
 
     __slots__ = ("_agreement", "_is_wanted", "_jobs", "_latest", "_replica", "_wakes_at")

@@ -23,8 +23,8 @@ from kvnode.core.replica.fast_path import apply
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.streamed_records import take_copy
-from kvnode.core.turns import foresight
-from kvnode.core.turns.foresight import FORESEEN_FROM, foresee
+from kvnode.core.turns import precompute
+from kvnode.core.turns.precompute import FORESEEN_FROM, foresee
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import encode
 from tests.unit.core.builders import (
@@ -71,9 +71,9 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     for name, modules in {
         "renewed": (apply,),
         "taken": (apply,),
-        "told": (fetched, foresight),
-        "sound_digest": (fetched, foresight),
-        "verify": (fetched, foresight),
+        "told": (fetched, precompute),
+        "sound_digest": (fetched, precompute),
+        "verify": (fetched, precompute),
     }.items():
         noted = noting(getattr(modules[0], name))
         for module in modules:

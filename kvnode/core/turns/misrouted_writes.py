@@ -8,7 +8,7 @@ Stored now, they would stay for good: a partition that is still owned is cleaned
 them goes on with those who hold the key now.
 
 Laws: what came from somebody who goes by a later topology is taken: by that, this node may hold the
-key. Tests: tests/unit/core/turns/test_strays.py; as whole clusters:
+key. Tests: tests/unit/core/turns/test_misrouted_writes.py; as whole clusters:
 tests/sim/test_broken_altering.py. Left out: partitions in which this node has no part any more,
 which are looked at again and again (kvnode.core.antientropy.former_replica); hints
 (kvnode.core.handoff.fallback).

@@ -28,7 +28,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.coordinator import Coordinator
 
 
-class Needs(NamedTuple):
+class PrefetchKeys(NamedTuple):
     """The keys that a turn must see, each once; records for the background come last."""
 
     records: list[StorageKey]
@@ -38,7 +38,7 @@ class Needs(NamedTuple):
     """Keys of Family.TOMBSTONES."""
 
 
-class Planner:
+class PrefetchPlanner:
     """Says what the turns of one node must see."""
 
     __slots__ = ("_background", "_coordinator", "_integrity", "_jobs", "_stand_in")
@@ -57,7 +57,7 @@ class Planner:
         self._background = background
         self._jobs = jobs
 
-    def plan(self, events: Sequence[Event]) -> Needs:
+    def plan(self, events: Sequence[Event]) -> PrefetchKeys:
         """Return the keys that a turn with these events must see."""
         keys: dict[StorageKey, None] = {}
         behind: dict[StorageKey, None] = {}
@@ -87,7 +87,7 @@ class Planner:
                     tombstones.update(ripe)
         if behind:
             keys.update(behind)
-        return Needs([*keys], [*hints], [*tombstones])
+        return PrefetchKeys([*keys], [*hints], [*tombstones])
 
     def _plan_operations(
         self, event: ClientOps, keys: dict[StorageKey, None], hints: dict[bytes, None]

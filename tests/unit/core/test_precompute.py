@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.ahead import Ahead
-from kvnode.core.bounds import AHEAD_MAX
+from kvnode.core.constants import AHEAD_MAX
+from kvnode.core.precompute import Precomputed
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def test_a_turn_that_asks_for_the_same_finds_it_once(calls: list[tuple[str, int]
         calls.append((name, number))
         return 2 * number
 
-    ahead = Ahead()
+    ahead = Precomputed()
     ahead.work(double, "a", 1)
     ahead.work(double, "b", 2)
     assert len(calls) == 2
@@ -34,7 +34,7 @@ def test_what_was_worked_out_of_something_else_is_forgotten(calls: list[tuple[st
         calls.append((name, number))
         return 2 * number
 
-    ahead = Ahead()
+    ahead = Precomputed()
     ahead.work(double, "a", 1)
     assert ahead.call(str, 7) == "7"
     assert ahead.call(double, "a", 3) == 6
@@ -43,7 +43,7 @@ def test_what_was_worked_out_of_something_else_is_forgotten(calls: list[tuple[st
 
 
 def test_several_results_about_one_thing_are_told_apart() -> None:
-    ahead = Ahead()
+    ahead = Precomputed()
     for number in (1, 2, 3):
         ahead.work(max, "a", str(number))
     assert [ahead.call(max, "a", "2"), len(ahead.done)] == ["a", 2]
@@ -51,14 +51,14 @@ def test_several_results_about_one_thing_are_told_apart() -> None:
 
 
 def test_what_nobody_asks_for_makes_room() -> None:
-    ahead = Ahead()
+    ahead = Precomputed()
     for number in range(AHEAD_MAX + 2):
         ahead.work(str, number)
     assert [each.result for each in ahead.done] == [str(n + 2) for n in range(AHEAD_MAX)]
 
 
 def test_what_no_turn_asks_for_is_gone_after_a_few() -> None:
-    ahead = Ahead()
+    ahead = Precomputed()
     ahead.work(str, 1)
     for _ in range(AHEAD_MAX):
         ahead.begin_turn()
@@ -69,7 +69,7 @@ def test_what_no_turn_asks_for_is_gone_after_a_few() -> None:
 
 
 def test_what_a_function_raises_is_left_for_the_turn() -> None:
-    ahead = Ahead()
+    ahead = Precomputed()
     with pytest.raises(ValueError, match="invalid"):
         ahead.work(int, "x")
     assert not ahead.done

@@ -1,7 +1,7 @@
 """What a turn will ask of large values, worked out by whichever thread has read what is held.
 
-Laws: nothing is decided here, and nothing that turns see changes: see kvnode.core.ahead.
-Tests: tests/unit/core/turns/test_foresight.py.
+Laws: nothing is decided here, and nothing that turns see changes: see kvnode.core.precompute.
+Tests: tests/unit/core/turns/test_precompute.py.
 """
 
 from __future__ import annotations

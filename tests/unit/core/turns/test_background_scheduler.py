@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from kvnode.core.bounds import UPKEEP_US
+from kvnode.core.constants import UPKEEP_US
 from kvnode.core.jobs.failures import JobName
 from kvnode.core.jobs.interface import Conditions, Tick
 from kvnode.core.jobs.supervisor import Supervisor
 from kvnode.core.messages import Instant, Outbox
-from kvnode.core.turns.upkeep import Upkeep
+from kvnode.core.turns.background_scheduler import BackgroundScheduler
 from tests.unit.core.builders import NOW, SECOND_US, WALL_MS, at
 
 
@@ -45,7 +45,9 @@ class Kept:
             damaged={}, disputed={}, has_reserve=True, note_changes=lambda: None
         )
         agreement, *jobs = self.parts = [Part(name) for name in (None, *JobName)]
-        self.upkeep = Upkeep(self.replica, agreement, Supervisor(self.replica, jobs, {}))
+        self.upkeep = BackgroundScheduler(
+            self.replica, agreement, Supervisor(self.replica, jobs, {})
+        )
         self.turn(NOW)
 
     def turn(self, now: Instant) -> list[int]:

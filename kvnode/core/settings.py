@@ -1,6 +1,6 @@
 """The bounds of a node that an operator may set, under `[limits]` in cluster.toml.
 
-All others are in kvnode.core.bounds. Test: tests/unit/core/test_bounds.py.
+All others are in kvnode.core.constants. Test: tests/unit/core/test_constants.py.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-from kvnode.core.bounds import CLIENT_TIMEOUT_MS_MAX, FRAME_OPERATIONS_MAX, MIN_FREE_BYTES
+from kvnode.core.constants import CLIENT_TIMEOUT_MS_MAX, FRAME_OPERATIONS_MAX, MIN_FREE_BYTES
 
 
 def _limit(default: float, *, unit: str, low: float, high: float, doc: str) -> Any:

@@ -12,7 +12,7 @@ from kvnode.core.messages import (
     ReplicaRead,
     SyncedUpTo,
 )
-from kvnode.core.turns.needs import Needs
+from kvnode.core.turns.prefetch import PrefetchKeys
 from tests.unit.core.builders import KEY, at, get, owned_by, put, record, replica_write, version
 from tests.unit.core.test_node import ME, Life, clock, ops
 
@@ -42,4 +42,4 @@ def test_what_clients_ask_of_keys_that_others_own_needs_no_record() -> None:
 
 def test_replies_need_no_record() -> None:
     events: list[Event] = [PeerReplies(2), PeerUp(2), PeerDown(2), clock(2, 1)]
-    assert Life().node.plan(events) == Needs([], [], [])
+    assert Life().node.plan(events) == PrefetchKeys([], [], [])

@@ -7,7 +7,7 @@ from kvnode.core.messages import Outbox, PeerRequests, ReplicaWrite, ReplicaWrit
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.topology import Topology
-from kvnode.core.turns.strays import without_strays
+from kvnode.core.turns.misrouted_writes import without_strays
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import (
     KEY,

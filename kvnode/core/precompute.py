@@ -7,7 +7,7 @@ between, it calls the function itself.
 
 Laws: what is given is what the function would return; it is given once; what is kept is bounded,
 and gone after a few turns, since all others have to look whether something is there for them.
-Tests: tests/unit/core/test_ahead.py. Left out: what is worked out (kvnode.core.turns.foresight).
+Tests: tests/unit/core/test_precompute.py. Left out: what is worked out (kvnode.core.turns.precompute).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar, TypeVarTuple
 
-from kvnode.core.bounds import AHEAD_MAX
+from kvnode.core.constants import AHEAD_MAX
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -39,7 +39,7 @@ class _Done:
         self.turn = turn
 
 
-class Ahead:
+class Precomputed:
     """Results that wait for their turn. `work` is for any thread, `call` for that of the turns."""
 
     __slots__ = ("_turn", "done")
