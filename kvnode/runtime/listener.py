@@ -27,8 +27,8 @@ from typing import Any, cast
 
 from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import PLAIN, Gate, Way
+from kvnode.runtime.access.principals import HERE
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
-from kvnode.runtime.access.visitors import HERE
 from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.relay import Relay

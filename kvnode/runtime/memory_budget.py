@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class Budget:
+class MemoryBudget:
     """Bytes that some holders share; each keeps count of its own."""
 
     def __init__(self, size: float) -> None:

@@ -31,7 +31,7 @@ from kvnode.core.constants import FLUSH_MS_MOST, FLUSH_SHARE
 from kvnode.core.messages import ReplicaWriteReply
 from kvnode.core.quorum.operations import OPERATION_ID_MAX
 from kvnode.core.settings import Limits
-from kvnode.runtime.memory_budget import Budget
+from kvnode.runtime.memory_budget import MemoryBudget
 
 _ROOM_SHARE = 0.75
 """Of what may be queued, for messages in whose place something short can be said. The rest is for
@@ -155,7 +155,7 @@ class Outgoing(Generic[MessageT]):
         owed: Callable[[], int],
         answer_ms: Callable[[], float],
         limits: Limits,
-        budget: Budget | None = None,
+        budget: MemoryBudget | None = None,
     ) -> None:
         self._encode = encode
         self._size = size
@@ -167,7 +167,7 @@ class Outgoing(Generic[MessageT]):
         self._more = 0
         """How many more operations are answered than there are messages."""
         self._room = int(_ROOM_SHARE * limits.outbox_bytes)
-        self._budget = budget or Budget(math.inf)
+        self._budget = budget or MemoryBudget(math.inf)
         self.has_lost = False
         """Whether it was closed with something queued, or in a write that did not end."""
         self._loop = asyncio.get_running_loop()

@@ -70,7 +70,7 @@ _FULL_RETRY_S = 0.05
 BLOCKED = "nothing can be stored at this node for now"
 
 
-class Post(Protocol):
+class MessageSender(Protocol):
     """Carries messages away."""
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
@@ -90,7 +90,7 @@ class Pump:
         self,
         node: Node,
         engine: Engine,
-        post: Post,
+        post: MessageSender,
         *,
         request_sync: Callable[[Position], None],
         request_later: Callable[[Position], None],

@@ -6,7 +6,7 @@ hear of it, and spans are told where somebody collects them.
 An operation is known by whose it is (a client's session; or a node, by its negative number) and its
 id there. Laws: nothing is done, and nothing kept, while nobody traces; what is kept is bounded, and
 gone with the answer or its asker. Tests: tests/unit/runtime/test_tracing.py.
-Source: https://www.w3.org/TR/trace-context/. Left out: exporting (kvnode.runtime.exporting).
+Source: https://www.w3.org/TR/trace-context/. Left out: exporting (kvnode.runtime.span_export).
 """
 
 from __future__ import annotations

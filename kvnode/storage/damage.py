@@ -3,7 +3,7 @@
 The dropped part of a log leaves no other trace, so a crash right after would hide it. What is noted
 here is told by every opening of the store until it is forgotten. Tests:
 tests/unit/storage/test_engine.py, test_rebuild.py. What damage means:
-kvnode.runtime.lifecycle.store_doubts.
+kvnode.runtime.lifecycle.store_completeness.
 """
 
 from __future__ import annotations

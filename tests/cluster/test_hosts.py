@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.runtime.access.needs import HTTP_ROUTES, METHODS, Need
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requirement
 from tests.support.nodes import environment, until
 
 pytestmark = pytest.mark.slow
@@ -204,7 +204,7 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
         said = machines.run(f"{sys.executable} {script} certs/ca.crt 10.0.0.{number} {asked}")
         for what, answer in json.loads(said).items():
             kind, _, path = what.rpartition(" ")
-            is_open = (METHODS | HTTP_ROUTES)[path] is Need.ANYONE and kind != "plain"
+            is_open = (METHODS | HTTP_ROUTES)[path] is Requirement.ANYONE and kind != "plain"
             closed = (
                 ("UNAUTHENTICATED", "UNAVAILABLE") if kind == "plain" else ("UNAUTHENTICATED", 401)
             )

@@ -25,7 +25,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.core.versions.saved import SavedVersion, packed
-from kvnode.runtime.access.needs import HTTP_ROUTES, METHODS
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS
 from kvproto import kv_pb2 as pb
 from kvproto import page_pb2, peer_pb2
 from kvproto.parts import Card, is_card_key, is_part_key

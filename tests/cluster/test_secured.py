@@ -21,7 +21,7 @@ from kvclient.testing.history import Recorder
 from kvclient.testing.run import run
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
-from kvnode.runtime.access.needs import HTTP_ROUTES, METHODS, Need
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requirement
 from kvproto import kv_pb2
 from kvproto.tls import TLS
 from tests.support.certificates import Authority
@@ -79,7 +79,7 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
 def test_without_a_certificate_only_probes_are_answered_by_any_method(secured):
     ca = (certs(secured) / "ca.crt").read_bytes()
     for path, answer in methods_called(secured, grpc.ssl_channel_credentials(ca)).items():
-        assert (answer != "UNAUTHENTICATED") is (METHODS[path] is Need.ANYONE), path
+        assert (answer != "UNAUTHENTICATED") is (METHODS[path] is Requirement.ANYONE), path
     # Each call ends its connection: the next one may be on its way there already.
     assert set(methods_called(secured, None).values()) <= {"UNAUTHENTICATED", "UNAVAILABLE"}
 
@@ -97,7 +97,7 @@ def page(cluster: Cluster, path: str, context: ssl.SSLContext) -> int:
 def test_without_a_certificate_only_probes_are_answered_by_any_page(secured):
     unknown, known = TLS(certs(secured) / "ca.crt"), TLS.of(certs(secured))
     for path, need in HTTP_ROUTES.items():
-        expected = 200 if need is Need.ANYONE else 401
+        expected = 200 if need is Requirement.ANYONE else 401
         assert page(secured, path, unknown.context()) == expected, path
         assert page(secured, path, known.context()) == 200, path
     assert page(secured, "/none", unknown.context()) == 401
@@ -125,7 +125,7 @@ def test_a_user_is_no_node(secured):
     shown = grpc.ssl_channel_credentials(*(file.read_bytes() for file in files))
     answers = methods_called(secured, shown)
     denied = {path for path, answer in answers.items() if answer == "PERMISSION_DENIED"}
-    assert denied == {path for path, need in METHODS.items() if need is Need.NODE}
+    assert denied == {path for path, need in METHODS.items() if need is Requirement.NODE}
 
 
 def test_half_open_connections_hold_up_nobody(secured):

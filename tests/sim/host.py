@@ -19,8 +19,8 @@ from kvnode.core.replica.hash_trees import LEAVES, fingerprint
 from kvnode.core.replica.proofs import note_doubt
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
-from kvnode.runtime.lifecycle.startup import Begun, Start, begin_life
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.lifecycle.startup import StartedNode, StartOptions, begin_life
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
 from kvnode.storage.rebuild import Salvage, copy_what_reads
@@ -59,7 +59,7 @@ class Host(Driver):
         says, if nodes were added to that."""
         super().__init__(world, number, slot or number)
         self._filed = filed or world.topology
-        self.identity: Identity | None = None
+        self.identity: NodeIdentity | None = None
         self.wire: Wire | None = None
         self.why_ended = ""
         """Why its latest life ended."""
@@ -122,7 +122,7 @@ class Host(Driver):
 
     def _end_removed(self, since_us: int) -> None:
         """Its cluster has given this node up: end, once most others know, as
-        kvnode.runtime.lifecycle.ending does."""
+        kvnode.runtime.lifecycle.termination does."""
         assert self.identity is not None
         world, epoch = self._world, self.identity.topology.epoch
         others = [host.identity for host in world.hosts.values()]
@@ -132,7 +132,7 @@ class Host(Driver):
         else:
             self.later(_REMOVED_LOOK_US, lambda: self._end_removed(since_us))
 
-    def _open(self, *, is_restored: bool) -> Begun:
+    def _open(self, *, is_restored: bool) -> StartedNode:
         """Begin, on a rebuilt store if this one is damaged. Raises: StorageError."""
         if self.disk.rebuild_asked:
             self._rebuild(self.disk.rebuild_asked)
@@ -142,12 +142,12 @@ class Host(Driver):
             self._rebuild(str(exc))
             return self._begin(is_restored=is_restored)
 
-    def _begin(self, *, is_restored: bool) -> Begun:
+    def _begin(self, *, is_restored: bool) -> StartedNode:
         world = self._world
         world.lives += 1
         if self._is_member:
             world.watch.on_start(self.number)
-        start = Start(
+        start = StartOptions(
             node_id=f"n{self.number}",
             incarnation=world.new_actor(self.slot),
             limits=world.limits,

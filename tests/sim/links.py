@@ -26,9 +26,9 @@ from kvnode.core.ring.ballots import Ballot, BallotKind
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.ring.topology import PLANNED_EPOCH, Member
 from kvnode.runtime.outbox import InFlight
-from kvnode.runtime.peers import claims
+from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import Header, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.service import refused_by_epoch
 from kvnode.runtime.pump import BLOCKED
 from kvproto import peer_pb2
@@ -126,7 +126,7 @@ class Accepted:
 class Links:
     """Links between one life of a node and all others."""
 
-    def __init__(self, host: Host, world: Cluster, identity: Identity, wire: Wire) -> None:
+    def __init__(self, host: Host, world: Cluster, identity: NodeIdentity, wire: Wire) -> None:
         self.incarnation = identity.incarnation
         self.detector = FailureDetector(world.limits, Instant(world.now_us))
         self.host = host
@@ -271,7 +271,7 @@ class Links:
         if hello.refused and hello.final:
             self._identity.on_refused_for_good(hello.reason)
         is_refused = hello.refused or hello.node != peer.id or self._identity.is_outside
-        if is_refused or claims.judge(peer.id, self._identity.known_life(peer.id), hello):
+        if is_refused or incarnations.judge(peer.id, self._identity.known_life(peer.id), hello):
             peer.stream = None
             self._hang_up(stream, stream.accepted_by)
             return
@@ -298,28 +298,34 @@ class Links:
                 text = f"seed {self._world.seed}: node {identity.number} was told of another life"
                 raise Broken("5-lost-life-is-doubted", f"{text} of its own, and counts")
 
-    def _refusal(self, member: Member | None, frame: peer_pb2.PeerFrame) -> claims.Refusal | None:
+    def _refusal(
+        self, member: Member | None, frame: peer_pb2.PeerFrame
+    ) -> incarnations.ClaimRefusal | None:
         if member is None:
-            return claims.Refusal(f"{frame.hello.node} is no member", is_final=False)
+            return incarnations.ClaimRefusal(f"{frame.hello.node} is no member", is_final=False)
         number = member.number
         if self.host.is_blocked:
-            return claims.Refusal(BLOCKED, is_final=False)
+            return incarnations.ClaimRefusal(BLOCKED, is_final=False)
         if dissent := self._identity.dissent(frame):
-            return claims.Refusal(dissent, is_final=False)
+            return incarnations.ClaimRefusal(dissent, is_final=False)
         hello = frame.hello
         if number == self._identity.number:
             if hello.incarnation == self.incarnation:
                 return None
-            return claims.Refusal(f"{hello.node} is this node, and it is alive", is_final=False)
+            return incarnations.ClaimRefusal(
+                f"{hello.node} is this node, and it is alive", is_final=False
+            )
         known, other = self._identity.known_life(hello.node), self._other(number, hello)
-        why = claims.question(hello.node, known, hello, is_beside=other is not None)
+        why = incarnations.question(hello.node, known, hello, is_beside=other is not None)
         if why is None:
             return None
         silence_us = 1_000 * self._world.limits.silence_ms
         is_heard = other is not None and self._now - other.heard_us <= silence_us
         beside = other.incarnation if other is not None and is_heard else 0
         alive, address = self._who_answers(number), f"sim:{number}"
-        return claims.refusal_of(known, hello, why, alive=alive, address=address, beside=beside)
+        return incarnations.refusal_of(
+            known, hello, why, alive=alive, address=address, beside=beside
+        )
 
     def _other(self, number: NodeNumber, hello: peer_pb2.Hello) -> Accepted | None:
         """Return the stream of another life of a peer."""

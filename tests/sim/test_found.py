@@ -27,7 +27,7 @@ from kvnode.core.replica.tombstones import ReapedRecord
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.settings import Limits
 from kvnode.runtime.lifecycle import startup
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage.port import Engine
 from kvproto import peer_pb2
 from tests.sim.checks import OK, Read
@@ -413,13 +413,13 @@ def _looks_are_tried_at_once_again() -> list[Place]:
 
 
 def _start_numbers_tell_all() -> list[Place]:
-    admit = Identity._admit_lost_life
+    admit = NodeIdentity._admit_lost_life
 
-    def before(self: Identity, hello: peer_pb2.Hello) -> None:
+    def before(self: NodeIdentity, hello: peer_pb2.Hello) -> None:
         if hello.known_start >= self.start_number:
             admit(self, hello)
 
-    return [(Identity, "_admit_lost_life", before)]
+    return [(NodeIdentity, "_admit_lost_life", before)]
 
 
 def _what_was_reaped_is_forgotten() -> list[Place]:

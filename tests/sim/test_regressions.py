@@ -24,7 +24,7 @@ from kvnode.core.reaping.reaper import Reaper
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
-from kvnode.runtime.peers import claims
+from kvnode.runtime.peers import incarnations
 from kvproto import peer_pb2
 from tests.sim.front import Front
 from tests.sim.plan import Plan
@@ -106,19 +106,19 @@ def _who_is_new_serves_at_once() -> list[Place]:
 
 
 def _two_lives_wait_for_one_another() -> list[Place]:
-    question, refusal_of = claims.question, claims.refusal_of
+    question, refusal_of = incarnations.question, incarnations.refusal_of
 
     def before(
-        node: str, known: claims.Life, hello: peer_pb2.Hello, *, is_beside: bool
+        node: str, known: incarnations.Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
     ) -> str | None:
         is_known = hello.incarnation == known.incarnation
         return "" if is_known else question(node, known, hello, is_beside=is_beside)
 
-    def answers_for_nobody(*args: Any, alive: int, **more: Any) -> claims.Refusal | None:
+    def answers_for_nobody(*args: Any, alive: int, **more: Any) -> incarnations.ClaimRefusal | None:
         hello = args[1]
         return refusal_of(*args, alive=0 if alive == hello.incarnation else alive, **more)
 
-    return [(claims, "question", before), (claims, "refusal_of", answers_for_nobody)]
+    return [(incarnations, "question", before), (incarnations, "refusal_of", answers_for_nobody)]
 
 
 def _what_a_lost_owner_had_said_counts() -> list[Place]:

@@ -18,7 +18,7 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.peers.codec import Header, PeerCodec
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvproto import peer_pb2
 
 REQUESTS = frozenset(
@@ -32,7 +32,7 @@ class Wire:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         limits: Limits,
         *,
         cluster_key: bytes,

@@ -18,7 +18,7 @@ import pytest
 
 import kvnode
 from kvnode.cli.arguments import COMMANDS, parse
-from kvnode.runtime.access.needs import HTTP_ROUTES, Need
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs/deploy"
 UNIT = (DEPLOY / "kvnode@.service").read_text()
@@ -55,7 +55,9 @@ def test_kvnode_takes_the_commands():
 def test_probes_ask_what_a_node_answers_while_it_starts_rebuilds_or_joins():
     asked = dict(re.findall(r"^ +(\w+)Probe:\n +httpGet: \{path: (\S+),", PODS, re.MULTILINE))
     assert asked == {"startup": "/live", "liveness": "/live", "readiness": "/ready"}
-    assert {HTTP_ROUTES[path] for path in asked.values()} == {Need.ANYONE}, "kubelet is nobody"
+    assert {HTTP_ROUTES[path] for path in asked.values()} == {Requirement.ANYONE}, (
+        "kubelet is nobody"
+    )
 
 
 def test_the_image_is_made_of_files_that_there_are():

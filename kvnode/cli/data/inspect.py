@@ -20,7 +20,7 @@ from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
 from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.runtime.peers.following import TOPOLOGY
+from kvnode.runtime.peers.topology_follower import TOPOLOGY
 from kvnode.runtime.topology_codec import decode_topology
 from kvnode.storage.engine import open_read_only
 from kvnode.storage.folder import read_identity

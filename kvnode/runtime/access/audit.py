@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from kvnode.runtime.access.visitors import HERE
+from kvnode.runtime.access.principals import HERE
 
 _CHARS_MAX = 16_384
 """The approximate limit for the request in one entry. Callers without rights are logged too."""

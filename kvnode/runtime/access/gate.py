@@ -4,7 +4,7 @@
     else a certificate -------------------------------> a node, or a user
     neither ------------------------------------------> unknown: may ask whether the node is up
 
-Laws: nobody is served whose call does not stand in kvnode.runtime.access.needs; what was refused is
+Laws: nobody is served whose call does not stand in kvnode.runtime.access.route_permissions; what was refused is
 told by name, to them and here, and counted. Tests: tests/unit/runtime/access/test_gate.py,
 tests/cluster/test_secured.py. Source: docs/security.md.
 """
@@ -23,9 +23,9 @@ from typing import Any, Final, Protocol
 from kvnode.core.ring.topology import Topology
 from kvnode.core.users.rights import Role, User
 from kvnode.runtime.access.certificates import Certificates, holder_of
-from kvnode.runtime.access.needs import METHODS, Need
+from kvnode.runtime.access.principals import Principal
+from kvnode.runtime.access.route_permissions import METHODS, Requirement
 from kvnode.runtime.access.unauthenticated import Ticket
-from kvnode.runtime.access.visitors import Visitor
 from kvproto.status import Code, StreamEnded
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Way:
     host: str
     hang_up: Callable[[], None]
     ticket: Ticket | None = None
-    holder: Visitor | None = None
+    holder: Principal | None = None
     logins: dict[str, tuple[bytes, str]] = field(default_factory=dict, repr=False)
 
 
@@ -117,7 +117,7 @@ class Gate:
 
         self._find, self._has_news = find, has_news
 
-    async def meet(self, way: Way, authorization: str) -> Visitor:
+    async def meet(self, way: Way, authorization: str) -> Principal:
         """Return who is calling. Raises: StreamEnded, if a name or password is wrong.
 
         Who is not known may have been made a moment ago, elsewhere: that is waited for.
@@ -134,7 +134,7 @@ class Gate:
             return await self.identify(way, authorization)
         return await self.identify(way, authorization) if await self._has_news() else visitor
 
-    async def identify(self, way: Way, authorization: str) -> Visitor:
+    async def identify(self, way: Way, authorization: str) -> Principal:
         """Do the same as `meet` on any event loop, without waiting for a newer topology."""
         if authorization:
             visitor = self._visitor(await self._log_in(way, *credentials(authorization)), way)
@@ -162,20 +162,20 @@ class Gate:
         way.logins[name] = given, user.password
         return user
 
-    def bearer(self, way: Way) -> Visitor:
+    def bearer(self, way: Way) -> Principal:
         """Return whose a certificate is."""
         node, name = holder_of(way.certificate)
         if node:
-            return Visitor(node, node=node, address=way.host)
+            return Principal(node, node=node, address=way.host)
         user = self._user(name)
-        return Visitor(name, address=way.host) if user is None else self._visitor(user, way)
+        return Principal(name, address=way.host) if user is None else self._visitor(user, way)
 
-    def _visitor(self, user: User, way: Way) -> Visitor:
+    def _visitor(self, user: User, way: Way) -> Principal:
         def find() -> User | None:
             found = self._user(user.name)
             return found if found is not None and found.since == user.since else None
 
-        return Visitor(user.name, address=way.host, find=find, hang_up=way.hang_up)
+        return Principal(user.name, address=way.host, find=find, hang_up=way.hang_up)
 
     def figures(self) -> Iterable[tuple[str, str, str, float]]:
         """Yield its figures; called by another thread than the node's."""
@@ -183,11 +183,11 @@ class Gate:
         yield "counter", "calls_denied", "Of who is unknown, or may not.", float(self.denied)
         yield from self.certificates.figures()
 
-    def admit(self, visitor: Visitor, path: str) -> None:
+    def admit(self, visitor: Principal, path: str) -> None:
         """See that somebody may call this. Raises: StreamEnded."""
         self.require(visitor, METHODS.get(path), path)
 
-    def require(self, visitor: Visitor, need: Need | None, path: str) -> None:
+    def require(self, visitor: Principal, need: Requirement | None, path: str) -> None:
         """See that somebody is what is needed; None: nobody may. Raises: StreamEnded."""
         if need is not None and is_met(visitor, need):
             return
@@ -234,20 +234,20 @@ def credentials(authorization: str) -> tuple[str, str]:
     return name, password
 
 
-def is_met(visitor: Visitor, need: Need) -> bool:
+def is_met(visitor: Principal, need: Requirement) -> bool:
     """Say whether somebody is what is needed."""
     match need:
-        case Need.ANYONE:
+        case Requirement.ANYONE:
             return True
-        case Need.KNOWN:
+        case Requirement.KNOWN:
             return visitor.is_known
-        case Need.JUDGED:
+        case Requirement.JUDGED:
             return visitor.find() is not None
-        case Need.READER:
+        case Requirement.READER:
             return visitor.may(Role.READ)
-        case Need.ADMIN:
+        case Requirement.ADMIN:
             return visitor.may(Role.ADMIN)
-        case Need.NODE:
+        case Requirement.NODE:
             return bool(visitor.node)
 
 

@@ -1,6 +1,6 @@
 """Authentication and permissions for a node's HTTP routes.
 
-A route that kvnode.runtime.access.needs does not list is open to nobody. An unknown caller is asked
+A route that kvnode.runtime.access.route_permissions does not list is open to nobody. An unknown caller is asked
 for a name and password in the way that browsers expect.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from http import HTTPStatus
 
 from kvnode.runtime.access.gate import Gate, Way
-from kvnode.runtime.access.needs import HTTP_ROUTES, Need
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
 from kvproto.status import Code
 
 _STATUSES = {
@@ -27,7 +27,7 @@ async def authorize(gate: Gate, way: Way, path: str, authorization: str) -> None
         StreamEnded: the request is refused; `refusal` translates the code.
     """
     need = HTTP_ROUTES.get(path)
-    if need is not Need.ANYONE:
+    if need is not Requirement.ANYONE:
         gate.require(await gate.identify(way, authorization), need, path)
 
 

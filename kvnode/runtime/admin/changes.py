@@ -26,10 +26,10 @@ from kvnode.core.ring.plans import plan
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.change_codec import decode_changes, newcomers_of
-from kvnode.runtime.admin.newcomers import meet
+from kvnode.runtime.admin.joining_nodes import meet
 from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
-from kvnode.runtime.clients.validation import Refused
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.storage.tuning import Tuning
@@ -120,7 +120,7 @@ class ChangeCalls:
         """
         try:
             require_right(request.changes)
-        except Refused as refused:
+        except InvalidOperation as refused:
             note(action, "denied", request)
             await context.abort(STATUSES[refused.code], str(refused))
 

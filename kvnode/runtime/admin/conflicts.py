@@ -52,7 +52,7 @@ from kvnode.runtime.admin.convergence import Figure
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
 from kvnode.runtime.clients.rights.permits import require
-from kvnode.runtime.clients.validation import Refused, Validator, name_node
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.grpc_wire import parsed
 from kvnode.storage.port import Engine
@@ -102,7 +102,7 @@ class Conflicts:
                 request.after = self._validator.cursors.open(request.after, purpose=_PURPOSE)
             elif request.after:
                 request.after = await self._skip_other_keyspaces(request)
-        except Refused as refused:
+        except InvalidOperation as refused:
             await context.abort(STATUSES[refused.code], str(refused))
         response = self.page(request)
         if response.next:
@@ -128,7 +128,7 @@ class Conflicts:
         """
         kind, after, head = request.after[:1], request.after[1:], self._head(request)
         if kind == _OPEN and request.state == "settled":
-            raise Refused(NO_CURSOR)
+            raise InvalidOperation(NO_CURSOR)
         while True:
             page = self._engine.scan(_FAMILIES[kind], after + b"\x00", None, _ENTRIES_MAX)
             for name, _ in page:
@@ -153,7 +153,7 @@ class Conflicts:
             for keyspace in {conflict.keyspace for conflict in request.conflicts}:
                 require(Role.WRITE, keyspace or DEFAULT_KEYSPACE)
             entries = [entry for each in request.conflicts for entry in self._entries_of(each)]
-        except Refused as refused:
+        except InvalidOperation as refused:
             is_unknown = refused.code is ErrorCode.UNKNOWN_KEYSPACE
             await context.abort(_INVALID if is_unknown else STATUSES[refused.code], str(refused))
         if not await self._keep(entries):
@@ -280,13 +280,17 @@ class Conflicts:
         latest_ms = wall_ms() + self._node.limits.max_skew_ms
         if not 0 < conflict.settled_ms <= latest_ms:
             when = f"ms since 1970, got {conflict.settled_ms:,}"
-            raise Refused(f"settled_ms must be the time at which a conflict was settled, in {when}")
+            raise InvalidOperation(
+                f"settled_ms must be the time at which a conflict was settled, in {when}"
+            )
         if (size := len(conflict.rule)) > _RULE_MAX:
-            raise Refused(f"rule must be at most {_RULE_MAX:,} characters, got {size:,}")
+            raise InvalidOperation(f"rule must be at most {_RULE_MAX:,} characters, got {size:,}")
         winner = Dot(conflict.winner.actor, conflict.winner.counter)
         for lost in conflict.siblings:
             if len(lost.write_id) not in (0, WRITE_ID_BYTES):
-                raise Refused(f"a write id has {WRITE_ID_BYTES} bytes, got {len(lost.write_id)}")
+                raise InvalidOperation(
+                    f"a write id has {WRITE_ID_BYTES} bytes, got {len(lost.write_id)}"
+                )
             version = seal(
                 get.key,
                 dot=Dot(lost.actor, lost.counter),

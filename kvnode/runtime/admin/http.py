@@ -96,7 +96,7 @@ class HttpServer(Collector):
             "/cluster.json": self._tell_cluster,
             **{path: partial(_send_file, *file) for path, file in _FILES.items()},
         }
-        """Who may have which: kvnode.runtime.access.needs."""
+        """Who may have which: kvnode.runtime.access.route_permissions."""
         place = http_address(address)
         try:
             self._port = HttpPort(place, Site(self._answer, gate, self.unauthenticated))

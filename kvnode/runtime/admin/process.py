@@ -1,7 +1,7 @@
 """Figures of this process and of what it runs, named as by all of Prometheus' own clients.
 
 Law: they are told from the start on, before there is a node. Tests:
-tests/unit/runtime/admin/test_http.py. Left out: those of the node (kvnode.runtime.admin.figures).
+tests/unit/runtime/admin/test_http.py. Left out: those of the node (kvnode.runtime.admin.metrics).
 """
 
 from __future__ import annotations

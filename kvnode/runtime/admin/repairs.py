@@ -25,7 +25,7 @@ from kvnode.runtime.access.audit import note
 from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Figure
 from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
-from kvnode.runtime.clients.validation import Refused, Validator, name_node
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.storage.port import Engine
@@ -93,7 +93,7 @@ class RepairCalls:
         if request.kick:
             try:
                 require_somewhere((Role.READ, Role.WRITE), "start hint delivery and anti-entropy")
-            except Refused as refused:
+            except InvalidOperation as refused:
                 await context.abort(STATUSES[refused.code], str(refused))
             self._node.handoff.hurry()
             self._node.background.schedule.kick(now_us())
@@ -158,7 +158,7 @@ class RepairCalls:
             )
             if is_part(asked.key):
                 require(Role.READ, asked.keyspace.name)
-        except Refused as refused:
+        except InvalidOperation as refused:
             await context.abort(STATUSES[refused.code], str(refused))
             raise
         owners = self._node.stand_in.owners_of(asked.key)

@@ -23,7 +23,7 @@ from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.admin.repairs import RepairCalls
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import handlers, parsed
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.pump import Pump, now_us, wall_ms
 from kvnode.runtime.topology_codec import encode_for_clients
 from kvnode.storage.port import Engine
@@ -38,7 +38,7 @@ class ClusterService:
     def __init__(
         self,
         node: Node,
-        identity: Identity,
+        identity: NodeIdentity,
         engine: Engine,
         validator: Validator,
         readiness: Readiness,

@@ -14,7 +14,7 @@ import grpc
 from kvnode.core.node import Node
 from kvnode.core.users.rights import Role, everybody
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
-from kvnode.runtime.access.visitors import HERE
+from kvnode.runtime.access.principals import HERE
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.topology_codec import encode_user

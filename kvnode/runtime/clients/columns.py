@@ -13,7 +13,7 @@ from kvnode.core.codes import ErrorCode
 from kvnode.core.constants import FRAME_OPERATIONS_MAX
 
 
-class Refused(Exception):
+class InvalidOperation(Exception):
     """One operation's input is wrong."""
 
     def __init__(self, text: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> None:
@@ -48,7 +48,9 @@ def rows_of(
         elif default is not None and not column:
             found.append([default] * count)
         else:
-            raise Refused(f"column {name} has {len(column)} entries for {count} operations")
+            raise InvalidOperation(
+                f"column {name} has {len(column)} entries for {count} operations"
+            )
     return zip(*found, strict=True)
 
 
@@ -56,7 +58,7 @@ def count_of(ids: Sequence[int]) -> int:
     """Return how many operations a frame has. Raises: Refused."""
     if len(ids) > FRAME_OPERATIONS_MAX:
         limit = f"{FRAME_OPERATIONS_MAX:,}"
-        raise Refused(f"a frame must have at most {limit} operations, got {len(ids):,}")
+        raise InvalidOperation(f"a frame must have at most {limit} operations, got {len(ids):,}")
     return len(ids)
 
 
@@ -65,5 +67,7 @@ def named(keyspaces: Sequence[str], index: int) -> str:
     if not index and not keyspaces:
         return "default"
     if index >= len(keyspaces):
-        raise Refused(f"keyspace index {index} is outside the frame's table of {len(keyspaces)}")
+        raise InvalidOperation(
+            f"keyspace index {index} is outside the frame's table of {len(keyspaces)}"
+        )
     return keyspaces[index]

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from kvnode.runtime.clients.columns import Refused
+from kvnode.runtime.clients.columns import InvalidOperation
 
 SEALED = b"\x02"
 """The first byte of an encrypted cursor."""
@@ -65,12 +65,12 @@ class CursorCipher:
         """
         start = len(SEALED) + _NONCE_BYTES
         if len(cursor) < start + _PADDING_BYTES:
-            raise Refused(NO_CURSOR)
+            raise InvalidOperation(NO_CURSOR)
         nonce = cursor[len(SEALED) : start]
         try:
             padded: bytes = self._cipher.decrypt(cursor[start:], [purpose, nonce])
         except InvalidTag:
-            raise Refused(NO_CURSOR) from None
+            raise InvalidOperation(NO_CURSOR) from None
         (length,) = _LENGTH.unpack_from(padded)
         return padded[_LENGTH.size : _LENGTH.size + length]
 

@@ -4,7 +4,7 @@ From when the request was read here until its answer is known. So waiting for a 
 and for other nodes counts, and the way to the client does not.
 Laws: each operation that is answered counts once, whatever became of it; one costs a step in a
 table and one in a list. Tests: tests/unit/runtime/clients/test_latencies.py. Left out: how they are
-shown (kvnode.runtime.admin.figures).
+shown (kvnode.runtime.admin.metrics).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
 """By an error's code, and 0 for none."""
 
 
-class Histogram:
+class LatencyHistogram:
     """Latencies of one operation with one outcome."""
 
     __slots__ = ("counts", "total_us")
@@ -44,7 +44,7 @@ class Histogram:
         self.total_us += took_us
 
 
-Outcomes = list[Histogram]
+Outcomes = list[LatencyHistogram]
 """The histograms of one operation, by outcome."""
 
 
@@ -53,7 +53,7 @@ class Latencies:
 
     def __init__(self, tracing: Tracing | None = None) -> None:
         self.tracing = tracing or Tracing(lambda _: None)
-        self._of = {name: [Histogram() for _ in OUTCOMES] for name in OPERATIONS}
+        self._of = {name: [LatencyHistogram() for _ in OUTCOMES] for name in OPERATIONS}
 
     def __getitem__(self, operation: str) -> Outcomes:
         return self._of[operation]
@@ -62,7 +62,7 @@ class Latencies:
         """Count one that was read at `since` and answered now, with this error."""
         self._of[operation][code].note(now_us() - since)
 
-    def __iter__(self) -> Iterator[tuple[str, str, Histogram]]:
+    def __iter__(self) -> Iterator[tuple[str, str, LatencyHistogram]]:
         """Yield the histogram of every operation and outcome, including the empty ones.
 
         Prometheus cannot see the first error of a series that did not exist before that error.
@@ -72,7 +72,7 @@ class Latencies:
                 yield operation, outcome, histogram
 
 
-class Unanswered:
+class PendingOperations:
     """Since when the operations of one client's stream wait for their answers."""
 
     __slots__ = ("_latencies", "_session", "_since", "_tracing")

@@ -14,10 +14,10 @@ from contextlib import suppress
 
 from kvnode.core.messages import ErrorCode, Failure, Outcome
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.lists import Listings, encode_in_steps
+from kvnode.runtime.clients.lists import ListCalls, encode_in_steps
 from kvnode.runtime.clients.rights.permits import list_for_caller
 from kvnode.runtime.clients.unary import parse
-from kvnode.runtime.clients.validation import Refused, Validator, encode_failure
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, encode_failure
 from kvnode.runtime.clock import now_us
 from kvnode.runtime.grpc_wire import OTHER_CLUSTER, Stream
 from kvproto import kv_pb2
@@ -32,7 +32,7 @@ class ListStreams:
 
     def __init__(
         self,
-        listings: Listings,
+        listings: ListCalls,
         validator: Validator,
         latencies: Latencies,
         *,
@@ -89,7 +89,7 @@ class ListStreams:
                 under_way[task] = None
                 task.add_done_callback(ended)
             await asyncio.gather(*under_way)
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
         finally:
             left = [*under_way]
@@ -107,14 +107,14 @@ class ListStreams:
         """Return an answer, and the code of its failure; 0: it is a page."""
         try:
             if asked.cluster_id not in (b"", self._validator.topology.cluster_id):
-                raise Refused(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
+                raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)
             if why := self._why_closed():
-                raise Refused(why, ErrorCode.UNAVAILABLE)
+                raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
             request = list_for_caller(self._validator, asked, asked.timeout_ms)
             trace = extract(asked).get(0)
             page = self._listings.page(request)
             result = await self._latencies.tracing.step("list", trace, page)
-        except Refused as exc:
+        except InvalidOperation as exc:
             result = Failure(0, exc.code, Outcome.NONE, str(exc), 0, ())
         if isinstance(result, Failure):
             failure = encode_failure(result, self._validator)

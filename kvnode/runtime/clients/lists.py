@@ -34,7 +34,7 @@ from kvnode.core.scan_messages import (
 )
 from kvnode.core.versions.saved import DamagedSave, saved, saved_versions
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
-from kvnode.runtime.clients.validation import Refused, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from kvproto.expiry import requested_expiry
 
@@ -48,7 +48,7 @@ _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
 _WHATS = tuple(ScanDetail)
 
 
-class Listings:
+class ListCalls:
     """Who waits for a page of this node."""
 
     def __init__(self, submit: Callable[[Event], None]) -> None:
@@ -87,12 +87,12 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
     asked = kv_pb2.GetRequest(keyspace=request.keyspace, key=key, r=request.r)
     get = validator.get(1, asked, timeout_ms)
     if not 0 <= request.what < len(_WHATS):
-        raise Refused(f"what {request.what} is not known here")
+        raise InvalidOperation(f"what {request.what} is not known here")
     what = _WHATS[request.what]
     span = _span(get.keyspace, request, what)
     if request.with_entries:
         if what is not ScanDetail.COLLECTIONS or request.collection:
-            raise Refused("with_entries needs LIST_COLLECTIONS and no collection")
+            raise InvalidOperation("with_entries needs LIST_COLLECTIONS and no collection")
         what = ScanDetail.ITEMS
     if request.cursor:
         span = _behind(validator, get.keyspace, request.cursor, span)
@@ -186,7 +186,7 @@ def writes_of(
         try:
             versions = saved_versions(entry.value)
         except DamagedSave as exc:
-            raise Refused(f"a value must be as LIST_RECORDS has told it: {exc}") from exc
+            raise InvalidOperation(f"a value must be as LIST_RECORDS has told it: {exc}") from exc
         live = [one for one in versions if not 0 < one.expires_ms <= now_ms]
         expired += not live
         for one in live:
@@ -205,7 +205,7 @@ def writes_of(
     puts.timeout_ms.extend([timeout_ms] * len(puts.id))
     writes, failures = validator.decode_puts(puts, [request.keyspace] if request.keyspace else [])
     if failures:
-        raise Refused(failures[0].message, failures[0].code)
+        raise InvalidOperation(failures[0].message, failures[0].code)
     return writes, expired
 
 
@@ -220,7 +220,7 @@ def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: ScanDetail) -> 
             is_reverse=request.reverse,
         )
     if request.start or request.end or request.reverse:
-        raise Refused(
+        raise InvalidOperation(
             "keys are in no order: start, end and reverse are for entries of a collection"
         )
     if what is ScanDetail.COLLECTIONS:
@@ -251,12 +251,12 @@ def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRa
         position = cursor[len(_PLAINTEXT) :] if cursor.startswith(_PLAINTEXT) else b""
     place = position[_LIFE.size :]
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
-        raise Refused(NO_CURSOR)
+        raise InvalidOperation(NO_CURSOR)
     if _LIFE.unpack_from(position)[0] != keyspace.life:
         text = f"keyspace {keyspace.name!r} was dropped since this listing began: begin anew"
-        raise Refused(text)
+        raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
-        raise Refused("the cursor is of another listing")
+        raise InvalidOperation("the cursor is of another listing")
     # Otherwise a caller could compare a place of its choice with the keys of other users.
     place = _within(span, place)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)

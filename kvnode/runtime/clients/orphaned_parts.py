@@ -35,8 +35,8 @@ from kvnode.core.keys import (
 )
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
-from kvnode.runtime.clients.insider import Insider, NotDone
-from kvnode.runtime.clients.unary import Host
+from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
+from kvnode.runtime.clients.unary import CallHost
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.clock import wall_ms
 from kvproto.parts import (
@@ -63,8 +63,8 @@ _CARD_END = encode_key("", CARD_KEY_END)[-len(CARD_KEY_END) - 2 :]
 """How the storage key of a card ends."""
 
 
-class Store(Protocol):
-    """What is asked of the store; see kvnode.runtime.clients.insider."""
+class PartStore(Protocol):
+    """What is asked of the store; see kvnode.runtime.clients.local_client."""
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
         """Return the values of a key."""
@@ -89,12 +89,12 @@ class _Seen(NamedTuple):
     key: bytes
 
 
-class Leftovers:
+class OrphanCollector:
     """Looks after the cards that the scrub of one node comes by."""
 
     def __init__(
         self,
-        store: Store,
+        store: PartStore,
         *,
         owners: Callable[[str], int],
         is_mine: Callable[[StorageKey], bool],
@@ -138,10 +138,10 @@ class Leftovers:
         return not (self._waiting.full() or self._is_paused())
 
     @classmethod
-    def of(cls, node: Node, host: Host, validator: Validator) -> Leftovers:
+    def of(cls, node: Node, host: CallHost, validator: Validator) -> OrphanCollector:
         """Return what looks after the cards of a node, and have its scrub tell of them."""
         made = cls(
-            Insider(host, validator, node.clock),
+            LocalClient(host, validator, node.clock),
             owners=lambda name: _copies(node, name),
             is_mine=lambda key: _acts_for(node, key),
             now_ms=wall_ms,
@@ -160,7 +160,7 @@ class Leftovers:
                     await self._look_at(seen)
                 else:
                     await adopt(self._store, seen.keyspace, seen.key)
-            except NotDone as exc:
+            except LocalRequestFailed as exc:
                 log.debug("leftovers_wait why=%s", exc)  # for the next pass
             except Exception as exc:
                 raise JobFailed(JobName.CLEANUP) from exc
@@ -198,13 +198,15 @@ class Leftovers:
         log.info("leftovers_removed parts=%d", card.count)
 
 
-async def adopt(store: Store, keyspace: str, key: bytes, *, is_card_enough: bool = False) -> None:
+async def adopt(
+    store: PartStore, keyspace: str, key: bytes, *, is_card_enough: bool = False
+) -> None:
     """Make a card for a manifest that has none, and remove the expiry of its parts.
 
     With `is_card_enough`, parts that already have a card are left as they are.
 
     Raises:
-        NotDone: A read or a write failed.
+        LocalRequestFailed: A read or a write failed.
     """
     seen = _Seen(keyspace, key)
     for manifest in _manifests(await store.get(keyspace, key)):
@@ -218,7 +220,7 @@ async def adopt(store: Store, keyspace: str, key: bytes, *, is_card_enough: bool
             await store.put(keyspace, name, Card(count=manifest.count, key=key).encoded())
 
 
-async def _keep_parts(store: Store, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
+async def _keep_parts(store: PartStore, seen: _Seen, manifest: Manifest, *, last: bytes) -> None:
     """Remove the expiry of all parts if the key `last` has one.
 
     That key is changed after all others, so that an interrupted attempt is repeated.

@@ -37,10 +37,10 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Role, User
 from kvnode.runtime.clients.codec import never_begun
-from kvnode.runtime.clients.insider import NotDone
-from kvnode.runtime.clients.orphaned_parts import Store, adopt
+from kvnode.runtime.clients.local_client import LocalRequestFailed
+from kvnode.runtime.clients.orphaned_parts import PartStore, adopt
 from kvnode.runtime.clients.rights.permits import denied, limited_user
-from kvnode.runtime.clients.validation import Refused
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto.parts import MANIFEST_MARK, Card, card_key_of, card_of, first_part_of, is_card_key
 
 Operation = ClientGet | ClientPut
@@ -51,7 +51,7 @@ class PartGuard:
 
     def __init__(
         self,
-        store: Store,
+        store: PartStore,
         *,
         answer: Callable[[SessionId, list[Result]], None],
         fail: Callable[[BaseException], None],
@@ -128,7 +128,7 @@ class PartGuard:
     async def _deliver_manifest(self, session: SessionId, key: StorageKey, result: Result) -> None:
         keyspace, name, entry = decode_key(key)
         if not entry:
-            with suppress(NotDone):  # The reads of the parts report what is wrong.
+            with suppress(LocalRequestFailed):  # The reads of the parts report what is wrong.
                 await adopt(self._store, keyspace, name, is_card_enough=True)
         self._answer(session, [result])
 
@@ -144,7 +144,7 @@ class PartGuard:
         for op in held:
             try:
                 await access.require(op)
-            except Refused as refused:
+            except InvalidOperation as refused:
                 outcome = Outcome.NONE if isinstance(op, ClientGet) else Outcome.NOT_APPLIED
                 failures.append(never_begun(op.id, outcome, refused.code, str(refused)))
                 continue
@@ -161,7 +161,7 @@ class PartGuard:
 class PartAccess:
     """Decides about one user's operations on parts. Each key is read at most once."""
 
-    def __init__(self, store: Store, user: User) -> None:
+    def __init__(self, store: PartStore, user: User) -> None:
         self._store = store
         self._user = user
         self._known: dict[tuple[str, bytes], tuple[bytes, ...]] = {}
@@ -212,10 +212,10 @@ class PartAccess:
                 if not found and keyspace.r + keyspace.w <= keyspace.n:
                     found = await self._store.get(*name, r=keyspace.n)  # The quorums can miss.
                 self._known[name] = found
-            except NotDone as exc:
+            except LocalRequestFailed as exc:
                 self._failure = f"the rights to a large value cannot be checked now: {exc}"
         if name not in self._known:
-            raise Refused(self._failure, ErrorCode.UNAVAILABLE)
+            raise InvalidOperation(self._failure, ErrorCode.UNAVAILABLE)
         return self._known[name]
 
 

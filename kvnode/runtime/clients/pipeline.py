@@ -30,8 +30,8 @@ from kvnode.core.messages import (
     SessionId,
 )
 from kvnode.core.settings import Limits
-from kvnode.runtime.clients.latencies import Latencies, Unanswered
-from kvnode.runtime.memory_budget import Budget
+from kvnode.runtime.clients.latencies import Latencies, PendingOperations
+from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.outbox import AnswerTime, Outgoing
 
 _FASTEST_MS = 1_000
@@ -63,12 +63,12 @@ class ClientStream:
         limits: Limits,
         *,
         waiting: Callable[[SessionId], int],
-        asked: Budget,
-        answers: Budget,
+        asked: MemoryBudget,
+        answers: MemoryBudget,
         latencies: Latencies,
     ) -> None:
         self.session = session
-        self.unanswered = Unanswered(latencies, session)
+        self.unanswered = PendingOperations(latencies, session)
         self.owed = 0
         self.owed_bytes = 0
         """Of frames not answered yet; an operation's part in them is taken to be the average."""

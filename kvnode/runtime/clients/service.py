@@ -30,20 +30,20 @@ from kvnode.core.messages import (
 from kvnode.core.node import Node
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.admission import AdmissionGate
-from kvnode.runtime.clients.busy_keys import BusyKeys
 from kvnode.runtime.clients.codec import FORMAT, encode_results, refuse_all, serialized
-from kvnode.runtime.clients.insider import Insider
+from kvnode.runtime.clients.hot_keys import HotKeys
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.list_stream import ListStreams
-from kvnode.runtime.clients.lists import Listings
-from kvnode.runtime.clients.pairs import Pairs
+from kvnode.runtime.clients.lists import ListCalls
+from kvnode.runtime.clients.local_client import LocalClient
 from kvnode.runtime.clients.part_guard import PartGuard
 from kvnode.runtime.clients.pipeline import ClientStream, payload, shortened
+from kvnode.runtime.clients.stream_pairs import StreamPairs
 from kvnode.runtime.clients.unary import Context, UnaryCall, UnaryCalls, parse
-from kvnode.runtime.clients.validation import Refused, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
-from kvnode.runtime.memory_budget import Budget
+from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.pump import BLOCKED, Pump, now_us, wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvproto import kv_pb2
@@ -89,20 +89,20 @@ class ClientService:
         self._sessions: dict[SessionId, ClientStream | UnaryCall] = {}
         self._last_session = 0
         self._streams = 0
-        self._pairs = Pairs()
-        self._asked = Budget(limits.clients_bytes)
+        self._pairs = StreamPairs()
+        self._asked = MemoryBudget(limits.clients_bytes)
         """Of requests that are not answered yet."""
-        self._answers = Budget(limits.clients_bytes)
+        self._answers = MemoryBudget(limits.clients_bytes)
         """Of answers that are not read yet."""
         self._beat: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        insider = Insider(self, validator, node.clock)
+        insider = LocalClient(self, validator, node.clock)
         self._parts = PartGuard(insider, answer=self._push, fail=pump.fail)
         self.gate = AdmissionGate(
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
         )
-        self.latencies, self.busy_keys = Latencies(pump.tracing), BusyKeys()
-        self.listings = Listings(pump.submit)
+        self.latencies, self.busy_keys = Latencies(pump.tracing), HotKeys()
+        self.listings = ListCalls(pump.submit)
         self._unary = UnaryCalls(self, validator, limits, node.clock, self.listings, self.latencies)
         self._lists = ListStreams(
             self.listings,
@@ -226,7 +226,7 @@ class ClientService:
             )
         except OtherCluster as exc:
             refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
-        except Refused as exc:
+        except InvalidOperation as exc:
             refused = StreamEnded(Code.INVALID_ARGUMENT, str(exc))
         except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
             self._pump.fail(exc)
@@ -252,7 +252,9 @@ class ClientService:
     def _take_frame(self, stream: ClientStream, request: kv_pb2.PipelineRequest, size: int) -> None:
         """Check a frame and hand what is sound to the core. Raises: Refused, OtherCluster."""
         if request.format != FORMAT:
-            raise Refused(f"frame format {request.format} is not known here (this is {FORMAT})")
+            raise InvalidOperation(
+                f"frame format {request.format} is not known here (this is {FORMAT})"
+            )
         if request.cluster_id not in (b"", self.validator.topology.cluster_id):
             raise OtherCluster(f"this node is of another cluster ({self.validator.topology.name})")
         if request.pair:

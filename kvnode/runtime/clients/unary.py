@@ -31,9 +31,9 @@ from kvnode.core.versions.hlc import HybridClock, Timestamp
 from kvnode.runtime.clients.codec import STATUSES, encode_detail, never_begun
 from kvnode.runtime.clients.increments import Increments
 from kvnode.runtime.clients.latencies import Latencies
-from kvnode.runtime.clients.lists import Listings, encode_in_steps, writes_of
+from kvnode.runtime.clients.lists import ListCalls, encode_in_steps, writes_of
 from kvnode.runtime.clients.rights.permits import list_for_caller
-from kvnode.runtime.clients.validation import Refused, Validator, encode_failure, name_node
+from kvnode.runtime.clients.validation import InvalidOperation, Validator, encode_failure, name_node
 from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
@@ -48,7 +48,7 @@ _UNNAMED = bytes(16)
 _INT64_END = 1 << 63
 
 
-class Failed(Exception):
+class CallFailed(Exception):
     """A call has no answer but this."""
 
     def __init__(self, why: Failure) -> None:
@@ -85,7 +85,7 @@ class UnaryCall:
         self.push([never_begun(1, outcome, code, why)])
 
 
-class Host(Protocol):
+class CallHost(Protocol):
     """The service that a call belongs to."""
 
     @property
@@ -110,11 +110,11 @@ class UnaryCalls:
 
     def __init__(
         self,
-        host: Host,
+        host: CallHost,
         validator: Validator,
         limits: Limits,
         clock: HybridClock,
-        listings: Listings,
+        listings: ListCalls,
         latencies: Latencies,
     ) -> None:
         self._host = host
@@ -146,7 +146,7 @@ class UnaryCalls:
             began = now_us()
             try:
                 answer = await method(data, context)
-            except Failed as failed:
+            except CallFailed as failed:
                 self._latencies.note(operation, began, failed.why.code)
                 return await self._abort(failed.why, context)
             except grpc.aio.BaseError:
@@ -164,14 +164,14 @@ class UnaryCalls:
         try:
             _refuse_late(context)
             get = self._validator.get(1, request, _timeout_ms(context, self._limits))
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise refused(exc, Outcome.NONE) from exc
         result = await self._run(
             ClientOps(SessionId(0), (get,), ()), Outcome.NONE, context, len(data)
         )
         result = self._host.kept(result, context)
         if isinstance(result, Failure):
-            raise Failed(result)
+            raise CallFailed(result)
         assert isinstance(result, GetResult)
         response = kv_pb2.GetResponse(
             found=result.value is not None,
@@ -192,18 +192,18 @@ class UnaryCalls:
             _refuse_late(context)
             asked = list_for_caller(self._validator, request, _timeout_ms(context, self._limits))
             if why := self._host.why_closed:
-                raise Refused(why, ErrorCode.UNAVAILABLE)
-        except Refused as exc:
+                raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
+        except InvalidOperation as exc:
             raise refused(exc, Outcome.NONE) from exc
         trace = trace_of(context.invocation_metadata())
         result = await self._latencies.tracing.step("list", trace, self._listings.page(asked))
         if isinstance(result, Failure):
-            raise Failed(result)
+            raise CallFailed(result)
         page = (await encode_in_steps(self._validator, asked, result)).SerializeToString()
         # Until it is read it takes the room that a value of its size would.
         kept = self._host.kept(GetResult(1, page, b"", 0, 0, None), context)
         if isinstance(kept, Failure):
-            raise Failed(kept)
+            raise CallFailed(kept)
         return page
 
     async def _put(self, data: bytes, context: Context) -> bytes:
@@ -229,20 +229,20 @@ class UnaryCalls:
         try:
             _refuse_late(context)
             if why := self._host.why_closed:
-                raise Refused(why, ErrorCode.UNAVAILABLE)
+                raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
             if not is_total(request.value):
-                raise Refused(f"by must be at most {TOTAL_MAX:,} either way, got {by:,}")
+                raise InvalidOperation(f"by must be at most {TOTAL_MAX:,} either way, got {by:,}")
             timeout_ms = _timeout_ms(context, self._limits)
             put = self._validator.put(
                 1, request, timeout_ms, write_id=_UNNAMED, timestamp=now_ms << 16, begun_ms=now_ms,
                 flags=kv_pb2.PUT_INCREMENT,
             )  # fmt: skip
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise refused(exc, Outcome.NOT_APPLIED) from exc
         share, trace = ("unary", context.peer()), trace_of(context.invocation_metadata())
         result = await self._increments.add(put, by, share, trace)
         if isinstance(result, Failure):
-            raise Failed(result)
+            raise CallFailed(result)
         assert isinstance(result, PutResult)
         acked = [name_node(self._validator, node) for node in result.acked]
         value = max(-_INT64_END, min(int(result.number), _INT64_END - 1))
@@ -281,13 +281,13 @@ class UnaryCalls:
             _refuse_late(context)
             timeout_ms = _timeout_ms(context, self._limits)
             puts, expired = writes_of(self._validator, request, timeout_ms, now_ms=wall_ms())
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise refused(exc, Outcome.NOT_APPLIED) from exc
         if puts:
             ops = ClientOps(SessionId(0), (), puts)
             result = await self._run(ops, Outcome.NOT_APPLIED, context, len(data))
             if isinstance(result, Failure):
-                raise Failed(result)
+                raise CallFailed(result)
         return kv_pb2.RestoreResponse(expired=expired).SerializeToString()
 
     async def _write(
@@ -319,7 +319,7 @@ class UnaryCalls:
         size = request.ByteSize()
         try:
             _refuse_late(context)
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise refused(exc, Outcome.NOT_APPLIED) from exc
         outcome = Outcome.NOT_APPLIED
         while True:
@@ -330,13 +330,13 @@ class UnaryCalls:
                     1, request, timeout_ms, write_id=write_id, timestamp=stamp, begun_ms=begun_ms,
                     flags=flags,
                 )  # fmt: skip
-            except Refused as exc:
+            except InvalidOperation as exc:
                 raise refused(exc, outcome) from exc
             result = await self._run(ClientOps(SessionId(0), (), (put,)), outcome, context, size)
             if isinstance(result, Failure):
                 if outcome is Outcome.UNCERTAIN:
                     result = result._replace(code=ErrorCode.UNCERTAIN, outcome=outcome)
-                raise Failed(result)
+                raise CallFailed(result)
             assert isinstance(result, PutResult)
             if not result.newer or request.timestamp or outcome is Outcome.UNCERTAIN:
                 return result, stamp
@@ -366,9 +366,9 @@ class UnaryCalls:
         raise AssertionError  # abort raises
 
 
-def refused(exc: Refused, outcome: Outcome) -> Failed:
+def refused(exc: InvalidOperation, outcome: Outcome) -> CallFailed:
     """Return how a call ends whose input is wrong."""
-    return Failed(never_begun(1, outcome, exc.code, str(exc)))
+    return CallFailed(never_begun(1, outcome, exc.code, str(exc)))
 
 
 def _refuse_late(context: Context) -> None:
@@ -376,7 +376,7 @@ def _refuse_late(context: Context) -> None:
     remaining = context.time_remaining()
     # In whole milliseconds, as deadlines travel: gRPC sends one that has passed as 1 ms.
     if remaining is not None and remaining < 0.001:
-        raise Refused("the deadline has passed", ErrorCode.TIMEOUT)
+        raise InvalidOperation("the deadline has passed", ErrorCode.TIMEOUT)
 
 
 def _timeout_ms(context: Context, limits: Limits) -> int:
@@ -389,4 +389,4 @@ def parse(kind: Any, data: bytes) -> Any:
     try:
         return kind.FromString(data)
     except DecodeError as exc:
-        raise Refused(f"not a {kind.DESCRIPTOR.full_name}") from exc
+        raise InvalidOperation(f"not a {kind.DESCRIPTOR.full_name}") from exc

@@ -35,7 +35,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.context import ForgedContext, open_context, open_watermark, seal_context
 from kvnode.core.versions.dvvset import NOTHING_SEEN, Context
 from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named, rows_of
-from kvnode.runtime.clients.columns import Refused as Refused
+from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvproto import kv_pb2, peer_pb2
 from kvproto.expiry import NEVER, requested_expiry
@@ -112,7 +112,7 @@ class Validator:
                         until_us[timeout], flags, direct,
                     )
                 )  # fmt: skip
-            except Refused as exc:
+            except InvalidOperation as exc:
                 failures.append(_failure(op_id, exc, Outcome.NONE))
         return gets, failures
 
@@ -128,7 +128,7 @@ class Validator:
                 keyspace = spaces[space]
                 flags = _IN_COLLECTION if collection else 0
                 name = _storage_key(keyspace, key, collection, flags)
-            except Refused:
+            except InvalidOperation:
                 answers.append(DigestResult(op_id, 0))
                 continue
             if is_same:
@@ -166,7 +166,7 @@ class Validator:
                         value, context, wid, stamp, expiry, w, until_us[timeout], flags,
                     )
                 )  # fmt: skip
-            except Refused as exc:
+            except InvalidOperation as exc:
                 failures.append(_failure(op_id, exc, Outcome.NOT_APPLIED))
         return puts, failures
 
@@ -249,7 +249,7 @@ class Validator:
             if watermark:
                 open_watermark(watermark)
         except ForgedContext as exc:
-            raise Refused(str(exc)) from exc
+            raise InvalidOperation(str(exc)) from exc
         return _new(ClientGet, (
             op_id, storage_key, space, r or space.r, until_us, seen,
             watermark, flags & _EXPLAIN != 0, epoch if flags & _DIRECT else 0, context,
@@ -264,16 +264,18 @@ class Validator:
         _check_numbers("w", w, space, flags)
         limit = self._limits.value_bytes
         if len(value) > limit:
-            raise Refused(f"value must be at most {limit:,} bytes, got {len(value):,}")
+            raise InvalidOperation(f"value must be at most {limit:,} bytes, got {len(value):,}")
         if len(write_id) != WRITE_ID_BYTES or not timestamp:
-            raise Refused(
+            raise InvalidOperation(
                 f"a write needs a write id of {WRITE_ID_BYTES} bytes (got {len(write_id)}) and "
                 "the timestamp of its first attempt"
             )
         if flags & _INCREMENT and (flags & _NO_INCREMENT or not is_total(value)):
-            raise Refused("an increment must have a total in digits, and no context of its own")
+            raise InvalidOperation(
+                "an increment must have a total in digits, and no context of its own"
+            )
         if flags & _TOUCH and (flags & (_NO_INCREMENT ^ _TOUCH) or value):
-            raise Refused("a touch must have no value, and no context of its own")
+            raise InvalidOperation("a touch must have no value, and no context of its own")
         is_delete = flags & _DELETE != 0
         seen = self._seen(space, storage_key, context) if context else NOTHING_SEEN
         if expires_ms == NEVER:
@@ -295,7 +297,7 @@ class Validator:
         except ForgedContext as exc:
             if self._is_outlived(space, key, context):
                 return NOTHING_SEEN
-            raise Refused(str(exc)) from exc
+            raise InvalidOperation(str(exc)) from exc
 
     def _is_outlived(self, space: Keyspace, key: StorageKey, context: bytes) -> bool:
         """Say whether a context is of the key in a keyspace that had this name, and was dropped:
@@ -312,7 +314,7 @@ class Validator:
     def _keyspace(self, name: str) -> Keyspace:
         found = self._topology().keyspace(name or "default")
         if found is None:
-            raise Refused(_unknown(name), ErrorCode.UNKNOWN_KEYSPACE)
+            raise InvalidOperation(_unknown(name), ErrorCode.UNKNOWN_KEYSPACE)
         return found
 
     def _deadlines(self, timeouts_ms: Sequence[int]) -> dict[int, Instant]:
@@ -394,21 +396,25 @@ def _called(request: Any) -> tuple[bytes, bytes, int]:
     if not request.HasField("entry"):
         return request.key, b"", 0
     if request.key:
-        raise Refused("a request must name a key or an entry, not both")
+        raise InvalidOperation("a request must name a key or an entry, not both")
     return request.entry.key, request.entry.collection, _IN_COLLECTION
 
 
 def _storage_key(space: Keyspace, key: bytes, collection: bytes, flags: int) -> StorageKey:
     """Return what a key is stored under."""
     if not 1 <= len(key) <= KEY_BYTES_MAX:
-        raise Refused(f"key must be 1 to {KEY_BYTES_MAX:,} bytes, got {len(key):,}")
+        raise InvalidOperation(f"key must be 1 to {KEY_BYTES_MAX:,} bytes, got {len(key):,}")
     if not flags & _IN_COLLECTION and not collection:
         return encode_key(space.name, key, life=space.life)
     if not (flags & _IN_COLLECTION and collection):  # older nodes see nothing but the flag
-        raise Refused("a key in a collection must name that, and have the flag IN_COLLECTION")
+        raise InvalidOperation(
+            "a key in a collection must name that, and have the flag IN_COLLECTION"
+        )
     if (size := len(collection) + len(key)) > KEY_BYTES_MAX:
         limit = f"{KEY_BYTES_MAX:,} bytes"
-        raise Refused(f"a collection and the key in it must be at most {limit}, got {size:,}")
+        raise InvalidOperation(
+            f"a collection and the key in it must be at most {limit}, got {size:,}"
+        )
     return encode_key(space.name, collection, key, life=space.life)
 
 
@@ -416,15 +422,15 @@ def _check_generation(keyspace: Keyspace, generation: int) -> None:
     """Raises: Refused, if a write is meant for another keyspace of the same name."""
     if generation != keyspace.life + 1:
         text = f"keyspace {keyspace.name!r} was dropped and created again since this write began"
-        raise Refused(text, ErrorCode.UNKNOWN_KEYSPACE)
+        raise InvalidOperation(text, ErrorCode.UNKNOWN_KEYSPACE)
 
 
 def _check_numbers(name: str, asked: int, keyspace: Keyspace, flags: int) -> None:
     if asked > keyspace.n:
-        raise Refused(f"{name} must be 1 to {keyspace.n}, got {asked}")
+        raise InvalidOperation(f"{name} must be 1 to {keyspace.n}, got {asked}")
     if flags & ~_FLAGS:
-        raise Refused(f"flags {flags} are not known here")
+        raise InvalidOperation(f"flags {flags} are not known here")
 
 
-def _failure(op_id: int, refused: Refused, outcome: Outcome) -> Failure:
+def _failure(op_id: int, refused: InvalidOperation, outcome: Outcome) -> Failure:
     return Failure(op_id, refused.code, outcome, str(refused), 0, ())

@@ -14,8 +14,8 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH
 
 from kvnode.core.settings import Limits
-from kvnode.runtime.access.behind import interceptors
 from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.access.interceptor import interceptors
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.grpc_wire import server_options
 from kvnode.runtime.lifecycle.reflection import add_reflection

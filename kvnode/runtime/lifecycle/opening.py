@@ -20,10 +20,10 @@ from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
 from kvnode.runtime.lifecycle.job_failures import inherited_failures
 from kvnode.runtime.lifecycle.signals import SIGNALS
-from kvnode.runtime.lifecycle.startup import Start, begin_life
-from kvnode.runtime.lifecycle.store_doubts import this_boot
-from kvnode.runtime.peers.claims import place_of
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.lifecycle.startup import StartOptions, begin_life
+from kvnode.runtime.lifecycle.store_completeness import this_boot
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.incarnations import place_of
 from kvnode.runtime.settings.config import ClusterConfig, topology_at_birth
 from kvnode.storage.damage import add_damage
 from kvnode.storage.engine import RocksEngine, open_engine
@@ -51,11 +51,11 @@ Tell = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Opened:
+class OpenedStore:
     """A life that has begun."""
 
     node: Node
-    identity: Identity
+    identity: NodeIdentity
     engine: RocksEngine
 
 
@@ -69,7 +69,7 @@ def open_node(
     sync_journal: Path | None,
     is_restored: bool,
     tell: Tell,
-) -> Opened:
+) -> OpenedStore:
     """Open the store, rebuilt if it is damaged, and begin a life. `tell` hears what takes long.
 
     Raises:
@@ -81,7 +81,7 @@ def open_node(
     tuning = Tuning(block_cache=config.limits.block_cache_bytes).fit(disk)
     prepare_store(folder, tuning, tell)
 
-    def begin() -> Opened:
+    def begin() -> OpenedStore:
         engine = open_engine(
             folder.store_path, tuning=tuning, is_start=True, sync_journal=sync_journal
         )
@@ -162,8 +162,8 @@ def _begin_life(
     incarnation: int,
     *,
     is_restored: bool,
-) -> Opened:
-    start = Start(
+) -> OpenedStore:
+    start = StartOptions(
         node_id=node_id,
         incarnation=incarnation,
         limits=config.limits,
@@ -181,4 +181,4 @@ def _begin_life(
     folder.note_begun()
     if may_forget_old(begun.node):
         forget_old(folder.store_path)
-    return Opened(begun.node, begun.identity, engine)
+    return OpenedStore(begun.node, begun.identity, engine)

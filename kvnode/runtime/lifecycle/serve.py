@@ -171,8 +171,8 @@ async def _until_told(server: object, folder: DataFolder, text: str) -> int:
     from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
     from kvnode.runtime.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415
-    from kvnode.runtime.lifecycle.store_doubts import note_failed_sync  # noqa: PLC0415
-    from kvnode.runtime.peers.membership import BeginAnew  # noqa: PLC0415
+    from kvnode.runtime.lifecycle.store_completeness import note_failed_sync  # noqa: PLC0415
+    from kvnode.runtime.peers.membership import RestartRequired  # noqa: PLC0415
 
     assert isinstance(server, Server)
     loop = asyncio.get_running_loop()
@@ -189,7 +189,7 @@ async def _until_told(server: object, folder: DataFolder, text: str) -> int:
         if is_damage(root):
             log.error("alarm store_is_damaged why=%s", " ".join(str(root).split()))
             _begin_anew(text, partial(folder.ask_rebuild, str(root)))  # which rebuilds the store
-        elif isinstance(root, BeginAnew):
+        elif isinstance(root, RestartRequired):
             log.info("begins_anew why=%s", root)
             _begin_anew(text)
         elif isinstance(root, JobFailed):

@@ -36,33 +36,33 @@ from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import watch
 from kvnode.runtime.admin.convergence import Figure
 from kvnode.runtime.admin.failed_jobs import JobMetrics
-from kvnode.runtime.admin.figures import Timings, figures_of
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
-from kvnode.runtime.admin.page.service import PageService
+from kvnode.runtime.admin.metrics import Timings, figures_of
 from kvnode.runtime.admin.service import ClusterService
-from kvnode.runtime.clients.orphaned_parts import Leftovers
-from kvnode.runtime.clients.rights.permits import Judge
+from kvnode.runtime.admin.web_ui.service import PageService
+from kvnode.runtime.clients.orphaned_parts import OrphanCollector
+from kvnode.runtime.clients.rights.permits import AuthorizingValidator
 from kvnode.runtime.clients.service import SERVICE as CLIENTS
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
-from kvnode.runtime.exporting import exporter_for
 from kvnode.runtime.grpc_wire import QUIET_MS
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
-from kvnode.runtime.lifecycle.ending import end_if_removed, watch_for_the_end
 from kvnode.runtime.lifecycle.grpc_server import SERVICES, make_server
 from kvnode.runtime.lifecycle.opening import OPENS, let_old_go, may_forget_old, open_node
+from kvnode.runtime.lifecycle.termination import end_if_removed, watch_for_the_end
 from kvnode.runtime.lifecycle.warm_start import WarmStart
 from kvnode.runtime.listener import Listener
 from kvnode.runtime.load import waited_seconds
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.peers.service import SERVICE as PEERS
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.runtime.settings.config import ClusterConfig
 from kvnode.runtime.settings.toml import ServeError
+from kvnode.runtime.span_export import exporter_for
 from kvnode.runtime.turns.coalescing import Coalescing
 from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
@@ -88,7 +88,7 @@ class Server:
     def __init__(
         self,
         node: Node,
-        identity: Identity,
+        identity: NodeIdentity,
         engine: RocksEngine,
         folder: DataFolder,
         *,
@@ -114,7 +114,7 @@ class Server:
         self._alarms = sum(failure.failures for failure in node.jobs.failures.values())
         self._site = site
         self.readiness = site.readiness
-        self._validator = (Validator if site.gate is None else Judge)(
+        self._validator = (Validator if site.gate is None else AuthorizingValidator)(
             lambda: node.topology,
             limits,
             cluster_key=birth.key,
@@ -276,7 +276,7 @@ class Server:
             "serving node=%s address=%s incarnation=%016x start=%d",
             self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
         )  # fmt: skip
-        self._leftovers = Leftovers.of(self.node, self._clients, self._validator)
+        self._leftovers = OrphanCollector.of(self.node, self._clients, self._validator)
         self._heed_hindrances()
         self._site.tell_cluster = page.tell
         async with asyncio.TaskGroup() as tasks:

@@ -32,10 +32,10 @@ from kvnode.core.replica.record_count import RECORDS
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.lifecycle.store_doubts import Marker, judge
-from kvnode.runtime.peers.following import TOPOLOGY, on_loop
-from kvnode.runtime.peers.identity import Identity, known_peers
+from kvnode.runtime.lifecycle.store_completeness import Marker, judge
+from kvnode.runtime.peers.identity import NodeIdentity, known_peers
 from kvnode.runtime.peers.membership import Later
+from kvnode.runtime.peers.topology_follower import TOPOLOGY, on_loop
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
@@ -48,7 +48,7 @@ _KEPT = (Family.RECORDS, Family.HINTS, Family.FLOORS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Start:
+class StartOptions:
     """Who begins, and where."""
 
     node_id: str
@@ -59,9 +59,9 @@ class Start:
     cluster_key: bytes
     """Seals contexts."""
     boot: bytes
-    """As kvnode.runtime.lifecycle.store_doubts says."""
+    """As kvnode.runtime.lifecycle.store_completeness says."""
     place: str
-    """As kvnode.runtime.peers.claims says."""
+    """As kvnode.runtime.peers.incarnations says."""
     is_restored: bool = False
     """Its operator vouches that the life known at another place is over."""
     meant: tuple[str, ...] = ()
@@ -73,22 +73,22 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class StartedNode:
     """A life that has begun."""
 
     node: Node
-    identity: Identity
+    identity: NodeIdentity
 
 
 def begin_life(
     engine: Engine,
     marker: Marker,
-    start: Start,
+    start: StartOptions,
     *,
     born: Topology,
     wall_ms: Callable[[], int] = this_wall_ms,
     later: Later = on_loop,
-) -> Begun:
+) -> StartedNode:
     """Begin a life on a store that was just opened.
 
     Args:
@@ -106,7 +106,7 @@ def begin_life(
     """
     topology = _known_topology(engine, born, start.config_epoch)
     node, are_trees_whole = _known_node(engine, topology, start)
-    identity = Identity(
+    identity = NodeIdentity(
         node,
         NodeId(start.node_id),
         engine,
@@ -120,10 +120,10 @@ def begin_life(
     identity.begin_life()
     mark = judge(engine, marker, topology, boot=start.boot)
     _admit_doubts(node, engine, mark, are_trees_whole=are_trees_whole)
-    return Begun(node, identity)
+    return StartedNode(node, identity)
 
 
-def _known_node(engine: Engine, topology: Topology, start: Start) -> tuple[Node, bool]:
+def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tuple[Node, bool]:
     """Return the node that the store tells of, and whether its trees do for all that it holds."""
     member = topology.member(start.node_id)
     if member is None:  # cluster.toml names it, and is older than what the store knows

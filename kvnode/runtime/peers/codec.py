@@ -42,7 +42,7 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.versions.context import ForgedContext, open_watermark
 from kvnode.runtime.clients.codec import fill_put_results, unpack_nodes
 from kvnode.runtime.clients.validation import (
-    Refused,
+    InvalidOperation,
     Validator,
     decode_failure,
     encode_failure,
@@ -210,7 +210,7 @@ class PeerCodec:
             return self._validator.decode_puts(
                 forwards.puts, list(forwards.keyspaces), is_forwarded=True
             )
-        except Refused as exc:
+        except InvalidOperation as exc:
             raise BadFrame(f"forwards: {exc}") from exc
 
 

@@ -5,7 +5,7 @@ of its own that this store knows nothing of stands on a restored or wiped folder
 in in its place while it was down: it is unproven. So is one whose empty store first hears of a
 topology in which it has a vote: its earlier life may be known to nobody who is left. Numbers alone
 do not tell: an older folder that is started often enough before it meets anybody has the higher
-one. One that is told that another life holds its identity (kvnode.runtime.peers.claims) gives its
+one. One that is told that another life holds its identity (kvnode.runtime.peers.incarnations) gives its
 start number back and ends the node, so that a copy that is started again and again never outnumbers
 the life that it was copied from.
 Tests: tests/unit/runtime/peers/test_identity.py. Source: docs/cli.md; failures 7 and 9.
@@ -24,10 +24,10 @@ from kvnode.core.replica.proofs import note_doubt
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.peers.claims import NOBODY, Life, claim_of, unpack
 from kvnode.runtime.peers.codec import Header, new_frame
-from kvnode.runtime.peers.following import RETRY_S, Following, on_loop
+from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
 from kvnode.runtime.peers.membership import Later
+from kvnode.runtime.peers.topology_follower import RETRY_S, TopologyFollower, on_loop
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import digest_of_owners, encode_topology
 from kvnode.storage.port import (
@@ -50,7 +50,7 @@ _OWN_START = b"start"
 _PEER_START = b"peer-start/"
 
 
-class Identity(Following):
+class NodeIdentity(TopologyFollower):
     """This node's name, number, incarnation and start number."""
 
     def __init__(
@@ -66,7 +66,7 @@ class Identity(Following):
         wall_ms: Callable[[], int] = this_wall_ms,
         later: Later = on_loop,
     ) -> None:
-        """Make it known; `begin_life` makes it durable. `place` is as kvnode.runtime.peers.claims
+        """Make it known; `begin_life` makes it durable. `place` is as kvnode.runtime.peers.incarnations
         says, `meant` as kvnode.core.ring.bootstrap.
 
         With `is_restored` its operator vouches that the life known at another place is over.
@@ -81,7 +81,7 @@ class Identity(Following):
         self.start_number = 0
         self._lives: tuple[int, ...] = (incarnation,)
         """Incarnations, newest first, whose writes this store has, or knows that it may lack."""
-        self._peers: dict[str, Life] = {}
+        self._peers: dict[str, Incarnation] = {}
         self._unwritten: deque[WriteBatch] = deque()
         """Waits for room: one for each life that began meanwhile."""
         self._start_before: bytes | None = None
@@ -171,7 +171,7 @@ class Identity(Following):
         """Return the newest (start number, incarnation) that is known of a peer; (0, 0) if none."""
         return self.known_life(peer)[:2]
 
-    def known_life(self, peer: str) -> Life:
+    def known_life(self, peer: str) -> Incarnation:
         """Return the newest life that is known of a peer."""
         return self._peers.get(peer, NOBODY)
 
@@ -252,7 +252,7 @@ class Identity(Following):
         is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
         return is_late and member is not None and member.votes
 
-    def _remember(self, peer: str, life: Life) -> None:
+    def _remember(self, peer: str, life: Incarnation) -> None:
         self._peers[peer] = life
         batch = WriteBatch()
         batch.put(Family.META, _PEER_START + peer.encode(), life.pack())
@@ -300,7 +300,7 @@ class Identity(Following):
             self._unwritten.popleft()
 
 
-def known_peers(engine: Engine) -> dict[str, Life]:
+def known_peers(engine: Engine) -> dict[str, Incarnation]:
     """Return the newest life of each peer that this store's node has ever been linked with."""
     found = engine.scan(Family.META, _PEER_START, b"peer-start0", 4_096)
     return {key[len(_PEER_START) :].decode(): unpack(value) for key, value in found}

@@ -35,9 +35,9 @@ from kvnode.core.messages import (
 from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.settings import Limits
 from kvnode.runtime.outbox import InFlight
-from kvnode.runtime.peers.claims import judge
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.incarnations import judge
 from kvnode.runtime.peers.link import BULK, LINK, Link, payload
 from kvnode.runtime.pump import Pump, now_us
 from kvproto import peer_pb2
@@ -58,7 +58,7 @@ class Peer:
         member: Member,
         address: str,
         *,
-        identity: Identity,
+        identity: NodeIdentity,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,
@@ -223,7 +223,7 @@ class Links:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,

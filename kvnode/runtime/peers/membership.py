@@ -26,7 +26,7 @@ _NAMES_MAX = 8
 """In a line for people."""
 
 
-class BeginAnew(Exception):
+class RestartRequired(Exception):
     """This process cannot go on as it is, and the next one on the same store can."""
 
 

@@ -1,7 +1,7 @@
 """The accepting side of the links: other nodes' requests come in, replies go out.
 
 Laws: the first frame is a hello; a foreign cluster is refused, and so is a second living
-incarnation of one node, and a copy of a folder that lives elsewhere (kvnode.runtime.peers.claims);
+incarnation of one node, and a copy of a folder that lives elsewhere (kvnode.runtime.peers.incarnations);
 a request under an older topology is refused with the newer one attached. Tests:
 tests/unit/runtime/peers/test_service.py, tests/cluster/.
 """
@@ -35,13 +35,13 @@ from kvnode.core.ring.topology import Member, NodeId
 from kvnode.core.scan_messages import SliceResponse, refuse_slice
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime.access.visitors import HERE
+from kvnode.runtime.access.principals import HERE
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import InFlight, Outgoing
-from kvnode.runtime.peers import claims
+from kvnode.runtime.peers import incarnations
 from kvnode.runtime.peers.codec import BadFrame, PeerCodec, parse_frame, parse_hello
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.link import BULK, LINK, payload
 from kvnode.runtime.pump import BLOCKED, Pump, now_us, wall_ms
 from kvproto import peer_pb2
@@ -54,7 +54,7 @@ _HELLO_S = 5.0
 SERVICE = "kvnode.v1.Peer"
 
 
-class Accepted:
+class InboundLink:
     """One accepted stream: who is at its other end, and the replies that go there."""
 
     def __init__(
@@ -126,7 +126,7 @@ class PeerService:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: NodeIdentity,
         codec: PeerCodec,
         pump: Pump,
         limits: Limits,
@@ -142,8 +142,8 @@ class PeerService:
         self.limits = limits
         self._pump = pump
         self._overrides = overrides or {}
-        self._who_answers = who_answers or partial(claims.who_answers, tls=tls)
-        self._streams: dict[tuple[NodeNumber, str], Accepted] = {}
+        self._who_answers = who_answers or partial(incarnations.who_answers, tls=tls)
+        self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
         self.is_draining = False
         self.streams: dict[str, StreamMethod] = {LINK: self._link, BULK: self._bulk}
         """The methods of the service."""
@@ -229,7 +229,7 @@ class PeerService:
         if self._pump.is_blocked:
             raise StreamEnded(Code.UNAVAILABLE, BLOCKED)
 
-    async def _meet(self, kind: str, stream: Stream) -> Accepted:
+    async def _meet(self, kind: str, stream: Stream) -> InboundLink:
         """Exchange hellos. Whoever does not get that far is refused."""
         try:
             async with asyncio.timeout(_HELLO_S):
@@ -244,7 +244,7 @@ class PeerService:
             self._pump.fail(exc)
             raise
 
-    async def _greet(self, kind: str, stream: Stream) -> Accepted:
+    async def _greet(self, kind: str, stream: Stream) -> InboundLink:
         frame = parse_hello(await _read(stream))
         topology = self.identity.topology
         if frame.cluster != topology.cluster_id:
@@ -267,32 +267,36 @@ class PeerService:
         self.identity.on_hello(frame.hello, is_answer=False)
         self.identity.on_linked(frame)
         await stream.write(reply.SerializeToString())
-        return Accepted(member.number, frame.hello.incarnation, self, is_bulk=kind == BULK)
+        return InboundLink(member.number, frame.hello.incarnation, self, is_bulk=kind == BULK)
 
     async def _refusal(
         self, member: Member | None, frame: peer_pb2.PeerFrame
-    ) -> claims.Refusal | None:
+    ) -> incarnations.ClaimRefusal | None:
         """Return why a claimant is not let in, if it is not."""
         if member is None:
-            return claims.Refusal(f"{frame.hello.node!r} is no member", is_final=False)
+            return incarnations.ClaimRefusal(f"{frame.hello.node!r} is no member", is_final=False)
         if why := self.identity.outdated(frame.hello):
-            return claims.Refusal(why, is_final=True)
+            return incarnations.ClaimRefusal(why, is_final=True)
         if dissent := self.identity.dissent(frame):
-            return claims.Refusal(dissent, is_final=False)
+            return incarnations.ClaimRefusal(dissent, is_final=False)
         number, hello = member.number, frame.hello
         if number == self.identity.number:
             if hello.incarnation == self.identity.incarnation:
                 return None
-            return claims.Refusal(f"{hello.node} is this node, and it is alive", is_final=False)
+            return incarnations.ClaimRefusal(
+                f"{hello.node} is this node, and it is alive", is_final=False
+            )
         known = self.identity.known_life(hello.node)
         is_beside = bool(self._others(number, hello))
-        why = claims.question(hello.node, known, hello, is_beside=is_beside)
+        why = incarnations.question(hello.node, known, hello, is_beside=is_beside)
         if why is None:
             return None
         address = self._overrides.get(member.id, member.address)
         alive = await self._who_answers(address, member.id)
         beside = self._heard_beside(number, hello)
-        return claims.refusal_of(known, hello, why, alive=alive, address=address, beside=beside)
+        return incarnations.refusal_of(
+            known, hello, why, alive=alive, address=address, beside=beside
+        )
 
     def _heard_beside(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
         """Return the incarnation of another life of a peer that was heard lately; 0: none was."""
@@ -303,22 +307,22 @@ class PeerService:
             return 0
         return others[0].incarnation
 
-    def _others(self, number: NodeNumber, hello: peer_pb2.Hello) -> list[Accepted]:
+    def _others(self, number: NodeNumber, hello: peer_pb2.Hello) -> list[InboundLink]:
         """Return the streams of other lives of a peer."""
         return [one for one in self._of(number) if one.incarnation != hello.incarnation]
 
-    def _of(self, number: NodeNumber) -> list[Accepted]:
+    def _of(self, number: NodeNumber) -> list[InboundLink]:
         """Return a peer's streams."""
         found = (self._streams.get((number, kind)) for kind in (LINK, BULK))
         return [accepted for accepted in found if accepted is not None]
 
-    async def _hear(self, accepted: Accepted, stream: Stream) -> None:
+    async def _hear(self, accepted: InboundLink, stream: Stream) -> None:
         accepted.hearing = asyncio.current_task()
         while (data := await stream.read()) is not None:
             self._take_frame(accepted, parse_frame(data))
             await self._pump.has_room()
 
-    def _take_frame(self, accepted: Accepted, frame: peer_pb2.PeerFrame) -> None:
+    def _take_frame(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
         """Raises: BadFrame."""
         accepted.heard_us = now_us()
         self.identity.take(frame)
@@ -348,7 +352,7 @@ class PeerService:
             self._pump.submit(letter)  # each names the epoch that it is about
 
     def _take_asks(
-        self, accepted: Accepted, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
+        self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
     ) -> None:
         accepted.in_flight.begin(asks.asks, is_bulk=accepted.is_bulk)
         if tells := self.identity.refuse_void(frame, asks):

@@ -28,8 +28,8 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.versions import record as records
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.record import DamagedRecord, decode
-from kvnode.runtime.lifecycle import store_doubts
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.lifecycle import store_completeness
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.storage import rebuild
 from kvnode.storage.port import Engine
 from tests.sim import disk
@@ -138,13 +138,13 @@ def _floors_kept() -> Sequence[Place]:
 @mutant("a lost life is not admitted", breaks="5-lost-life-is-doubted", seed=5)
 def _lost_life_ignored() -> Sequence[Place]:
     """A wiped or restored store does not heed that others know of later lives of its node."""
-    return [(Identity, "_admit_lost_life", lambda self, hello: None)]
+    return [(NodeIdentity, "_admit_lost_life", lambda self, hello: None)]
 
 
 @mutant("lost ends of the log are not told", breaks="5-damage-is-doubted", seed=2)
 def _damage_untold() -> Sequence[Place]:
     """A store that dropped part of its log opens as if it were whole."""
-    judge = store_doubts.judge
+    judge = store_completeness.judge
 
     class Quiet:
         damage = ()

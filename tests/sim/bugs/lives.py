@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from kvnode.core import keys
 from kvnode.core.replica.fetched import Fetched
 from kvnode.core.ring.bootstrap import Bootstrap
-from kvnode.runtime.peers import claims
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers import incarnations
+from kvnode.runtime.peers.identity import NodeIdentity
 from tests.sim.planted import Place, everywhere, mutant
 
 
 @mutant("an old epoch accepted", breaks="2.9-epoch", seed=2)
 def _old_epoch() -> Sequence[Place]:
     """Requests of nodes that have not heard of the newest topology are carried out."""
-    return [(Identity, "is_older", lambda self, frame: False)]
+    return [(NodeIdentity, "is_older", lambda self, frame: False)]
 
 
 @mutant("a dropped keyspace's records under the new one", breaks="8-owners-equal", seed=72)
@@ -33,8 +33,8 @@ def _lives_alike() -> Sequence[Place]:
 @mutant("a copy of a folder is let in", breaks="one-life-an-identity", seed=5)
 def _copy_let_in() -> Sequence[Place]:
     """Two lives under one identity go on beside one another: peers ask neither who it is."""
-    judged = (claims, "judge", lambda node, known, hello: "")
-    return [judged, (claims, "question", lambda node, known, hello, *, is_beside: None)]
+    judged = (incarnations, "judge", lambda node, known, hello: "")
+    return [judged, (incarnations, "question", lambda node, known, hello, *, is_beside: None)]
 
 
 @mutant("added nodes found a second cluster", breaks="one-cluster", seed=131)

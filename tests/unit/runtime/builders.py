@@ -25,7 +25,7 @@ from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import server_options
 from kvnode.runtime.peers.codec import PeerCodec
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.service import PeerService
 from kvnode.runtime.pump import Pump, now_us
 from kvnode.storage.port import Position
@@ -145,7 +145,7 @@ class Site(Driven):
         self.limits = Limits(**limits)
         self.validator = validator(self.node.topology, now=now_us(), **limits)
         self.validator._now_us = now_us
-        self.identity = Identity(self.node, NodeId("n1"), self.engine, ACTOR)
+        self.identity = NodeIdentity(self.node, NodeId("n1"), self.engine, ACTOR)
         self.identity.begin_life()
         self.identity.pump = self.pump
         self.codec = PeerCodec(self.validator, now_us)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.runtime.memory_budget import Budget, PartialMessages
+from kvnode.runtime.memory_budget import MemoryBudget, PartialMessages
 
 
-def fill(budget: Budget) -> int:
+def fill(budget: MemoryBudget) -> int:
     """Take one after another as much as a single holder may have; return how much that was."""
     held = 0
     while budget.has_room(1, beside=held):
@@ -17,12 +17,12 @@ def fill(budget: Budget) -> int:
 
 
 def test_one_alone_may_have_half_and_the_next_half_of_what_is_left() -> None:
-    budget = Budget(1_200)
+    budget = MemoryBudget(1_200)
     assert [fill(budget) for _ in range(3)] == [600, 300, 150]
 
 
 def test_what_is_given_back_is_free_again() -> None:
-    budget = Budget(100)
+    budget = MemoryBudget(100)
     budget.take(130)  # what must be said is said, be there room or not
     assert budget.free == -30
     budget.give_back(130)
@@ -31,7 +31,7 @@ def test_what_is_given_back_is_free_again() -> None:
 
 def test_to_give_back_more_than_was_taken_is_a_bug() -> None:
     with pytest.raises(AssertionError):
-        Budget(100).give_back(1)
+        MemoryBudget(100).give_back(1)
 
 
 class Holder:

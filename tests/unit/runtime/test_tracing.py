@@ -24,7 +24,7 @@ from kvnode.core.messages import (
     Status,
 )
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime import exporting, tracing
+from kvnode.runtime import span_export, tracing
 from kvnode.runtime.clients.codec import never_begun
 from kvnode.runtime.tracing import Tracing
 from kvproto import kv_pb2, peer_pb2
@@ -146,10 +146,10 @@ def test_a_node_that_stops_ends_its_open_spans():
 
 
 def test_a_collector_that_hangs_does_not_keep_a_node_from_stopping(monkeypatch, caplog):
-    monkeypatch.setattr(exporting, "_FLUSH_S", 0.01)
+    monkeypatch.setattr(span_export, "_FLUSH_S", 0.01)
     is_released = threading.Event()
     provider = SimpleNamespace(get_tracer=lambda _: None, shutdown=is_released.wait)
-    exporting.SpanExporter(provider).close()
+    span_export.SpanExporter(provider).close()
     is_released.set()
     assert "spans_not_flushed" in caplog.text
 
@@ -198,10 +198,10 @@ def test_a_step_ends_as_its_work_does():
 
 
 def test_without_a_collector_nothing_is_loaded(monkeypatch):
-    for name in exporting._ENDPOINT_VARIABLES:
+    for name in span_export._ENDPOINT_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     before = set(sys.modules)
-    assert exporting.exporter_for("n1") is None
+    assert span_export.exporter_for("n1") is None
     assert not [name for name in set(sys.modules) - before if name.startswith("opentelemetry")]
 
 
@@ -209,14 +209,14 @@ def test_without_the_packages_a_node_serves_and_says_what_is_missing(monkeypatch
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.resources", None)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
-    assert exporting.exporter_for("n1") is None
+    assert span_export.exporter_for("n1") is None
     assert "pip install 'kvnode[traces]'" in caplog.text
 
 
 def test_opentelemetrys_spans_are_children_of_the_callers():
     kept, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(kept))
-    traces = tracing_of({101: (5, 1)}, exporting.SpanExporter(provider).begin_span)
+    traces = tracing_of({101: (5, 1)}, span_export.SpanExporter(provider).begin_span)
     traces.hear_client(5, gets(g1=CALLER))
     (within,) = propagated(traces, read(101)).values()
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
@@ -244,7 +244,7 @@ def test_the_environment_overrides_the_default_resource(variables, expected, mon
             monkeypatch.delenv(name)
         for name, value in (collector.variables | variables).items():
             monkeypatch.setenv(name, value)
-        exporter = exporting.exporter_for("n1")
+        exporter = span_export.exporter_for("n1")
         exporter.begin_span("get", CALLER).end("")
         exporter.close()
         ((resource, _),) = until(lambda: collector.spans)

@@ -29,9 +29,9 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
-from kvnode.runtime.access.visitors import ANYBODY, HERE, Visitor
+from kvnode.runtime.access.principals import ANYBODY, HERE, Principal
 from kvnode.runtime.clients.lists import list_of
-from kvnode.runtime.clients.validation import Refused, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 
 Op = TypeVar("Op", ClientGet, ClientPut)
@@ -40,7 +40,7 @@ _LAST_WORDS_S = 0.5
 GONE = "this user is no more, or another one by now: say again who is calling"
 
 
-class Judge(Validator):
+class AuthorizingValidator(Validator):
     """Checks input, and whether its sender may ask that."""
 
     _told: tuple[Topology, Topology] | None = None
@@ -142,15 +142,15 @@ def _required(op: Op) -> Op:
     return op
 
 
-def _part(visitor: Visitor) -> None:
+def _part(visitor: Principal) -> None:
     """Hang up on who is no user any more, once they have heard so."""
     asyncio.get_running_loop().call_later(_LAST_WORDS_S, visitor.hang_up)
 
 
-def _refusal(user: User | None, op: ClientGet | ClientPut) -> Refused | None:
+def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation | None:
     """Return why an operation is not for its caller; None: it is."""
     if user is None:
-        return Refused(GONE, ErrorCode.UNAUTHENTICATED)
+        return InvalidOperation(GONE, ErrorCode.UNAUTHENTICATED)
     keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
     roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
     if isinstance(op, ClientPut) and op.is_increment:
@@ -190,7 +190,7 @@ def list_for_caller(
         HERE.reset(judged)
 
 
-def denied(user: User, role: Role, keyspace: str) -> Refused:
+def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:
     """Return the refusal of what a user may not do in a keyspace, or without one in all."""
     if role is Role.ADMIN:
         action = f"administer keyspace {keyspace}" if keyspace else "administer the cluster"
@@ -198,7 +198,7 @@ def denied(user: User, role: Role, keyspace: str) -> Refused:
         action = (
             f"{role.value} this in keyspace {keyspace}" if keyspace else f"{role} all keyspaces"
         )
-    return Refused(f"{user.name} may not {action}", ErrorCode.PERMISSION_DENIED)
+    return InvalidOperation(f"{user.name} may not {action}", ErrorCode.PERMISSION_DENIED)
 
 
 def require(role: Role, keyspace: str = "", prefix: bytes = b"") -> None:
@@ -221,7 +221,7 @@ def require_somewhere(roles: Sequence[Role], action: str) -> None:
     user = _caller()
     if not any(map(user.may_somewhere, roles)):
         text = f"{user.name} may not {action}: that needs the right to {' or '.join(roles)}"
-        raise Refused(text, ErrorCode.PERMISSION_DENIED)
+        raise InvalidOperation(text, ErrorCode.PERMISSION_DENIED)
 
 
 def _caller() -> User:
@@ -231,5 +231,5 @@ def _caller() -> User:
         return user
     if visitor.node:
         text = f"node {visitor.node} may not do this: it needs a user's certificate or password"
-        raise Refused(text, ErrorCode.PERMISSION_DENIED)
-    raise Refused(GONE, ErrorCode.UNAUTHENTICATED)
+        raise InvalidOperation(text, ErrorCode.PERMISSION_DENIED)
+    raise InvalidOperation(GONE, ErrorCode.UNAUTHENTICATED)

@@ -14,7 +14,7 @@ from kvclient.listing import Walk, write_cursor
 from kvnode.core.keys import encode_key
 from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients import lists
-from kvnode.runtime.clients.validation import Refused
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from tests.unit.runtime.builders import validator
 
@@ -49,7 +49,7 @@ def seeds():
 def _span(listing, cursor):
     try:
         return _request(listing, cursor).span
-    except Refused:
+    except InvalidOperation:
         return None
 
 

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from kvnode.runtime.access.audit import note
-from kvnode.runtime.access.visitors import HERE, Visitor
+from kvnode.runtime.access.principals import HERE, Principal
 from kvnode.runtime.lifecycle.logs import begin_logging
 from kvproto import kv_pb2
 
@@ -24,7 +24,7 @@ def logged(tmp_path, monkeypatch):
     handlers = [*root.handlers, *audit.handlers]
 
     def line(request, outcome="made, epoch 7") -> str:
-        here = HERE.set(Visitor("root", address="10.0.0.9"))
+        here = HERE.set(Principal("root", address="10.0.0.9"))
         try:
             note("change", outcome, request)
         finally:

@@ -13,12 +13,12 @@ import pytest
 
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
-from kvnode.runtime.access import needs, unauthenticated
-from kvnode.runtime.access.behind import Behind
+from kvnode.runtime.access import route_permissions, unauthenticated
 from kvnode.runtime.access.certificates import Certificates
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.access.needs import Need
-from kvnode.runtime.access.visitors import HERE
+from kvnode.runtime.access.interceptor import AuthInterceptor
+from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.route_permissions import Requirement
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
 from kvproto.secured import NO_TLS
@@ -51,13 +51,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def methods(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have the node serve a few methods, each for somebody else."""
     served = {
-        "/test.T/Who": Need.KNOWN,
-        "/test.T/Talk": Need.KNOWN,
-        "/test.T/Peer": Need.NODE,
-        "/test.T/Admin": Need.ADMIN,
-        "/test.T/Probe": Need.ANYONE,
+        "/test.T/Who": Requirement.KNOWN,
+        "/test.T/Talk": Requirement.KNOWN,
+        "/test.T/Peer": Requirement.NODE,
+        "/test.T/Admin": Requirement.ADMIN,
+        "/test.T/Probe": Requirement.ANYONE,
     }
-    monkeypatch.setattr(needs, "METHODS", served)
+    monkeypatch.setattr(route_permissions, "METHODS", served)
     monkeypatch.setattr("kvnode.runtime.access.gate.METHODS", served)
 
 
@@ -69,7 +69,7 @@ class House:
         self.gate = Gate(Certificates(authority.folder, "n1"), USERS.get)
         self.crashes: list[BaseException] = []
         options = server_options(Limits())
-        self._server = grpc.aio.server(options=options, interceptors=[Behind(self.gate)])
+        self._server = grpc.aio.server(options=options, interceptors=[AuthInterceptor(self.gate)])
         names = ("Who", "Peer", "Admin", "Probe", "Unlisted")
         streams = {"Talk": _talk}
         method = handlers("test.T", unary=dict.fromkeys(names, _who), streams=streams)

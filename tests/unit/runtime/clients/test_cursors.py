@@ -11,7 +11,7 @@ from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.clients.cursors import CursorCipher, next_in_range
 from kvnode.runtime.clients.lists import encode_page, list_of
-from kvnode.runtime.clients.validation import Refused, Validator
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import CLUSTER_KEY, NOW, validator
@@ -76,7 +76,7 @@ def test_an_altered_or_truncated_cursor_is_refused():
     cursor = cursor_at(OWN)
     for at in range(1, len(cursor)):
         for bad in (cursor[:at], cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :]):
-            with pytest.raises(Refused, match="no cursor"):
+            with pytest.raises(InvalidOperation, match="no cursor"):
                 start_of(bad)
 
 
@@ -84,7 +84,7 @@ def test_a_cursor_is_valid_for_one_cluster_and_one_purpose():
     cursor = CursorCipher(bytes(32)).seal(b"place", purpose=b"keys", min_bytes=0)
     assert CursorCipher(bytes(32)).open(cursor, purpose=b"keys") == b"place"
     for key, purpose in ((b"k" * 32, b"keys"), (bytes(32), b"conflicts")):
-        with pytest.raises(Refused):
+        with pytest.raises(InvalidOperation):
             CursorCipher(key).open(cursor, purpose=purpose)
 
 

@@ -9,7 +9,12 @@ import pytest
 from kvnode.core.messages import ErrorCode, GetResult, Outcome, PutResult, Result
 from kvnode.runtime.clients import latencies
 from kvnode.runtime.clients.codec import never_begun
-from kvnode.runtime.clients.latencies import BOUNDS_US, Histogram, Latencies, Unanswered
+from kvnode.runtime.clients.latencies import (
+    BOUNDS_US,
+    Latencies,
+    LatencyHistogram,
+    PendingOperations,
+)
 from kvproto import kv_pb2
 
 
@@ -46,7 +51,7 @@ def frame(**columns: list[int]) -> kv_pb2.PipelineRequest:
 
 
 def test_a_bucket_holds_what_took_as_long_as_its_bound():
-    known = Histogram()
+    known = LatencyHistogram()
     for took_us in (0, 250, 251, 10_000_000, 10_000_001):
         known.note(took_us)
     assert (known.counts[0], known.counts[1], known.counts[-2], known.counts[-1]) == (2, 1, 1, 1)
@@ -59,7 +64,7 @@ def test_bounds_are_so_close_that_a_percentile_is_within_a_third():
 
 def test_operations_of_a_frame_count_by_what_they_are_and_what_became_of_them(clock):
     known = Latencies()
-    stream = Unanswered(known)
+    stream = PendingOperations(known)
     delete, increment = kv_pb2.PUT_DELETE, kv_pb2.PUT_INCREMENT
     stream.begin(frame(gets=[1, 2], puts=[3, 4, 5], flags=[0, delete, increment]))
     clock[0] = 900
@@ -78,7 +83,7 @@ def test_operations_of_a_frame_count_by_what_they_are_and_what_became_of_them(cl
 
 def test_answers_of_several_frames_count_from_when_each_was_read(clock):
     known = Latencies()
-    stream = Unanswered(known)
+    stream = PendingOperations(known)
     stream.begin(frame(gets=[1]))
     clock[0] = 10_000
     stream.begin(frame(gets=[2]))
@@ -89,7 +94,7 @@ def test_answers_of_several_frames_count_from_when_each_was_read(clock):
 
 def test_an_answer_that_comes_twice_counts_once(clock):
     known = Latencies()
-    stream = Unanswered(known)
+    stream = PendingOperations(known)
     stream.begin(frame(gets=[1]))
     stream.end([got(1)])
     stream.end([got(1), got(9)])

@@ -15,7 +15,7 @@ from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import encode
 from kvnode.core.versions.saved import SavedVersion, packed
 from kvnode.runtime.clients.lists import encode_page, list_of, writes_of
-from kvnode.runtime.clients.validation import Refused
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from tests.unit.core.builders import WALL_MS, lives_of_carts, record, tombstone, topology, version
 from tests.unit.runtime.builders import Site, run, validator
@@ -53,7 +53,7 @@ def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
     old = kv_pb2.ListRequest(keyspace="carts", cursor=cursor(page, b"12345678"))
     assert list_of(validator(made), old, 1_000).span.start.startswith(b"12345678")
-    with pytest.raises(Refused, match="dropped since this listing began"):
+    with pytest.raises(InvalidOperation, match="dropped since this listing began"):
         list_of(validator(again), old, 1_000)
 
 
@@ -71,7 +71,7 @@ def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
     ],
 )
 def test_bad_input_is_refused_by_name(bad: dict[str, Any], why: str) -> None:
-    with pytest.raises(Refused, match=why):
+    with pytest.raises(InvalidOperation, match=why):
         asked(**bad)
 
 
@@ -134,10 +134,10 @@ def test_what_has_expired_is_left_out_and_what_is_no_record_is_refused() -> None
     [write], _ = writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
     assert not write.is_explicit
     request.keyspace = "none"
-    with pytest.raises(Refused, match="does not exist"):
+    with pytest.raises(InvalidOperation, match="does not exist"):
         writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
     request.entries[0].value = b"v"
-    with pytest.raises(Refused, match="as LIST_RECORDS has told it"):
+    with pytest.raises(InvalidOperation, match="as LIST_RECORDS has told it"):
         writes_of(validator(), request, 1_000, now_ms=WALL_MS)
 
 
@@ -194,5 +194,5 @@ def test_with_entries_lists_items_with_the_names_of_their_collections() -> None:
     [entry] = encode_page(validator(), request, ListResult(1, (row,), 1, b"")).entries
     assert (entry.collection, entry.key, entry.value) == (b"ro\x00om", b"entry", b"value")
     for fields in ({}, {"what": kv_pb2.LIST_COLLECTIONS, "collection": b"room"}):
-        with pytest.raises(Refused, match="with_entries"):
+        with pytest.raises(InvalidOperation, match="with_entries"):
             asked(with_entries=True, **fields)

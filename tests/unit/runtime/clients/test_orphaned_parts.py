@@ -11,8 +11,8 @@ import pytest
 from kvnode.core.jobs.failures import JobFailed, JobName
 from kvnode.core.keys import encode_key
 from kvnode.core.ring.topology import Keyspace
-from kvnode.runtime.clients.insider import Insider, NotDone
-from kvnode.runtime.clients.orphaned_parts import KEEP_MS, Leftovers
+from kvnode.runtime.clients.local_client import LocalClient, LocalRequestFailed
+from kvnode.runtime.clients.orphaned_parts import KEEP_MS, OrphanCollector
 from kvnode.storage.port import Position
 from kvproto import parts
 from kvproto.parts import Card, Manifest, card_of
@@ -34,7 +34,7 @@ class Memory:
         self.silent = False
         """One of the owners does not answer."""
         self.is_paused = False
-        self.leftovers = Leftovers(
+        self.leftovers = OrphanCollector(
             self,
             owners=lambda _: OWNERS,
             is_mine=lambda _: self.is_mine,
@@ -45,7 +45,7 @@ class Memory:
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
         assert keyspace == "default"
         if r == OWNERS and self.silent:
-            raise NotDone("2 of 3 owners")
+            raise LocalRequestFailed("2 of 3 owners")
         return self.values.get(key, ())
 
     async def put(self, keyspace: str, key: bytes, value: bytes) -> None:
@@ -197,16 +197,16 @@ def test_the_store_is_asked_from_within() -> None:
                 asyncio.get_running_loop().call_soon(site.sync)
 
             site.pump._request_sync = sync
-            inside = Insider(site.clients, site.validator, site.node.clock)
+            inside = LocalClient(site.clients, site.validator, site.node.clock)
             assert await inside.get("default", b"k", r=1) == ()
             await inside.put("default", b"k", b"v")
             assert await inside.get("default", b"k", r=1) == (b"v",)
             await inside.delete("default", b"k")
             assert await inside.get("default", b"k") == ()
-            with pytest.raises(NotDone, match="none"):
+            with pytest.raises(LocalRequestFailed, match="none"):
                 await inside.put("none", b"k", b"v")
             site.clients.drain()
-            with pytest.raises(NotDone, match="stopping"):
+            with pytest.raises(LocalRequestFailed, match="stopping"):
                 await inside.get("default", b"k")
 
     run(test)
@@ -221,7 +221,7 @@ def test_a_keyspace_that_was_made_while_the_cluster_ran_has_owners_and_a_dropped
     made, dropped, _ = lives_of_carts()
     for known, count in ((made, 3), (dropped, 0)):
         host: Any = None
-        leftovers = Leftovers.of(node(known), host, validator(known))
+        leftovers = OrphanCollector.of(node(known), host, validator(known))
         assert leftovers._owners("carts") == count
         assert leftovers._is_mine(cart(made)) is bool(count)
 

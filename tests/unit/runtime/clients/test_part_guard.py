@@ -9,9 +9,9 @@ import pytest
 from kvnode.core.messages import ErrorCode
 from kvnode.core.ring.topology import Keyspace
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.clients.insider import NotDone
+from kvnode.runtime.clients.local_client import LocalRequestFailed
 from kvnode.runtime.clients.part_guard import PartAccess
-from kvnode.runtime.clients.validation import Refused
+from kvnode.runtime.clients.validation import InvalidOperation
 from kvproto import kv_pb2
 from kvproto.parts import Card, Manifest
 from tests.unit.core.builders import topology
@@ -33,7 +33,7 @@ class Store:
 
     async def get(self, keyspace, key, *, r=0):
         if self.values is None:
-            raise NotDone("too few replicas")
+            raise LocalRequestFailed("too few replicas")
         return self.values.get(key, ()) if r >= self.needs_r else ()
 
 
@@ -45,7 +45,7 @@ def refusal(user, request, store, checker=None):
         op = checker.put(1, request, 0, write_id=bytes(16), timestamp=1, begun_ms=1)
     try:
         asyncio.run(PartAccess(store, user).require(op))
-    except Refused as refused:
+    except InvalidOperation as refused:
         return refused.code
     return None
 

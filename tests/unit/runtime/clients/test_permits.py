@@ -11,20 +11,22 @@ import pytest
 from kvnode.core.messages import ErrorCode, Instant
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.access.visitors import HERE, Visitor
-from kvnode.runtime.clients.rights.permits import Judge, list_for_caller
-from kvnode.runtime.clients.validation import Refused, Validator
+from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.clients.rights.permits import AuthorizingValidator, list_for_caller
+from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 from tests.unit.core.ring.test_changes import born
 
 ADA = User(name="ada", rights=(Right(Role.READ, "default", b"a:"),))
 KNOWN = replace(born(), users=(ADA,))
-JUDGE = Judge(lambda: KNOWN, Limits(), cluster_key=bytes(32), now_us=lambda: Instant(0))
+JUDGE = AuthorizingValidator(
+    lambda: KNOWN, Limits(), cluster_key=bytes(32), now_us=lambda: Instant(0)
+)
 
 
 @contextmanager
 def calling(user: User | None = ADA) -> Iterator[None]:
-    here = HERE.set(Visitor("ada", find=lambda: user))
+    here = HERE.set(Principal("ada", find=lambda: user))
     try:
         yield
     finally:
@@ -61,7 +63,7 @@ def test_a_listing_is_for_who_may_read_all_that_it_could_tell(words, is_allowed)
         if is_allowed:
             list_for_caller(JUDGE, asked, 1_000)
         else:
-            with pytest.raises(Refused, match="ada may not read") as caught:
+            with pytest.raises(InvalidOperation, match="ada may not read") as caught:
                 list_for_caller(JUDGE, asked, 1_000)
             assert caught.value.code is ErrorCode.PERMISSION_DENIED
 
@@ -75,4 +77,6 @@ def test_clients_are_told_no_users():
 def test_nothing_that_reads_input_goes_unjudged():
     """A new way in needs its own judgement here."""
     ways = {name for name in vars(Validator) if not name.startswith("_")}
-    assert ways - {"encode_puts"} == {name for name in vars(Judge) if not name.startswith("_")}
+    assert ways - {"encode_puts"} == {
+        name for name in vars(AuthorizingValidator) if not name.startswith("_")
+    }

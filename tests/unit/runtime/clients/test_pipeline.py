@@ -24,7 +24,7 @@ from kvnode.core.settings import Limits
 from kvnode.core.versions.resolve import Confidence
 from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.clients.pipeline import ClientStream
-from kvnode.runtime.memory_budget import Budget
+from kvnode.runtime.memory_budget import MemoryBudget
 from kvnode.runtime.pump import now_us
 from kvproto import kv_pb2
 from tests.unit.runtime.builders import Site, Talk, run, turns
@@ -246,7 +246,11 @@ class End:
     """A client's stream from which nothing is read until `read`."""
 
     def __init__(
-        self, *, requests: Budget | None = None, answers: Budget | None = None, **limits: Any
+        self,
+        *,
+        requests: MemoryBudget | None = None,
+        answers: MemoryBudget | None = None,
+        **limits: Any,
     ) -> None:
         self.heard: list[Result] = []
         self.frames = 0
@@ -255,8 +259,8 @@ class End:
             self._encode,
             Limits(**limits),
             waiting=lambda _: 0,
-            asked=requests or Budget(math.inf),
-            answers=answers or Budget(math.inf),
+            asked=requests or MemoryBudget(math.inf),
+            answers=answers or MemoryBudget(math.inf),
             latencies=Latencies(),
         )
 
@@ -323,7 +327,7 @@ def test_clients_that_read_nothing_share_a_bound_and_shut_nobody_out() -> None:
 
     async def test() -> None:
         room = 100 * len(LARGE)
-        answers = Budget(room)
+        answers = MemoryBudget(room)
         ends = [End(answers=answers) for _ in range(40)]
         for end in ends:
             end.stream.owe(50)
@@ -345,7 +349,7 @@ def test_what_was_refused_takes_no_room_from_others_while_its_refusals_wait() ->
     """Who sent on, and read nothing, had all other clients refused."""
 
     async def test() -> None:
-        requests = Budget(100)
+        requests = MemoryBudget(100)
         end = End(requests=requests)
         end.stream.owe(10, 40)
         end.stream.hold(40)

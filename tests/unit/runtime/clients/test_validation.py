@@ -15,7 +15,7 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.versions.context import seal_context
 from kvnode.core.versions.dvvset import Context
 from kvnode.runtime.clients.validation import (
-    Refused,
+    InvalidOperation,
     decode_failure,
     encode_failure,
     name_node,
@@ -149,7 +149,7 @@ def test_a_collection_and_its_key_are_named_in_full(columns: dict[str, Any], tex
 
 def test_a_unary_call_names_a_key_or_an_entry() -> None:
     request = kv_pb2.GetRequest(key=b"k", entry=kv_pb2.Entry(collection=b"room", key=b"k"))
-    with pytest.raises(Refused, match="a key or an entry, not both"):
+    with pytest.raises(InvalidOperation, match="a key or an entry, not both"):
         validator().get(1, request, 1_000)
 
 
@@ -227,17 +227,17 @@ def test_a_frame_whose_columns_do_not_fit_is_refused_as_a_whole(decode: str) -> 
         if decode == "gets"
         else (lambda: known.decode_puts(puts(2, w=[1]), []))
     )
-    with pytest.raises(Refused, match=r"column [rw] has 1 entries for 2 operations"):
+    with pytest.raises(InvalidOperation, match=r"column [rw] has 1 entries for 2 operations"):
         broken()
 
 
 def test_a_frame_without_keys_is_refused_as_a_whole() -> None:
-    with pytest.raises(Refused, match="column key has 0 entries for 2 operations"):
+    with pytest.raises(InvalidOperation, match="column key has 0 entries for 2 operations"):
         validator().decode_gets(kv_pb2.Gets(id=[1, 2]), [])
 
 
 def test_a_frame_of_too_many_operations_is_refused_as_a_whole() -> None:
-    with pytest.raises(Refused, match="at most 4,096 operations, got 4,097"):
+    with pytest.raises(InvalidOperation, match="at most 4,096 operations, got 4,097"):
         validator().decode_gets(gets(FRAME_OPERATIONS_MAX + 1), [])
 
 
@@ -273,7 +273,7 @@ def test_a_unary_get_asks_the_default_keyspace_unless_told() -> None:
     request = kv_pb2.GetRequest(key=b"k", explain=True, r=3)
     found = validator().get(4, request, 100)
     assert (found.id, found.keyspace.name, found.r, found.explain) == (4, "default", 3, True)
-    with pytest.raises(Refused, match="keyspace 'x' does not exist"):
+    with pytest.raises(InvalidOperation, match="keyspace 'x' does not exist"):
         validator().get(4, kv_pb2.GetRequest(key=b"k", keyspace="x"), 100)
 
 

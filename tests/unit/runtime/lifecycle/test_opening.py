@@ -13,7 +13,7 @@ from kvnode.core.keys import encode_key
 from kvnode.core.replica.hash_trees import trees_of
 from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace
 from kvnode.runtime.lifecycle.cluster_key import create, load
-from kvnode.runtime.lifecycle.opening import Opened, open_node
+from kvnode.runtime.lifecycle.opening import OpenedStore, open_node
 from kvnode.runtime.lifecycle.startup import _known_topology
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError
@@ -32,7 +32,7 @@ from tests.unit.core.builders import topology
 BORN = config.default_config(4, 7001)
 
 
-def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> Opened:
+def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedStore:
     directory.mkdir(exist_ok=True)
     birth = load(directory) if (directory / "cluster.key").exists() else create(directory)
     folder = DataFolder.open(directory / "n1", cluster_id=birth.cluster_id.hex(), node_id="n1")
@@ -51,7 +51,7 @@ def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> Opened:
         folder.close()
 
 
-def found(opened: Opened) -> Opened:
+def found(opened: OpenedStore) -> OpenedStore:
     """Have the node hear that its cluster is founded, as from all its peers."""
     founded = replace(opened.node.topology, epoch=FIRST_EPOCH)
     for peer in founded.members[1:]:
@@ -61,7 +61,7 @@ def found(opened: Opened) -> Opened:
     return opened
 
 
-def hold_something(opened: Opened) -> None:
+def hold_something(opened: OpenedStore) -> None:
     found(opened)
     batch = WriteBatch()
     batch.put(Family.RECORDS, encode_key("default", b"k"), b"1")

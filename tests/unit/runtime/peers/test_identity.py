@@ -12,10 +12,10 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.messages import TopologyChanged
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
-from kvnode.runtime.peers.claims import Life
 from kvnode.runtime.peers.codec import BadFrame, new_frame
-from kvnode.runtime.peers.following import TOPOLOGY
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.incarnations import Incarnation
+from kvnode.runtime.peers.topology_follower import TOPOLOGY
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
@@ -25,18 +25,20 @@ from tests.unit.core.builders import topology
 from tests.unit.runtime.builders import node, run, turns
 
 
-def start(engine: MemoryEngine, incarnation: int = 11, *, name: str = "n1", **how: Any) -> Identity:
+def start(
+    engine: MemoryEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
+) -> NodeIdentity:
     """Begin a life on a store; n1 unless named."""
-    identity = Identity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
+    identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
     identity.begin_life()
     return identity
 
 
-def is_proven(identity: Identity) -> bool:
+def is_proven(identity: NodeIdentity) -> bool:
     return identity._node.replica.is_proven
 
 
-def meet(one: Identity, other: Identity) -> None:
+def meet(one: NodeIdentity, other: NodeIdentity) -> None:
     """Have both say hello, as on a link."""
     said = one.hello(other.id)
     answered = other.hello(one.id)
@@ -193,7 +195,7 @@ def test_peers_remember_where_a_life_is_and_since_when() -> None:
     meet(one, start(engine, 22, name="n2"))
     engine.flush()
     remembered = start(engine, 23, name="n2").known_life("n1")
-    assert remembered == Life(1, 11, one.claimed_ms, place)
+    assert remembered == Incarnation(1, 11, one.claimed_ms, place)
     assert abs(one.claimed_ms - wall_ms()) < 10_000
 
 
@@ -206,7 +208,7 @@ def test_a_life_that_its_operator_vouches_for_follows_the_one_that_is_known() ->
     meet(restored, other)
     assert not is_proven(restored)
     assert restored.start_number == 4
-    assert other.known_life("n1") == Life(4, 14, restored.claimed_ms, "b" * 32)
+    assert other.known_life("n1") == Incarnation(4, 14, restored.claimed_ms, "b" * 32)
 
 
 def test_a_refused_life_gives_its_start_number_back_and_ends_the_node() -> None:
@@ -287,7 +289,7 @@ def newer(epochs: int = 1) -> Topology:
     return value
 
 
-def framed(message: kv_pb2.Topology, identity: Identity) -> peer_pb2.PeerFrame:
+def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFrame:
     frame = new_frame(identity.header())
     frame.topology.CopyFrom(message)
     return frame
@@ -371,16 +373,16 @@ def test_no_frame_drags_the_clock_beyond_the_skew_that_is_allowed() -> None:
     assert identity.header().hlc >> 16 < wall_ms() + 61_000
 
 
-def new(name: str = "n1", **how: Any) -> Identity:
+def new(name: str = "n1", **how: Any) -> NodeIdentity:
     """Begin a life on an empty store, by a cluster.toml of three nodes."""
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
-    identity = Identity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
+    identity = NodeIdentity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
     identity.begin_life()
     identity.pump = Submitted()
     return identity
 
 
-def link(one: Identity, other: Identity) -> None:
+def link(one: NodeIdentity, other: NodeIdentity) -> None:
     """Have both say hello, and take what the answer brings."""
     said, answer = new_frame(one.header()), new_frame(other.header())
     said.hello.CopyFrom(one.hello(other.id))

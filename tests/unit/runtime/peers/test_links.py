@@ -32,7 +32,7 @@ from kvnode.core.versions.record import Encoded
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers, server_options
 from kvnode.runtime.peers import link, links
 from kvnode.runtime.peers.codec import Header, PeerCodec, new_frame, parse_frame
-from kvnode.runtime.peers.identity import Identity
+from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.links import Links, Peer
 from kvnode.runtime.pump import now_us, wall_ms
 from kvnode.runtime.tracing import Tracing
@@ -168,7 +168,7 @@ class Rig:
         self.driven = Driven(self.cluster, **limits)
         self.limits = self.driven.node.limits
         self.events = Events()
-        self.identity = Identity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
+        self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
         self.identity.begin_life()
         self.other = OtherNode(self.port, self.cluster)
         self.tasks = asyncio.TaskGroup()

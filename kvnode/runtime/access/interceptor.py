@@ -1,0 +1,100 @@
+"""gRPC's own server asks who is calling, too.
+
+It hears decrypted calls, on a loopback port that any program of the machine can reach. Laws: it
+answers only those that came through the node's own port, which knows who has come by each of its
+connections; whoever else finds it is unknown. Tests: tests/unit/runtime/access/test_gate.py.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import grpc
+
+from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.grpc_wire import STATUS_CODES
+from kvproto.status import Code, StreamEnded
+
+Admit = Callable[[Any], Awaitable[None]]
+
+
+class AuthInterceptor(grpc.aio.ServerInterceptor):
+    """Stands before each of the server's methods."""
+
+    def __init__(self, gate: Gate) -> None:
+        self._gate = gate
+        self._guarded: dict[str, Any] = {}
+
+    async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        """Return the method that is asked for, behind the gate."""
+        path = handler_call_details.method
+        if path not in self._guarded:
+            handler = await continuation(handler_call_details)
+            if handler is None:
+                return None  # and the caller is told that there is none
+            self._guarded[path] = _guarded(handler, self._admission(path))
+        return self._guarded[path]
+
+    def _admission(self, path: str) -> Admit:
+        async def admit(context: Any) -> None:
+            try:
+                visitor = await self._visitor(context)
+                self._gate.admit(visitor, path)
+            except StreamEnded as refused:
+                code, details = refused.status
+                await context.abort(STATUS_CODES[code], details)
+            HERE.set(visitor)
+
+        return admit
+
+    async def _visitor(self, context: Any) -> Principal:
+        _, _, port = context.peer().rpartition(":")
+        way = self._gate.ways.get(int(port)) if port.isdigit() else None
+        if way is None:
+            raise StreamEnded(Code.UNAUTHENTICATED, "calls come through the node's own port")
+        said = dict(context.invocation_metadata() or ())
+        return await self._gate.meet(way, str(said.get("authorization", "")))
+
+
+def _guarded(handler: Any, admit: Admit) -> Any:
+    """Return a method that begins once its caller is let in.
+
+    gRPC reads the whole request of a unary method before it calls that method. So every method is
+    registered as taking a stream, which looks the same on the wire, and reads its request itself.
+    """
+    answers = _word(handler.response_streaming)
+    method = getattr(handler, f"{_word(handler.request_streaming)}_{answers}")
+
+    async def begin(requests: Any, context: Any) -> Any:
+        await admit(context)
+        if handler.request_streaming:
+            return requests
+        request = await context.read()
+        if request is grpc.aio.EOF:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
+        return request
+
+    async def plain(requests: Any, context: Any) -> Any:
+        return await method(await begin(requests, context), context)
+
+    async def yielding(requests: Any, context: Any) -> Any:
+        async for answer in method(await begin(requests, context), context):
+            yield answer
+
+    return getattr(grpc, f"stream_{answers}_rpc_method_handler")(
+        yielding if inspect.isasyncgenfunction(method) else plain,
+        request_deserializer=handler.request_deserializer,
+        response_serializer=handler.response_serializer,
+    )
+
+
+def _word(is_stream: bool) -> str:
+    return "stream" if is_stream else "unary"
+
+
+def interceptors(gate: Gate | None) -> list[Any]:
+    """Return what stands before each method of gRPC's server; without a gate, nothing."""
+    return [] if gate is None else [AuthInterceptor(gate)]

@@ -1,0 +1,71 @@
+"""Who may call what: every method and route of a node, by name.
+
+What is not here is open to nobody. Laws: each service's methods and each of HTTP's routes stand
+here, and nothing else does. Tests: tests/unit/runtime/access/test_route_permissions.py,
+tests/cluster/test_secured.py.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final
+
+
+class Requirement(Enum):
+    """What a caller must be."""
+
+    ANYONE = "anyone, known or not"
+    """Probes alone: they tell whether a node is up."""
+    KNOWN = "any user or node"
+    JUDGED = "a user, who may do it with these keys"
+    """What is asked for says which: whoever serves the call judges that."""
+    READER = "a user who may read everything"
+    ADMIN = "an administrator of the whole cluster"
+    NODE = "a node, as itself"
+
+
+_KV, _CLUSTER, _PEER = "/kvnode.v1.KV/", "/kvnode.v1.Cluster/", "/kvnode.v1.Peer/"
+METHODS: Final[dict[str, Requirement]] = {
+    _KV + "Get": Requirement.JUDGED,
+    _KV + "Put": Requirement.JUDGED,
+    _KV + "Delete": Requirement.JUDGED,
+    _KV + "Increment": Requirement.JUDGED,
+    _KV + "Touch": Requirement.JUDGED,
+    _KV + "List": Requirement.JUDGED,
+    _KV + "Lists": Requirement.JUDGED,
+    _KV + "Restore": Requirement.JUDGED,
+    _KV + "Pipeline": Requirement.JUDGED,
+    _CLUSTER + "GetTopology": Requirement.KNOWN,
+    _CLUSTER + "GetStatus": Requirement.KNOWN,
+    _CLUSTER + "GetHints": Requirement.KNOWN,
+    _CLUSTER + "GetConvergence": Requirement.KNOWN,  # Its handler checks the right to `kick`.
+    _CLUSTER + "GetRepair": Requirement.KNOWN,
+    _CLUSTER + "PlanTopology": Requirement.JUDGED,
+    _CLUSTER + "ListConflicts": Requirement.JUDGED,
+    _CLUSTER + "RestoreConflicts": Requirement.JUDGED,
+    _CLUSTER + "WhyNotReaped": Requirement.JUDGED,
+    _CLUSTER + "ChangeTopology": Requirement.JUDGED,
+    _CLUSTER + "ListUsers": Requirement.ADMIN,
+    _CLUSTER + "StartRepair": Requirement.ADMIN,
+    _CLUSTER + "CancelRepair": Requirement.ADMIN,
+    "/kvnode.v1.Page/GetWork": Requirement.NODE,
+    _PEER + "Link": Requirement.NODE,
+    _PEER + "Bulk": Requirement.NODE,
+    "/grpc.health.v1.Health/Check": Requirement.ANYONE,
+    "/grpc.health.v1.Health/List": Requirement.ANYONE,
+    "/grpc.health.v1.Health/Watch": Requirement.ANYONE,
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
+}
+HTTP_ROUTES: Final[dict[str, Requirement]] = {
+    "/live": Requirement.ANYONE,
+    "/livez": Requirement.ANYONE,
+    "/healthz": Requirement.ANYONE,
+    "/ready": Requirement.ANYONE,
+    "/readyz": Requirement.ANYONE,
+    "/metrics": Requirement.KNOWN,
+    "/": Requirement.KNOWN,
+    "/page.css": Requirement.KNOWN,
+    "/page.js": Requirement.KNOWN,
+    "/cluster.json": Requirement.READER,
+}

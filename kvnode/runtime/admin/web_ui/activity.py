@@ -1,0 +1,129 @@
+"""A node's last seconds: operations, latencies, load and the busiest keys.
+
+A copy of the counters is taken each second, so that whoever asks hears of what is going on now, and
+need not ask twice. Laws: a beat costs some ten microseconds, whether anyone looks or not; a node
+that stood still tells of the time that really passed.
+Tests: tests/unit/runtime/admin/web_ui/test_activity.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kvnode.core.keys import decode_key, is_plain
+from kvnode.core.messages import Instant
+from kvnode.runtime.clients.hot_keys import HotKeys
+from kvnode.runtime.clients.latencies import Latencies
+from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes
+from kvproto import kv_pb2, page_pb2
+
+_BEAT_S = 1.0
+_SPAN = 10
+"""Seconds that are told of."""
+_HISTORY = 60
+_KEYS = 10
+
+Counts = dict[tuple[str, str], tuple[int, ...]]
+"""Buckets of latencies, by operation and outcome."""
+
+
+class Sample(NamedTuple):
+    """The counters at one instant."""
+
+    at: Instant
+    busy_s: float
+    counts: Counts
+
+    @property
+    def operations(self) -> int:
+        """How many were answered by then."""
+        return sum(map(sum, self.counts.values()))
+
+
+class ActivitySampler:
+    """Remembers the last seconds of one node."""
+
+    def __init__(
+        self,
+        latencies: Latencies,
+        keys: HotKeys,
+        now_us: Callable[[], Instant],
+        busy: Callable[[], float] = busy_seconds,
+    ) -> None:
+        self._latencies = latencies
+        self._keys = keys
+        self._now_us = now_us
+        self._busy = busy
+        self._samples = deque([self._sample()], _SPAN + 1)
+        self._history: deque[int] = deque(maxlen=_HISTORY)
+        self._beats = 0
+        self._spans = deque([self._samples[0].at], 2)
+        """When those began that the busiest keys are of."""
+
+    async def run(self) -> None:
+        """Beat until cancelled."""
+        while True:
+            await asyncio.sleep(_BEAT_S)
+            self.beat()
+
+    def beat(self) -> None:
+        """Take a sample."""
+        last, now = self._samples[-1], self._sample()
+        seconds = max(1, now.at - last.at) / 1e6
+        self._history.append(round((now.operations - last.operations) / seconds))
+        self._samples.append(now)
+        self._beats += 1
+        if self._beats % (_SPAN // 2) == 0:
+            self._keys.begin_span()
+            self._spans.append(now.at)
+
+    def work(self, status: kv_pb2.Status) -> page_pb2.Work:
+        """Return what the last seconds were like for the node of this status."""
+        first, now = self._samples[0], self._sample()
+        seconds = max(1, now.at - first.at) / 1e6
+        return page_pb2.Work(
+            status=status,
+            seconds=seconds,
+            busy=min(1.0, (now.busy_s - first.busy_s) / seconds),
+            operations=[
+                page_pb2.OperationWork(operation=operation, outcome=outcome, counts=counts)
+                for (operation, outcome), counts in _between(first.counts, now.counts).items()
+            ],
+            history=self._history,
+            keys=self._busiest(max(1, now.at - self._spans[0]) / 1e6),
+            memory_bytes=memory_bytes(),
+            free_memory_bytes=free_memory_bytes(),
+        )
+
+    def _sample(self) -> Sample:
+        counts = {(what, outcome): tuple(one.counts) for what, outcome, one in self._latencies}
+        return Sample(self._now_us(), self._busy(), counts)
+
+    def _busiest(self, seconds: float) -> list[page_pb2.BusyKey]:
+        told = []
+        for key, times in self._keys.busiest(_KEYS):
+            keyspace, collection, name = decode_key(key)
+            if is_plain(key):
+                collection, name = b"", collection
+            elif not name:
+                continue  # a part of a large value, which no user has named
+            told.append(
+                page_pb2.BusyKey(
+                    keyspace=keyspace, collection=collection, key=name, per_s=times / seconds
+                )
+            )
+        return told
+
+
+def _between(first: Counts, now: Counts) -> Counts:
+    """Return what was added, where anything was."""
+    added = {}
+    for name, counts in now.items():
+        before = first.get(name)
+        more = counts if before is None else tuple(map(int.__sub__, counts, before))
+        if any(more):
+            added[name] = more
+    return added

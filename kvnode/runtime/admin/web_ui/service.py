@@ -1,0 +1,83 @@
+"""`kvnode.v1.Page`, by which nodes tell one another what they do, and what the page itself gets.
+
+Laws: the page asks in a thread of its own, and waits; the node's loop never waits for the page.
+Tests: tests/unit/runtime/admin/web_ui/test_overview.py, tests/cluster/test_page.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import grpc
+
+from kvnode.core.node import Node
+from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.admin.service import ClusterService
+from kvnode.runtime.admin.web_ui.activity import ActivitySampler
+from kvnode.runtime.admin.web_ui.overview import Overview
+from kvnode.runtime.clients.service import ClientService
+from kvnode.runtime.clock import now_us
+from kvnode.runtime.grpc_wire import handlers
+from kvnode.runtime.peers.links import Links
+from kvproto import page_pb2
+
+SERVICE = "kvnode.v1.Page"
+_PATIENCE_S = 3.0
+
+
+class PageService:
+    """What a node tells of its cluster to people who look."""
+
+    def __init__(
+        self,
+        node: Node,
+        clients: ClientService,
+        links: Links,
+        cluster: ClusterService,
+        *,
+        gate: Gate | None = None,
+    ) -> None:
+        self._node = node
+        self._certificates = None if gate is None else gate.certificates
+        tls = None if gate is None else gate.certificates.as_client
+        self._cluster = cluster
+        self._pulse = ActivitySampler(clients.latencies, clients.busy_keys, now_us)
+        self._overview = Overview(
+            node, self.work, lambda member: links.peers[member.number].address, tls=tls
+        )
+        self._loop = asyncio.get_running_loop()
+
+    def handler(self) -> grpc.GenericRpcHandler:
+        """Return the gRPC handlers."""
+        return handlers(SERVICE, unary={"GetWork": self._get_work})
+
+    async def run(self) -> None:
+        """Take note of what goes on, until cancelled."""
+        await self._pulse.run()
+
+    def work(self) -> page_pb2.Work:
+        """Return what this node did lately."""
+        work = self._pulse.work(self._cluster.status())
+        work.hints.extend(each for each in self._cluster.hints().ledgers if each.pending)
+        work.exchanges = self._node.background.schedule.exchanges.under_way
+        if self._certificates is not None:
+            work.certificate_s = int(self._certificates.seconds_left())
+        return work
+
+    async def tell(self, known_epoch: int) -> bytes:
+        """Return the cluster as JSON. Runs on the HTTP port's loop, not on the node's.
+
+        Raises:
+            TimeoutError: the node's loop is stalled or has ended.
+        """
+        if self._loop.is_closed():
+            raise TimeoutError
+        overview = asyncio.run_coroutine_threadsafe(self._overview.tell(known_epoch), self._loop)
+        async with asyncio.timeout(_PATIENCE_S):
+            cluster = await asyncio.wrap_future(overview)
+        return json.dumps(cluster, separators=(",", ":")).encode()
+
+    async def _get_work(self, _: bytes, __: Any) -> bytes:
+        return self.work().SerializeToString()

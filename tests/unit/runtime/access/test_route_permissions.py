@@ -1,0 +1,44 @@
+"""Who may call what stands in one place, for each port, service, method and route."""
+
+from __future__ import annotations
+
+from grpc_health.v1 import health_pb2
+from grpc_reflection.v1alpha import reflection_pb2
+
+from kvnode.runtime.access.route_permissions import HTTP_ROUTES, METHODS, Requirement
+from kvnode.runtime.admin.http import HttpServer
+from kvnode.runtime.admin.readiness import Readiness
+from kvproto import kv_pb2, page_pb2, peer_pb2
+from tests.support.nodes import free_base
+
+SERVED = (kv_pb2, page_pb2, peer_pb2, health_pb2, reflection_pb2)
+"""All that a node's port answers; tests/cluster/test_secured.py asks a node itself."""
+
+
+def test_each_method_of_each_service_says_who_may_call_it():
+    methods = {
+        f"/{service.full_name}/{method.name}"
+        for wire in SERVED
+        for service in wire.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+    }
+    methods.add("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo")  # has no module
+    assert methods == METHODS.keys()
+
+
+def test_each_page_says_who_may_have_it():
+    site = HttpServer(f"127.0.0.1:{free_base(1)}", Readiness())
+    try:
+        assert site.routes.keys() == HTTP_ROUTES.keys()
+    finally:
+        site.close()
+
+
+def test_only_probes_are_for_anyone():
+    everybodys = [
+        path for path, need in (METHODS | HTTP_ROUTES).items() if need is Requirement.ANYONE
+    ]
+    assert all(
+        "Health" in path or path.endswith(("live", "livez", "healthz", "ready", "readyz"))
+        for path in everybodys
+    )

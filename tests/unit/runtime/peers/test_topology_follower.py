@@ -1,0 +1,137 @@
+"""What members agree on is put in force, at once or as soon as there is room."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from kvnode.core.batch import Family
+from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
+from kvnode.runtime.peers.codec import new_frame
+from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.membership import RestartRequired
+from kvnode.runtime.peers.topology_follower import TOPOLOGY, TopologyFollower
+from kvnode.runtime.topology_codec import encode_topology
+from kvnode.storage.port import StorageFenced, StorageFull
+from tests.support.memory_engine import MemoryEngine
+from tests.unit.core.builders import topology
+from tests.unit.runtime.builders import node
+from tests.unit.runtime.peers.test_identity import Submitted, newer, start
+
+
+def encoded(value: Topology) -> bytes:
+    return encode_topology(value).SerializeToString()
+
+
+def test_what_was_decided_is_followed_unless_it_is_late() -> None:
+    identity = start(MemoryEngine())
+    identity.attach(Submitted())
+    identity.on_decided(encoded(newer(2)))
+    identity.on_decided(encoded(newer(1)))
+    assert identity.topology == newer(2)
+
+
+def test_without_room_it_is_followed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = MemoryEngine()
+    waiting: list[Callable[[], None]] = []
+    identity = start(engine, later=lambda _, act: waiting.append(act))
+    identity.attach(Submitted())
+    with monkeypatch.context() as full:
+
+        def refuse(_: object) -> None:
+            raise StorageFull
+
+        full.setattr(engine, "write", refuse)
+        identity.on_decided(encoded(newer(2)))
+    assert identity.topology == topology()
+    (again,) = waiting
+    again()
+    assert identity.topology == newer(2)
+
+
+def test_a_store_that_fails_meanwhile_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    engine, pump = MemoryEngine(), Submitted()
+    waiting: list[Callable[[], None]] = []
+    identity = start(engine, later=lambda _, act: waiting.append(act))
+    identity.attach(pump)
+    for fault in (StorageFull(), StorageFenced("sync failed")):
+
+        def refuse(_: object, fault: Exception = fault) -> None:
+            raise fault
+
+        monkeypatch.setattr(engine, "write", refuse)
+        if waiting:
+            waiting.pop()()
+        else:
+            identity.on_decided(encoded(newer(2)))
+    assert [type(failure) for failure in pump.failures] == [StorageFenced]
+
+
+def test_who_waits_for_an_epoch_goes_on_as_it_comes() -> None:
+    identity = start(MemoryEngine())
+    identity.attach(Submitted())
+
+    async def wait() -> None:
+        waiting = asyncio.create_task(TopologyFollower.wait_for(identity, 3))
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        identity.on_decided(encoded(newer(2)))
+        await waiting
+
+    asyncio.run(wait())
+
+
+def renumbered(known: Topology, *, epoch: int) -> Topology:
+    """Return a topology in which n3 is another member."""
+    members = [replace(each, number=each.number + (each.number == 3)) for each in known.members]
+    living = Topology.at_birth(
+        cluster_id=known.cluster_id,
+        name=known.name,
+        partitions=known.partitions,
+        members=members,
+        keyspaces=known.keyspaces,
+    )
+    return replace(living, epoch=epoch)
+
+
+def test_a_node_that_joins_in_another_place_begins_anew_by_the_topology() -> None:
+    planned = replace(topology(), epoch=PLANNED_EPOCH)
+    engine, pump = MemoryEngine(), Submitted()
+    served = node(planned, number=3)
+    identity = NodeIdentity(served, served.topology.members[2].id, engine, 11)
+    identity.attach(pump)
+    living = renumbered(planned, epoch=1)
+    identity.install(encode_topology(living))
+    for name in ("n1", "n2"):
+        hello = new_frame(identity.header())
+        hello.hello.node = name
+        identity.take(hello)
+    assert [type(failure) for failure in pump.failures] == [RestartRequired]
+    assert engine.multi_get(Family.META, [TOPOLOGY]) == [encoded(living)]
+
+
+def test_who_was_removed_and_added_again_begins_anew_and_is_not_its_own_peer() -> None:
+    engine, pump = MemoryEngine(), Submitted()
+    identity = start(engine, name="n3")
+    identity.attach(pump)
+    identity.on_decided(encoded(topology().with_members(topology().members[:2])))
+    assert identity.is_removed
+
+    again = renumbered(topology(), epoch=4)
+    identity.on_decided(encoded(again))
+    identity.on_decided(encoded(replace(again, epoch=3)))
+
+    assert [type(failure) for failure in pump.failures] == [RestartRequired]
+    assert engine.multi_get(Family.META, [TOPOLOGY]) == [encoded(again)], "and no older one"
+
+
+def test_a_node_that_is_no_member_any_more_serves_nobody() -> None:
+    identity = start(MemoryEngine(), name="n3")
+    identity.attach(Submitted())
+    members = topology().members
+    identity.on_decided(encoded(topology().with_members(members[:2])))
+    assert identity.is_removed
+    assert identity.why_apart == "n3 was removed by epoch 2"
