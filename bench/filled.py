@@ -28,8 +28,8 @@ from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.record import Encoded, encode, seal
 from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
 from kvnode.runtime.settings.config import topology_at_birth
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import Engine, StorageStalled
 
 _ACTOR = 0x66696C6C6564  # "filled": a life that wrote all of it
@@ -51,7 +51,7 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, threa
     with ExitStack() as stack:
         engines: dict[frozenset[int], list[Engine]] = {}
         for node in cluster.nodes.values():
-            folder = DataFolder.open(
+            folder = DataDirectory.open(
                 node.folder, cluster_id=birth.cluster_id.hex(), node_id=node.id
             )
             stack.callback(folder.close)

@@ -82,7 +82,7 @@ def _expected() -> tuple[type[BaseException], ...]:
         *_named("kvnode.cli.cluster.place", "ClusterError"),
         *_named("kvnode.runtime.settings.config", "ConfigError"),
         *_named("kvnode.runtime.lifecycle.cluster_key", "ClusterKeyError"),
-        *_named("kvnode.storage.folder", "FolderError"),
+        *_named("kvnode.storage.data_directory", "FolderError"),
         *_named("kvnode.storage.port", "StorageError"),
     )
 

@@ -14,7 +14,7 @@ Laws (tests/unit/storage/test_engine.py, besides those of the port):
 
 Sources: Rebello et al., "Can Applications Recover from fsync Failures?" (ATC 2020).
 Left out: rebuilding a store whose table files are damaged: kvnode.storage.rebuild; writes that are
-missing in the logs before others, which RocksDB opens around: kvnode.storage.tail.
+missing in the logs before others, which RocksDB opens around: kvnode.storage.wal_tail.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ class Salvage:
         )
 
 
-class Source(Protocol):
+class SalvageSource(Protocol):
     """A store some of which may not read."""
 
     def scan_what_reads(
@@ -211,7 +211,9 @@ def _open_damaged(store: Path, tuning: Tuning) -> ChunkedStore | None:
         return None
 
 
-def copy_what_reads(source: Source, write: Callable[[WriteBatch], None], salvage: Salvage) -> None:
+def copy_what_reads(
+    source: SalvageSource, write: Callable[[WriteBatch], None], salvage: Salvage
+) -> None:
     """Write what is worth keeping of a damaged store, and count it."""
     batch = WriteBatch()
     size, told = 0, time.monotonic()
@@ -246,7 +248,9 @@ def _index(batch: WriteBatch, name: bytes, value: bytes) -> bool:
     return True
 
 
-def readable(source: Source, family: Family, salvage: Salvage) -> Iterator[tuple[bytes, bytes]]:
+def readable(
+    source: SalvageSource, family: Family, salvage: Salvage
+) -> Iterator[tuple[bytes, bytes]]:
     """Walk all pairs of a family that can be read, in order, around those that cannot."""
     start, gaps = b"", 0
     while True:
@@ -265,7 +269,7 @@ def readable(source: Source, family: Family, salvage: Salvage) -> Iterator[tuple
         start = after
 
 
-def _reads_at(source: Source, family: Family, start: bytes) -> bool:
+def _reads_at(source: SalvageSource, family: Family, start: bytes) -> bool:
     pairs, error = source.scan_what_reads(family, start, None, 1)
     return bool(pairs) or error is None
 

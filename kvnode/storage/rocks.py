@@ -26,7 +26,8 @@ import rocksdict
 
 from kvnode.core.batch import Change, Family, Range
 from kvnode.core.constants import SCAN_BYTES
-from kvnode.storage.fragments import disarm
+from kvnode.storage.compaction import MERGED_FROM, Compactor
+from kvnode.storage.compaction_policy import COLLECT_LEAST, COLLECT_OLDEST
 from kvnode.storage.port import (
     BEHIND_ALL,
     Found,
@@ -38,9 +39,8 @@ from kvnode.storage.port import (
     StorageStalled,
     check_scan,
 )
-from kvnode.storage.room import COLLECT_LEAST, COLLECT_OLDEST
-from kvnode.storage.tidying import MERGED_FROM, Tidying
 from kvnode.storage.tuning import Tuning as Tuning
+from kvnode.storage.wal_format import disarm
 
 _MIB = 1 << 20
 BLOB_BYTES = 32 << 10
@@ -215,7 +215,7 @@ class RocksStore:
             )
         self._families = [self._db.get_column_family(name) for name in columns]
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
-        self._tidying = Tidying(path)
+        self._tidying = Compactor(path)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # what follows may not read
         self._write_options = rocksdict.WriteOptions()
         # A stall raises instead of waiting: a waiting write would hold the interpreter lock.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from kvnode.storage.room import write_buffer
+from kvnode.storage.compaction_policy import write_buffer
 
 _MIB = 1 << 20
 

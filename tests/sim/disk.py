@@ -6,7 +6,7 @@ opening, what the log says is in the tables. Power takes pages of what was not s
 and tears the last one that it leaves: what counts then is what precedes the first gap, and if
 something follows the gap, that is damage, as an opening of the real store would tell. It takes them
 of each log for itself: where a new one had been begun, that can be whole though the older has lost
-its end. The store then opens around the hole, and kvnode.storage.tail says whether there is one.
+its end. The store then opens around the hole, and kvnode.storage.wal_tail says whether there is one.
 A bit that flips in the log's synced part is found at the next opening, which keeps what precedes
 it; one in the tables makes a block of keys unreadable; one behind the checksums of blocks (in
 memory, say) gives a record other bytes.
@@ -30,7 +30,7 @@ from kvnode.storage.port import (
     StorageStalled,
     check_changes,
 )
-from kvnode.storage.tail import Run, find_hole
+from kvnode.storage.wal_tail import SequenceRange, find_hole
 from tests.support.fake_engine import FakeEngine
 from tests.support.spaces import Space, Spaces
 
@@ -182,7 +182,10 @@ class Disk(FakeEngine):
         """Lose the unsynced writes but for the first `left`, and for those from `first` to before
         `end`, which are in a log that was begun later."""
         self.has_hole = left < first < end
-        runs = Run("older log", 1, left + 1), Run("newer log", first + 1, end + 1)
+        runs = (
+            SequenceRange("older log", 1, left + 1),
+            SequenceRange("newer log", first + 1, end + 1),
+        )
         if end > first and find_hole(runs) is not None:
             self.damage = (*self.damage, f"log: unsynced writes {left} to {first - 1} are gone")
         newer = self._log[self._synced + first : self._synced + end]

@@ -42,7 +42,7 @@ PARTS: dict[str, tuple[str, ...]] = {
     ),
     "what is stored": (
         "core/versions/record", "core/keys", "core/versions/context", "core/batch",
-        "core/replica/conflict_log", "core/replica/tombstones", "storage/tail",
+        "core/replica/conflict_log", "core/replica/tombstones", "storage/wal_tail",
     ),
     "what is sent": (
         "runtime/peers/codec", "runtime/peers/exchange_codec", "runtime/peers/settling_codec",
@@ -53,7 +53,7 @@ PARTS: dict[str, tuple[str, ...]] = {
 
 TESTS = (
     "tests/unit/core",
-    "tests/unit/storage/test_tail.py",
+    "tests/unit/storage/test_wal_tail.py",
     "tests/unit/runtime/peers/test_codec.py",
     "tests/unit/runtime/peers/test_exchange_codec.py",
     "tests/unit/runtime/peers/test_settling_codec.py",

@@ -175,7 +175,7 @@ class LocalCluster:
     def is_copy(self) -> bool:
         """Say whether somebody who answers for this cluster lives in another folder, of which this
         one is a copy: nodes have lived in this one, and none does."""
-        from kvnode.storage.folder import is_left  # noqa: PLC0415 (slow, and seldom needed)
+        from kvnode.storage.data_directory import is_left  # noqa: PLC0415 (slow, and seldom needed)
 
         return not self.living() and any(is_left(node.folder) for node in self.nodes.values())
 

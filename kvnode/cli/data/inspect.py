@@ -22,8 +22,8 @@ from kvnode.core.versions.dvvset import Context, Record, Version
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.peers.topology_follower import TOPOLOGY
 from kvnode.runtime.topology_codec import decode_topology
+from kvnode.storage.data_directory import read_identity
 from kvnode.storage.engine import open_read_only
-from kvnode.storage.folder import read_identity
 from kvnode.storage.port import Reader, ReadFailure
 from kvproto import kv_pb2
 from kvproto.expiry import stored_expiry

@@ -25,9 +25,10 @@ from kvnode.runtime.lifecycle.store_completeness import this_boot
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.incarnations import place_of
 from kvnode.runtime.settings.config import ClusterConfig, topology_at_birth
+from kvnode.storage.compaction_policy import disk_bytes
 from kvnode.storage.damage import add_damage
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import RocksEngine, open_engine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import (
     finish_rebuild,
@@ -38,8 +39,7 @@ from kvnode.storage.rebuild import (
     rebuild,
 )
 from kvnode.storage.rocks import Tuning
-from kvnode.storage.room import disk_bytes
-from kvnode.storage.tail import tail_of
+from kvnode.storage.wal_tail import tail_of
 
 log = logging.getLogger(__name__)
 
@@ -64,7 +64,7 @@ def open_node(
     node_id: str,
     config: ClusterConfig,
     birth: ClusterKey,
-    folder: DataFolder,
+    folder: DataDirectory,
     incarnation: int,
     sync_journal: Path | None,
     is_restored: bool,
@@ -100,7 +100,7 @@ def open_node(
         return begin()
 
 
-def prepare_store(folder: DataFolder, tuning: Tuning, tell: Tell) -> None:
+def prepare_store(folder: DataDirectory, tuning: Tuning, tell: Tell) -> None:
     """Have the store in a state in which it may be opened."""
     store = folder.store_path
     finish_rebuild(store)
@@ -142,7 +142,7 @@ async def let_old_go(store: Path) -> None:
         await asyncio.to_thread(forget_old, store)
 
 
-def rebuild_store(folder: DataFolder, tuning: Tuning, why: str, tell: Tell) -> None:
+def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, tell: Tell) -> None:
     """Rebuild the store beside; what follows is a new life that is not proven."""
     tell("its store was damaged and is being rebuilt")
     log.error("alarm store_rebuilds why=%s", " ".join(why.split()))
@@ -155,7 +155,7 @@ def rebuild_store(folder: DataFolder, tuning: Tuning, why: str, tell: Tell) -> N
 
 def _begin_life(
     engine: RocksEngine,
-    folder: DataFolder,
+    folder: DataDirectory,
     config: ClusterConfig,
     birth: ClusterKey,
     node_id: str,

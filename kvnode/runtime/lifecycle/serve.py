@@ -41,7 +41,7 @@ from kvnode.runtime.lifecycle.signals import SIGNALS, end_later, interruptible
 from kvnode.runtime.lifecycle.systemd import keep_told
 from kvnode.runtime.settings.config import ClusterConfig, parse
 from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault, is_loopback
-from kvnode.storage.folder import DataFolder, FolderError
+from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
 
 log = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ def run(options: ServeOptions) -> int:
     SIGNALS.heed()
     try:
         return _end(_run(options))
-    except (ServeError, ConfigError, ClusterKeyError, FolderError, StorageError) as exc:
+    except (ServeError, ConfigError, ClusterKeyError, DataDirectoryError, StorageError) as exc:
         if log.hasHandlers():  # else logging would say it on stderr once more
             log.error("refused why=%s", exc)
         return _end(1, f"{exc}")
@@ -96,7 +96,7 @@ def _run(options: ServeOptions) -> int:
         listen = _listen_address(options, config)
         gate = _gate_of(options, config)
     data = _folder_of(options, config)
-    folder = DataFolder.open(
+    folder = DataDirectory.open(
         data,
         cluster_id=birth.cluster_id.hex(),
         node_id=options.node,
@@ -116,7 +116,7 @@ def _serve(
     options: ServeOptions,
     config: ClusterConfig,
     birth: ClusterKey,
-    folder: DataFolder,
+    folder: DataDirectory,
     listen: str,
     gate: Gate | None,
     text: str,
@@ -167,7 +167,7 @@ def _open_more_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-async def _until_told(server: object, folder: DataFolder, text: str) -> int:
+async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
     from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
     from kvnode.runtime.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415
@@ -242,11 +242,11 @@ def _end(status: int, why: str = "") -> int:
     return status
 
 
-def _cause(exc: BaseException, folder: DataFolder) -> BaseException:
+def _cause(exc: BaseException, folder: DataDirectory) -> BaseException:
     """Return what ended a node: whatever failed first, without its folder that is the cause."""
     try:
         folder.check_there()
-    except FolderError as gone:
+    except DataDirectoryError as gone:
         return gone
     return _root(exc)
 

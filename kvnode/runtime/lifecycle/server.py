@@ -66,8 +66,8 @@ from kvnode.runtime.span_export import exporter_for
 from kvnode.runtime.turns.coalescing import Coalescing
 from kvnode.runtime.watchdog import Watchdog
 from kvnode.storage.committer import Committer, Flushes
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import RocksEngine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import Position
 
 log = logging.getLogger(__name__)
@@ -90,7 +90,7 @@ class Server:
         node: Node,
         identity: NodeIdentity,
         engine: RocksEngine,
-        folder: DataFolder,
+        folder: DataDirectory,
         *,
         limits: Limits,
         birth: ClusterKey,
@@ -129,7 +129,7 @@ class Server:
         node_id: str,
         config: ClusterConfig,
         birth: ClusterKey,
-        folder: DataFolder,
+        folder: DataDirectory,
         listen: str,
         overrides: Mapping[str, str],
         incarnation: int,

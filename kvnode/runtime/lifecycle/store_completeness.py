@@ -38,7 +38,7 @@ _ALL = b""
 
 
 class Marker(Protocol):
-    """Where a store says that its last stop was clean (kvnode.storage.folder)."""
+    """Where a store says that its last stop was clean (kvnode.storage.data_directory)."""
 
     def take_clean_stop(self) -> bool:
         """Return whether it was, and forget it, durably."""

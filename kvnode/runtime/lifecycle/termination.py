@@ -12,7 +12,7 @@ import time
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.links import Links
 from kvnode.runtime.pump import Pump
-from kvnode.storage.folder import DataFolder
+from kvnode.storage.data_directory import DataDirectory
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +22,7 @@ _REMOVED_S = 30.0
 """Until a node that was removed ends at the latest."""
 
 
-async def watch_for_the_end(pump: Pump, folder: DataFolder) -> None:
+async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
     """Raise what ends the node: a crash of the pump or of the storage thread, or that its folder is
     gone, which nobody could tell from a node that is well, nor stop by its pid file."""
     while not pump.failed.done():

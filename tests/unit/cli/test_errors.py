@@ -8,7 +8,7 @@ import kvclient.errors
 from kvnode.cli.cluster.place import ClusterError
 from kvnode.cli.errors import CommandError, UsageError, complain, nearest, told
 from kvnode.runtime.settings.toml import ConfigError
-from kvnode.storage.folder import FolderError
+from kvnode.storage.data_directory import DataDirectoryError
 
 
 @pytest.mark.parametrize(
@@ -18,7 +18,7 @@ from kvnode.storage.folder import FolderError
         (UsageError("what?"), "what?", 2),
         (ClusterError("no cluster"), "no cluster", 1),
         (ConfigError("line 3"), "line 3", 1),
-        (FolderError("in use"), "in use", 1),
+        (DataDirectoryError("in use"), "in use", 1),
         (kvclient.errors.InvalidRequest("key is empty"), "key is empty", 2),
         (kvclient.errors.Uncertain("1 of 2"), "1 of 2", 1),
         (FileNotFoundError(2, "No such file", "a.txt"), "file not found: a.txt", 1),

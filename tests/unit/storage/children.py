@@ -11,8 +11,8 @@ from pathlib import Path
 import rocksdict
 
 from kvnode.core.batch import Family
+from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
 from kvnode.storage.engine import open_engine, open_read_only
-from kvnode.storage.folder import DataFolder, FolderError
 from kvnode.storage.port import StorageError
 from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import Tuning
@@ -76,8 +76,8 @@ def write_without_log_and_die(path: str) -> None:
 def open_folder(path: str) -> None:
     """Open a data folder; print what came of it."""
     try:
-        DataFolder.open(Path(path), cluster_id="c", node_id="n1").close()
-    except FolderError as error:
+        DataDirectory.open(Path(path), cluster_id="c", node_id="n1").close()
+    except DataDirectoryError as error:
         print(json.dumps(str(error)))
     else:
         print(json.dumps("opened"))
@@ -92,7 +92,7 @@ def open_folder_unprivileged(path: str) -> None:
 
 def hold_folder_and_die(path: str) -> None:
     """Open a data folder and die with it open."""
-    DataFolder.open(Path(path), cluster_id="c", node_id="n1")
+    DataDirectory.open(Path(path), cluster_id="c", node_id="n1")
     os.kill(os.getpid(), signal.SIGKILL)
 
 

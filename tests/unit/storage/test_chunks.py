@@ -19,11 +19,11 @@ from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, encode, seal, verify
 from kvnode.storage import chunks
+from kvnode.storage.compaction_policy import free_bytes
 from kvnode.storage.engine import RocksEngine, open_engine, open_read_only
 from kvnode.storage.port import StorageStalled
 from kvnode.storage.rebuild import rebuild
 from kvnode.storage.rocks import CHUNKS, COLUMNS, RocksStore, Tuning
-from kvnode.storage.room import free_bytes
 from tests.support.powercut import cut_power
 from tests.support.stores import (
     chunks_held,

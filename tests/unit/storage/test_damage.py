@@ -12,11 +12,11 @@ import pytest
 import rocksdict
 
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced, StorageFull
 from kvnode.storage.rocks import BLOB_BYTES, COLUMNS, RocksStore, Tuning
-from kvnode.storage.tail import tail_of
+from kvnode.storage.wal_tail import tail_of
 from tests.support import syncfault
 from tests.support.stores import (
     COUNT,
@@ -219,7 +219,7 @@ def test_a_manifest_that_lost_its_end_opens_without_a_word_and_the_seal_tells(
     tmp_path: Path,
 ) -> None:
     """It tells of an older store, and newer tables are removed."""
-    folder = DataFolder.open(tmp_path / "n1", cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     engine = open_engine(folder.store_path)
     put(engine, *((key(number), bytes(100)) for number in range(COUNT)))
     engine.close()

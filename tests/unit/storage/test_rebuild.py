@@ -17,9 +17,9 @@ from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, seal
 from kvnode.storage import rebuild as rebuilding
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.durable import sync_folder
 from kvnode.storage.engine import open_engine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFull
 from kvnode.storage.rebuild import (
     REBUILDS_MAX,
@@ -345,7 +345,7 @@ def test_no_single_damage_yields_a_wrong_byte_or_an_absence_that_is_not_told(
     tmp_path: Path, rng: random.Random
 ) -> None:
     """The store of a clean stop, spoilt anywhere: what is read is right, refused, or doubted."""
-    folder = DataFolder.open(tmp_path / "n1", cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     pairs = fill(folder.store_path, 500)
     large = [record(number, times=BLOB_BYTES) for number in range(500, 505)]
     with opened(folder.store_path) as engine:
@@ -365,7 +365,7 @@ def test_no_single_damage_yields_a_wrong_byte_or_an_absence_that_is_not_told(
 
 def check(copy: Path, pairs: dict[bytes, bytes], what: str) -> bool:
     """Start on a spoilt folder as a node does; return whether it had to be doubted."""
-    opened_folder = DataFolder.open(copy, cluster_id="c", node_id="n1")
+    opened_folder = DataDirectory.open(copy, cluster_id="c", node_id="n1")
     with closing(opened_folder) as folder:
         store, keys = folder.store_path, list(pairs)
         wrong = folder.check_seal()

@@ -14,8 +14,8 @@ from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, seal
 from kvnode.runtime.peers.topology_follower import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
-from kvnode.storage.folder import DataFolder
 from tests.unit.cli.conftest import Run
 from tests.unit.core.builders import cart, lives_of_carts
 from tests.unit.core.builders import record as core_record
@@ -34,7 +34,7 @@ def record() -> bytes:
 @pytest.fixture
 def disk(cluster: LocalCluster) -> Path:
     node = cluster.nodes["n1"]
-    folder = DataFolder.open(node.folder, cluster_id="c" * 32, node_id="n1")
+    folder = DataDirectory.open(node.folder, cluster_id="c" * 32, node_id="n1")
     engine = open_engine(folder.store_path)
     batch = WriteBatch()
     batch.put(Family.RECORDS, KEY, record())
@@ -72,7 +72,7 @@ def test_of_a_keyspace_with_several_lives_only_the_present_one_is_shown(
 ) -> None:
     made, dropped, again = lives_of_carts()
     node = cluster.nodes["n1"]
-    folder = DataFolder.open(node.folder, cluster_id="c" * 32, node_id="n1")
+    folder = DataDirectory.open(node.folder, cluster_id="c" * 32, node_id="n1")
     for known, is_shown in ((made, True), (dropped, False), (again, False)):
         engine = open_engine(folder.store_path)
         batch = WriteBatch()

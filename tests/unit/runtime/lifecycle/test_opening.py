@@ -19,8 +19,8 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.damage import note_damage
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import StorageDamaged
 from kvnode.storage.rebuild import REBUILDS_MAX, old_store, rebuild
 from kvnode.storage.rocks import Tuning
@@ -35,7 +35,7 @@ BORN = config.default_config(4, 7001)
 def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedStore:
     directory.mkdir(exist_ok=True)
     birth = load(directory) if (directory / "cluster.key").exists() else create(directory)
-    folder = DataFolder.open(directory / "n1", cluster_id=birth.cluster_id.hex(), node_id="n1")
+    folder = DataDirectory.open(directory / "n1", cluster_id=birth.cluster_id.hex(), node_id="n1")
     try:
         return open_node(
             node_id="n1",
@@ -244,7 +244,7 @@ def test_where_a_node_owns_keys_alone_the_old_store_stays(tmp_path: Path) -> Non
 
 
 def test_a_crash_after_a_rebuild_has_it_made_no_second_time(store: Path, tmp_path: Path) -> None:
-    folder = DataFolder.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
+    folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
     folder.ask_rebuild("a block was bad")
     folder.close()
     rebuild(store, "a block was bad", tuning=Tuning())  # and then nothing more happened
@@ -257,7 +257,7 @@ def test_a_crash_after_a_rebuild_has_it_made_no_second_time(store: Path, tmp_pat
 def test_a_store_that_is_not_as_its_clean_stop_left_it_is_doubted(
     store: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder = DataFolder.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
+    folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
     folder.mark_clean_stop()
     folder.close()
     (manifest,) = store.glob("MANIFEST-*")

@@ -17,7 +17,7 @@ from kvnode.core.ring.topology import Durability, Keyspace
 from kvnode.runtime.lifecycle.serve import _until_told
 from kvnode.runtime.lifecycle.server import Server
 from kvnode.storage.damage import known_damage
-from kvnode.storage.folder import DataFolder
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.port import StorageFenced
 from tests.unit.core.builders import topology
 
@@ -46,7 +46,7 @@ def test_what_was_acknowledged_before_a_sync_that_failed_is_in_doubt(
 
     monkeypatch.setattr(os, "_exit", leave)
     monkeypatch.setattr(logging, "shutdown", lambda: None)
-    folder = DataFolder.open(tmp_path, cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path, cluster_id="c", node_id="n1")
     folder.store_path.mkdir()
     with contextlib.closing(folder), pytest.raises(SystemExit, match="70"):
         asyncio.run(_until_told(Failing(durability), folder, ""))

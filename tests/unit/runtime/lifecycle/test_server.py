@@ -32,8 +32,8 @@ from kvnode.runtime.pump import Pump
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError
 from kvnode.runtime.topology_codec import encode_topology
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_read_only
-from kvnode.storage.folder import DataFolder
 from kvnode.storage.port import StorageFenced, StorageFull
 from kvnode.storage.rebuild import rebuild
 from kvproto import kv_pb2
@@ -46,7 +46,7 @@ class Node:
 
     def __init__(self, cluster: Cluster, number: int, *, host: str) -> None:
         self.address = f"{host}:{cluster.base + number - 1}"
-        self.folder = DataFolder.open(
+        self.folder = DataDirectory.open(
             cluster.directory / f"n{number}",
             cluster_id=cluster.birth.cluster_id.hex(),
             node_id=f"n{number}",

@@ -11,7 +11,7 @@ from kvnode.core.batch import Family, WriteBatch
 from kvnode.core.replica.proofs import UNPROVEN, note_doubt
 from kvnode.runtime.lifecycle.store_completeness import judge, note_failed_sync, this_boot
 from kvnode.storage.damage import known_damage, note_damage
-from kvnode.storage.folder import DataFolder
+from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.port import scan_all
 from tests.support.memory_engine import MemoryEngine
 from tests.unit.core.builders import DEFAULT, PERIODIC, topology
@@ -21,7 +21,7 @@ from tests.unit.core.builders import DEFAULT, PERIODIC, topology
 class Store:
     """A store that is opened again and again, on a machine that may boot in between."""
 
-    folder: DataFolder
+    folder: DataDirectory
     boot_id: Path
     engine: MemoryEngine = field(default_factory=MemoryEngine)
 
@@ -36,7 +36,7 @@ class Store:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Store:
-    folder = DataFolder.open(tmp_path / "n1", cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     folder.close()
     return Store(folder, tmp_path / "boot_id")
 

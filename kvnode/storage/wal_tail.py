@@ -7,10 +7,10 @@ a hole. The store would open around it, and what was written later claims to kno
 before a store is opened it is decided here whether its logs hold all writes up to the last one that
 they hold: each batch says which number its first change has, and how many changes there are.
 
-Laws (tests/unit/storage/test_tail.py): an end is torn if and only if the last record is not whole;
+Laws (tests/unit/storage/test_wal_tail.py): an end is torn if and only if the last record is not whole;
 changes are missing if and only if some are, and later ones are there.
 Source: RocksDB's wiki, "Write Ahead Log File Format"; `DBImpl::RecoverLogFiles` in 9.8.4. The
-format is in kvnode.storage.fragments.
+format is in kvnode.storage.wal_format.
 Left out: checksums and whatever else no log has: RocksDB tells of that. Records of logs that are
 used again: ours are not.
 """
@@ -24,7 +24,7 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple
 
-from kvnode.storage.fragments import BLOCK_BYTES, FIRST, HEADER_BYTES, LAST, NOTHING, WHOLE
+from kvnode.storage.wal_format import BLOCK_BYTES, FIRST, HEADER_BYTES, LAST, NOTHING, WHOLE
 
 _BATCH = Struct("<QI")
 """How the record of a batch begins: the number of its first change, and how many it has."""
@@ -32,7 +32,7 @@ _FRAGMENT = Struct("<HBQI")
 """Length and type, and how a batch begins, if it does there."""
 
 
-class Torn(NamedTuple):
+class TornLog(NamedTuple):
     """A log whose last record is not whole."""
 
     log: str
@@ -40,7 +40,7 @@ class Torn(NamedTuple):
     """Bytes at its end."""
 
 
-class Run(NamedTuple):
+class SequenceRange(NamedTuple):
     """Changes in a log of which none is missing. The first ever has the number 1."""
 
     log: str
@@ -49,35 +49,35 @@ class Run(NamedTuple):
     """The number that the next change must have; 0: the log is empty."""
 
 
-class Tail(NamedTuple):
+class WalTail(NamedTuple):
     """How the logs of a store end."""
 
-    torn: Torn | None
+    torn: TornLog | None
     """What was being written when the node died: no reason for doubt."""
     missing: str
     """What is gone though later writes are there, in one line; empty: nothing is."""
 
 
-def tail_of(store: Path) -> Tail:
+def tail_of(store: Path) -> WalTail:
     """Look at the logs of a store that nobody has open.
 
     Cost: they are read, and each batch takes half a microsecond: a twentieth of its replay.
     """
-    runs: list[Run] = []
+    runs: list[SequenceRange] = []
     torn = None
     for path in sorted(store.glob("[0-9]*.log"), key=lambda log: (len(log.name), log.name)):
         log = _Log(path)
-        runs += log.runs or [Run(path.name, 0, 0)]
+        runs += log.runs or [SequenceRange(path.name, 0, 0)]
         if log.runs or log.torn:
-            torn = Torn(path.name, log.torn) if log.torn else None
+            torn = TornLog(path.name, log.torn) if log.torn else None
     if (hole := find_hole(runs)) is None:
-        return Tail(torn, "")
+        return WalTail(torn, "")
     before, after = hole
     where = f"in {before.log}" if before.log == after.log else f"at the end of {before.log}"
-    return Tail(torn, f"writes are gone {where}, and later ones are there, in {after.log}")
+    return WalTail(torn, f"writes are gone {where}, and later ones are there, in {after.log}")
 
 
-def find_hole(runs: Iterable[Run]) -> tuple[Run, Run] | None:
+def find_hole(runs: Iterable[SequenceRange]) -> tuple[SequenceRange, SequenceRange] | None:
     """Return the first two runs between which changes are missing, if there are any.
 
     An older log that is empty has lost all it had: none is begun while the present one is empty.
@@ -92,7 +92,7 @@ class _Log:
     """What is to be known of one log."""
 
     def __init__(self, path: Path) -> None:
-        self.runs: list[Run] = []
+        self.runs: list[SequenceRange] = []
         self.torn = 0
         """Bytes behind the last whole record."""
         self._name = path.name
@@ -147,4 +147,4 @@ class _Log:
 
     def _end_run(self) -> None:
         if self._end:
-            self.runs.append(Run(self._name, self._first, self._end))
+            self.runs.append(SequenceRange(self._name, self._first, self._end))

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Change, Family
-from kvnode.storage import room
+from kvnode.storage import compaction_policy
+from kvnode.storage.compaction import CALM_LOOKS, MERGED_FROM, Compactor
+from kvnode.storage.compaction_policy import disk_bytes, free_bytes
 from kvnode.storage.rocks import RocksStore, Tuning
-from kvnode.storage.room import disk_bytes, free_bytes
-from kvnode.storage.tidying import CALM_LOOKS, MERGED_FROM, Tidying
 from tests.support.stores import small_disk, wait_until
 
 _MIB = 1 << 20
@@ -57,7 +57,7 @@ class Told:
 def test_what_may_replace_others_is_merged_once_nobody_writes_and_until_that_is_done(
     tmp_path: Path,
 ) -> None:
-    store, tidying = Told(), Tidying(tmp_path)
+    store, tidying = Told(), Compactor(tmp_path)
     for store.written in (1, 2):
         tidying.look(store)
     assert store.triggers == []
@@ -73,7 +73,7 @@ def test_ranges_that_are_emptied_one_after_another_cost_one_merge_unless_room_is
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each time that RocksDB is told to merge, and to stop that, the node stands still."""
-    store, tidying = Told(), Tidying(tmp_path)
+    store, tidying = Told(), Compactor(tmp_path)
     store.figures = {}
     for _ in range(20):
         tidying.has_emptied = True
@@ -82,8 +82,8 @@ def test_ranges_that_are_emptied_one_after_another_cost_one_merge_unless_room_is
     for _ in range(CALM_LOOKS):
         tidying.look(store)
     assert store.triggers == ["1"]
-    monkeypatch.setattr(room, "free_bytes", lambda _: store.size_bytes() - 1)
-    short, tidying = Told(), Tidying(tmp_path)
+    monkeypatch.setattr(compaction_policy, "free_bytes", lambda _: store.size_bytes() - 1)
+    short, tidying = Told(), Compactor(tmp_path)
     tidying.has_emptied = True
     tidying.look(short)
     assert short.triggers == ["1"]

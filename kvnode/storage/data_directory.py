@@ -11,7 +11,7 @@ The *seal* says what a clean stop left: each file of the store that matters, its
 digest unless it is a table. It is there for what RocksDB does not notice: a manifest that lost its
 end tells of an older store, in good order, and the newer tables are removed as nobody's.
 
-Laws (tests/unit/storage/test_folder.py):
+Laws (tests/unit/storage/test_data_directory.py):
   1. At most one process uses a folder, and a folder serves one node of one cluster for good.
   2. What is refused is refused in one line that says what to do, before anything was changed.
   3. A file of ours is there in full or not at all, also after a power cut.
@@ -53,12 +53,12 @@ _PUT_BACK = (
 )
 
 
-class FolderError(Exception):
+class DataDirectoryError(Exception):
     """The data folder cannot be used. The text is one line for the person who started the node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Identity:
+class DirectoryIdentity:
     """Whose folder it is."""
 
     cluster_id: str
@@ -67,10 +67,10 @@ class Identity:
     format_version: int = FORMAT_VERSION
 
 
-class DataFolder:
+class DataDirectory:
     """An open data folder: locked for this process until `close`."""
 
-    def __init__(self, path: Path, identity: Identity, lock: int) -> None:
+    def __init__(self, path: Path, identity: DirectoryIdentity, lock: int) -> None:
         """Hold the folder by the locked descriptor `lock`; `open` makes one."""
         self.path = path
         self.identity = identity
@@ -79,22 +79,24 @@ class DataFolder:
     @classmethod
     def open(
         cls, path: Path, *, cluster_id: str, node_id: str, cluster_name: str = ""
-    ) -> DataFolder:
+    ) -> DataDirectory:
         """Lock the folder at `path` for this node; create it when missing or empty.
 
         The lock is not inherited by child processes, and ends with this one however it ends.
 
         Raises:
-            FolderError: it is in use, not writable, not a folder, somebody else's, or too new.
+            DataDirectoryError: it is in use, not writable, not a folder, somebody else's, or too new.
         """
-        wanted = Identity(cluster_id=cluster_id, cluster_name=cluster_name, node_id=node_id)
+        wanted = DirectoryIdentity(
+            cluster_id=cluster_id, cluster_name=cluster_name, node_id=node_id
+        )
         try:
             _ensure_folder(path)
             known = _read_identity(path)
             _refuse_strangers(path, known, wanted)
             lock = _acquire(path)
         except OSError as error:
-            raise FolderError(f"cannot use data folder {path}: {error.strerror}") from error
+            raise DataDirectoryError(f"cannot use data folder {path}: {error.strerror}") from error
         try:
             # Once more under the lock: two starts may have found the folder empty.
             known = _read_identity(path)
@@ -102,8 +104,10 @@ class DataFolder:
             return cls(path, known or _create(path, wanted), lock)
         except OSError as error:
             os.close(lock)
-            raise FolderError(f"cannot write to data folder {path}: {error.strerror}") from error
-        except FolderError:
+            raise DataDirectoryError(
+                f"cannot write to data folder {path}: {error.strerror}"
+            ) from error
+        except DataDirectoryError:
             os.close(lock)
             raise
 
@@ -179,7 +183,7 @@ class DataFolder:
         remove_file(self.path / _REBUILD)
 
     def check_there(self) -> None:
-        """Raise FolderError once the folder is no longer at its path: what is acknowledged from
+        """Raise DataDirectoryError once the folder is no longer at its path: what is acknowledged from
         then on would be nowhere. Costs one look at a file."""
         assert self._lock is not None
         try:
@@ -187,7 +191,9 @@ class DataFolder:
         except (FileNotFoundError, NotADirectoryError):
             is_ours = False
         if not is_ours:
-            raise FolderError(f"data folder {self.path} was removed or moved while it was in use")
+            raise DataDirectoryError(
+                f"data folder {self.path} was removed or moved while it was in use"
+            )
 
     def close(self) -> None:
         """Unlock the folder. Closing twice is allowed."""
@@ -196,18 +202,18 @@ class DataFolder:
             os.close(lock)
 
 
-def read_identity(path: Path) -> Identity:
+def read_identity(path: Path) -> DirectoryIdentity:
     """Return whose folder `path` is, without locking it: for a look from outside.
 
     Raises:
-        FolderError: it is no data folder, or not one that this version reads.
+        DataDirectoryError: it is no data folder, or not one that this version reads.
     """
     try:
         known = _read_identity(path)
     except OSError as error:
-        raise FolderError(f"cannot read data folder {path}: {error.strerror}") from error
+        raise DataDirectoryError(f"cannot read data folder {path}: {error.strerror}") from error
     if known is None:
-        raise FolderError(f"{path} is not a data folder: it has no {_IDENTITY}")
+        raise DataDirectoryError(f"{path} is not a data folder: it has no {_IDENTITY}")
     return known
 
 
@@ -231,11 +237,11 @@ def is_left(path: Path) -> bool:
 
 def _ensure_folder(path: Path) -> None:
     if path.exists() and not path.is_dir():
-        raise FolderError(f"data folder {path} is a file; name a folder")
+        raise DataDirectoryError(f"data folder {path} is a file; name a folder")
     make_folder(path)
 
 
-def _read_identity(path: Path) -> Identity | None:
+def _read_identity(path: Path) -> DirectoryIdentity | None:
     try:
         content = (path / _IDENTITY).read_bytes()
     except (FileNotFoundError, NotADirectoryError):
@@ -244,37 +250,39 @@ def _read_identity(path: Path) -> Identity | None:
         fields = json.loads(content)
         version = int(fields["format_version"])
         if version > FORMAT_VERSION:
-            raise FolderError(
+            raise DataDirectoryError(
                 f"data folder {path} has format {version}; this kvnode reads up to"
                 f" {FORMAT_VERSION}: use a newer kvnode"
             )
-        return Identity(
+        return DirectoryIdentity(
             cluster_id=str(fields["cluster_id"]),
             cluster_name=str(fields["cluster_name"]),
             node_id=str(fields["node_id"]),
             format_version=version,
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise FolderError(f"{path / _IDENTITY} is damaged: {_PUT_BACK}") from error
+        raise DataDirectoryError(f"{path / _IDENTITY} is damaged: {_PUT_BACK}") from error
 
 
-def _refuse_strangers(path: Path, known: Identity | None, wanted: Identity) -> None:
+def _refuse_strangers(
+    path: Path, known: DirectoryIdentity | None, wanted: DirectoryIdentity
+) -> None:
     if known is None:
         if (path / _STORE).exists():
-            raise FolderError(f"data folder {path} has lost its {_IDENTITY}: {_PUT_BACK}")
+            raise DataDirectoryError(f"data folder {path} has lost its {_IDENTITY}: {_PUT_BACK}")
         for entry in sorted(path.iterdir()):
             if not any(entry.match(pattern) for pattern in _OURS_OR_NOBODYS):
-                raise FolderError(
+                raise DataDirectoryError(
                     f"data folder {path} holds {entry.name} but no {_IDENTITY}: not a kvnode"
                     " folder, name an empty one"
                 )
     elif known.cluster_id != wanted.cluster_id:
-        raise FolderError(
+        raise DataDirectoryError(
             f"data folder {path} belongs to another cluster:"
             f" {known.cluster_name or known.cluster_id}, node {known.node_id}"
         )
     elif known.node_id != wanted.node_id:
-        raise FolderError(
+        raise DataDirectoryError(
             f"data folder {path} belongs to node {known.node_id}, not {wanted.node_id}"
         )
 
@@ -286,13 +294,15 @@ def _acquire(path: Path) -> int:
     except BlockingIOError as error:
         holder = os.pread(lock, 32, 0).decode("ascii", "replace").strip()
         os.close(lock)
-        raise FolderError(f"data folder {path} is in use by process {holder or '?'}") from error
+        raise DataDirectoryError(
+            f"data folder {path} is in use by process {holder or '?'}"
+        ) from error
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode("ascii"), 0)
     return lock
 
 
-def _create(path: Path, identity: Identity) -> Identity:
+def _create(path: Path, identity: DirectoryIdentity) -> DirectoryIdentity:
     write_file(path / _IDENTITY, json.dumps(asdict(identity), indent=2) + "\n")
     return identity
 

@@ -1,8 +1,8 @@
 """Having a store give back the room of what was deleted or replaced: the calls for it.
 
 Looked at every few seconds, also while nobody writes. When it is worth what it costs is decided in
-kvnode.storage.room. Laws: nothing here waits for the disk; nothing of what is stored changes.
-Tests: tests/unit/storage/test_tidying.py. Left out: RocksDB itself (kvnode.storage.rocks).
+kvnode.storage.compaction_policy. Laws: nothing here waits for the disk; nothing of what is stored changes.
+Tests: tests/unit/storage/test_compaction.py. Left out: RocksDB itself (kvnode.storage.rocks).
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from kvnode.core.batch import Change, Family
-from kvnode.storage import room
+from kvnode.storage import compaction_policy
 from kvnode.storage.port import BEHIND_ALL, StorageStalled
 
 MERGED_FROM = 4
@@ -28,7 +28,7 @@ _UNDER_WAY = (
 )  # fmt: skip
 
 
-class Store(Protocol):
+class CompactableStore(Protocol):
     """What is tidied: see kvnode.storage.rocks."""
 
     @property
@@ -57,7 +57,7 @@ class Store(Protocol):
         """Apply changes."""
 
 
-class Tidying:
+class Compactor:
     """What was begun to give a store's room back."""
 
     __slots__ = ("_calm", "_collected", "_merges_each", "_path", "_written", "has_emptied")
@@ -75,21 +75,21 @@ class Tidying:
         self._calm: int | None = None
         """How many looks ago that was; None: its room was asked for."""
 
-    def look(self, store: Store) -> None:
+    def look(self, store: CompactableStore) -> None:
         """Begin and end what is due. Raises: StorageError."""
-        free = room.free_bytes(self._path)
+        free = compaction_policy.free_bytes(self._path)
         self._write_out_changes(store, free)
         for family in store.families:
             self._collect(store, family, free)
 
-    def _write_out_changes(self, store: Store, free: int) -> None:
+    def _write_out_changes(self, store: CompactableStore, free: int) -> None:
         """Have what is in memory meet what it deletes or replaces, once that frees much."""
         written = store.last_write()
         # Where writes go on, files come by themselves, and new records are no reason for more.
         what = "entries" if written == self._written else "deletes"
         changed = store.figure(Family.RECORDS, f"num-{what}-active-mem-table")
         size = store.size_bytes()
-        is_due = self._is_emptied_due(is_needed=free < size) or room.are_changes_due(
+        is_due = self._is_emptied_due(is_needed=free < size) or compaction_policy.are_changes_due(
             changed, records=store.count(), size=size, free=free
         )
         # Records, and what the large ones are in.
@@ -116,22 +116,25 @@ class Tidying:
         self._calm = None
         return True
 
-    def _collect(self, store: Store, family: Family, free: int) -> None:
+    def _collect(self, store: CompactableStore, family: Family, free: int) -> None:
         """Have superseded large records collected, where they are much."""
         # Not always: each merge of the tables, however small these are, then writes the oldest of
         # all large records anew.
         size = store.figure(family, "live-blob-file-size")
         superseded = store.figure(family, "live-blob-file-garbage-size")
         is_on = family in self._collected
-        if room.is_collecting_due(superseded, size=size, free=free, is_on=is_on) != is_on:
+        if (
+            compaction_policy.is_collecting_due(superseded, size=size, free=free, is_on=is_on)
+            != is_on
+        ):
             self._collected ^= {family}
-            share = room.collected_share(size=size, free=free)
+            share = compaction_policy.collected_share(size=size, free=free)
             options = {
                 "enable_blob_garbage_collection": str(not is_on).lower(),
                 "blob_garbage_collection_age_cutoff": f"{share:.3f}",
             }
             store.set_options(family, options)
-        if family in self._collected and room.is_short(size=size, free=free):
+        if family in self._collected and compaction_policy.is_short(size=size, free=free):
             # A merge of all tables of a level: a file of deletions from end to end brings it.
             with suppress(StorageStalled):  # the next look tries again
                 store.write([(family, b"", None), (family, BEHIND_ALL, None)])

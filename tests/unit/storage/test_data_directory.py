@@ -13,8 +13,14 @@ from typing import Any
 
 import pytest
 
-from kvnode.storage import folder
-from kvnode.storage.folder import DataFolder, FolderError, Identity, is_left, read_identity
+from kvnode.storage import data_directory as folder
+from kvnode.storage.data_directory import (
+    DataDirectory,
+    DataDirectoryError,
+    DirectoryIdentity,
+    is_left,
+    read_identity,
+)
 from tests.support.stores import run_child
 
 _CHILDREN = "tests.unit.storage.children"
@@ -25,12 +31,12 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "data"
 
 
-def _open(path: Path, *, cluster_id: str = "c", node_id: str = "n1") -> DataFolder:
-    return DataFolder.open(path, cluster_id=cluster_id, node_id=node_id, cluster_name="demo")
+def _open(path: Path, *, cluster_id: str = "c", node_id: str = "n1") -> DataDirectory:
+    return DataDirectory.open(path, cluster_id=cluster_id, node_id=node_id, cluster_name="demo")
 
 
 def _refusal(path: Path, *, cluster_id: str = "c", node_id: str = "n1") -> str:
-    with pytest.raises(FolderError) as caught:
+    with pytest.raises(DataDirectoryError) as caught:
         _open(path, cluster_id=cluster_id, node_id=node_id)
     assert "\n" not in str(caught.value)
     assert str(path) in str(caught.value)
@@ -40,7 +46,7 @@ def _refusal(path: Path, *, cluster_id: str = "c", node_id: str = "n1") -> str:
 def test_a_missing_folder_is_created_and_knows_its_node_afterwards(path: Path) -> None:
     _open(path).close()
     opened = _open(path)
-    assert opened.identity == Identity(cluster_id="c", cluster_name="demo", node_id="n1")
+    assert opened.identity == DirectoryIdentity(cluster_id="c", cluster_name="demo", node_id="n1")
     assert read_identity(path) == opened.identity
     assert opened.store_path.parent == path
     opened.close()
@@ -133,7 +139,7 @@ def test_a_folder_with_files_but_no_identity_is_refused_untouched(path: Path) ->
 
 
 def test_a_look_from_outside_needs_a_data_folder_and_no_lock(path: Path) -> None:
-    with pytest.raises(FolderError, match=r"has no identity\.json"):
+    with pytest.raises(DataDirectoryError, match=r"has no identity\.json"):
         read_identity(path)
     held = _open(path)
     assert read_identity(path).node_id == "n1"
@@ -164,10 +170,10 @@ def test_a_new_folder_is_on_the_disk_with_those_above_it(
 
 def test_a_sealed_store_that_nobody_touched_is_as_it_was_left(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
-    with_folder(tmp_path, DataFolder.mark_clean_stop)
-    assert with_folder(tmp_path, DataFolder.check_seal) == ""
-    with_folder(tmp_path, DataFolder.break_seal)
-    assert with_folder(tmp_path, DataFolder.take_clean_stop) is True
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)
+    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
+    with_folder(tmp_path, DataDirectory.break_seal)
+    assert with_folder(tmp_path, DataDirectory.take_clean_stop) is True
 
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-000005", "000009.sst", "000004.log"])
@@ -176,39 +182,39 @@ def test_a_broken_seal_is_told_with_the_files_name_until_it_is_noted(
     tmp_path: Path, name: str, change: str
 ) -> None:
     file = fill_store(tmp_path / "n1" / "store") / name
-    with_folder(tmp_path, DataFolder.mark_clean_stop)
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)
     if change == "gone":
         file.unlink()
     else:
         file.write_bytes(file.read_bytes()[:-1] if change == "cut" else b"12345678901")
     for _ in range(2):  # a crash may come before it is noted
-        wrong = with_folder(tmp_path, DataFolder.check_seal)
+        wrong = with_folder(tmp_path, DataDirectory.check_seal)
         assert wrong == f"not as the clean stop left it: {name}"
-    with_folder(tmp_path, DataFolder.break_seal)
-    assert with_folder(tmp_path, DataFolder.check_seal) == ""
+    with_folder(tmp_path, DataDirectory.break_seal)
+    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
 
 
 def test_a_byte_of_a_small_file_breaks_the_seal_and_of_a_note_does_not(tmp_path: Path) -> None:
     store = fill_store(tmp_path / "n1" / "store")
-    with_folder(tmp_path, DataFolder.mark_clean_stop)
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (store / "LOG").write_bytes(b"other notes")
     (store / "CURRENT").write_bytes(b"0123456780")
-    wrong = with_folder(tmp_path, DataFolder.check_seal)
+    wrong = with_folder(tmp_path, DataDirectory.check_seal)
     assert wrong == "not as the clean stop left it: CURRENT"
 
 
 def test_a_seal_that_cannot_be_read_is_broken(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
-    with_folder(tmp_path, DataFolder.mark_clean_stop)
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (tmp_path / "n1" / "clean-stop").write_text("{")
-    assert "not as the clean stop left it" in with_folder(tmp_path, DataFolder.check_seal)
+    assert "not as the clean stop left it" in with_folder(tmp_path, DataDirectory.check_seal)
 
 
 def test_without_a_clean_stop_nothing_is_sealed(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
-    assert with_folder(tmp_path, DataFolder.check_seal) == ""
-    with_folder(tmp_path, DataFolder.break_seal)
-    assert with_folder(tmp_path, DataFolder.take_clean_stop) is False
+    assert with_folder(tmp_path, DataDirectory.check_seal) == ""
+    with_folder(tmp_path, DataDirectory.break_seal)
+    assert with_folder(tmp_path, DataDirectory.take_clean_stop) is False
 
 
 def test_a_file_that_cannot_be_read_breaks_the_seal(
@@ -220,16 +226,16 @@ def test_a_file_that_cannot_be_read_breaks_the_seal(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(hashlib, "file_digest", fail)
-    with_folder(tmp_path, DataFolder.mark_clean_stop)  # not even while it was sealed
-    assert "CURRENT" in with_folder(tmp_path, DataFolder.check_seal)
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)  # not even while it was sealed
+    assert "CURRENT" in with_folder(tmp_path, DataDirectory.check_seal)
 
 
 def test_a_store_that_was_there_and_is_gone_is_lost(tmp_path: Path) -> None:
-    assert with_folder(tmp_path, DataFolder.lost_store) == ""
-    with_folder(tmp_path, DataFolder.note_begun)
-    assert with_folder(tmp_path, DataFolder.lost_store) == "the store is gone"
+    assert with_folder(tmp_path, DataDirectory.lost_store) == ""
+    with_folder(tmp_path, DataDirectory.note_begun)
+    assert with_folder(tmp_path, DataDirectory.lost_store) == "the store is gone"
     fill_store(tmp_path / "n1" / "store")
-    assert with_folder(tmp_path, DataFolder.lost_store) == ""
+    assert with_folder(tmp_path, DataDirectory.lost_store) == ""
 
 
 def test_a_folder_that_was_removed_moved_or_replaced_is_missed(tmp_path: Path) -> None:
@@ -247,17 +253,17 @@ def test_a_folder_that_was_removed_moved_or_replaced_is_missed(tmp_path: Path) -
         held = _open(tmp_path / str(number))
         held.check_there()
         lose(held.path)
-        with pytest.raises(FolderError, match="was removed or moved"):
+        with pytest.raises(DataDirectoryError, match="was removed or moved"):
             held.check_there()
         held.close()
 
 
 def test_a_rebuild_is_asked_for_until_it_is_done(tmp_path: Path) -> None:
-    assert with_folder(tmp_path, DataFolder.rebuild_asked) == ""
+    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == ""
     with_folder(tmp_path, lambda folder: folder.ask_rebuild("a bad\nblock"))
-    assert with_folder(tmp_path, DataFolder.rebuild_asked) == "a bad block"
-    with_folder(tmp_path, DataFolder.rebuild_done)
-    assert with_folder(tmp_path, DataFolder.rebuild_asked) == ""
+    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == "a bad block"
+    with_folder(tmp_path, DataDirectory.rebuild_done)
+    assert with_folder(tmp_path, DataDirectory.rebuild_asked) == ""
 
 
 def fill_store(store: Path) -> Path:
@@ -271,9 +277,9 @@ def fill_store(store: Path) -> Path:
     return store
 
 
-def with_folder(tmp_path: Path, what: Callable[[DataFolder], Any]) -> Any:
+def with_folder(tmp_path: Path, what: Callable[[DataDirectory], Any]) -> Any:
     """Do something with the folder in a life of its own."""
-    folder = DataFolder.open(tmp_path / "n1", cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     try:
         return what(folder)
     finally:
@@ -282,7 +288,7 @@ def with_folder(tmp_path: Path, what: Callable[[DataFolder], Any]) -> Any:
 
 def test_a_folder_is_left_once_nobody_uses_it_that_did(tmp_path: Path) -> None:
     assert not is_left(tmp_path / "data")
-    folder = DataFolder.open(tmp_path / "data", cluster_id="c", node_id="n1")
+    folder = DataDirectory.open(tmp_path / "data", cluster_id="c", node_id="n1")
     assert not is_left(tmp_path / "data")
     folder.close()
     assert is_left(tmp_path / "data")
@@ -291,5 +297,7 @@ def test_a_folder_is_left_once_nobody_uses_it_that_did(tmp_path: Path) -> None:
 def test_a_store_without_its_identity_is_not_to_be_left_behind(tmp_path: Path) -> None:
     """Whoever begins with an empty folder in its place may lose the only copy."""
     (tmp_path / "store").mkdir()
-    with pytest.raises(FolderError, match=r"lost its identity\.json: put it back from a copy"):
+    with pytest.raises(
+        DataDirectoryError, match=r"lost its identity\.json: put it back from a copy"
+    ):
         _open(tmp_path)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.storage.fragments import BLOCK_BYTES, HEADER_BYTES
+from kvnode.storage.wal_format import BLOCK_BYTES, HEADER_BYTES
 from tests.support.stores import copy_live, newest, opened, run_child, set_byte
 
 _CHILDREN = "tests.unit.storage.children"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.storage.room import (
+from kvnode.storage.compaction_policy import (
     are_changes_due,
     collected_share,
     is_collecting_due,

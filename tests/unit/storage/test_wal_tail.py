@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.core.batch import Family, WriteBatch
-from kvnode.storage.tail import Run, Tail, Torn, find_hole, tail_of
+from kvnode.storage.wal_tail import SequenceRange, TornLog, WalTail, find_hole, tail_of
 from tests.support.stores import (
     copy_live,
     copy_of_live_log,
@@ -40,7 +40,7 @@ def test_a_last_record_cut_at_any_byte_is_torn_by_so_much(path: Path) -> None:
     record = len(content) // 3
     for kept in range(1, record):
         log.write_bytes(content[: 2 * record + kept])
-        assert tail_of(log.parent).torn == Torn(log.name, kept), kept
+        assert tail_of(log.parent).torn == TornLog(log.name, kept), kept
     log.write_bytes(content[: 2 * record])
     assert tail_of(log.parent).torn is None
 
@@ -104,7 +104,7 @@ def test_fragments_of_one_record_are_dropped_together_also_within_a_block(path: 
     assert tail_of(path).torn is None
     for cut in range(1, len(last) + 1):
         log.write_bytes((whole + first + last)[:-cut])
-        assert tail_of(path).torn == Torn(log.name, len(first + last) - cut)
+        assert tail_of(path).torn == TornLog(log.name, len(first + last) - cut)
 
 
 # ---- what is missing between others --------------------------------------------------------------
@@ -167,7 +167,7 @@ def test_a_range_that_is_emptied_counts_as_one_change(path: Path) -> None:
             batch.put(Family.META, b"name", b"v")
             engine.write(batch)
         engine.flush()
-        assert tail_of(copy_live(path)) == Tail(None, "")
+        assert tail_of(copy_live(path)) == WalTail(None, "")
 
 
 def test_a_batch_of_nothing_says_nothing(path: Path) -> None:
@@ -184,8 +184,8 @@ def test_a_batch_of_nothing_says_nothing(path: Path) -> None:
 
 
 def test_a_hole_is_where_a_run_does_not_begin_at_the_end_of_the_one_before() -> None:
-    one, two, far = Run("1", 1, 5), Run("2", 5, 9), Run("3", 10, 12)
-    empty = Run("4", 0, 0)
+    one, two, far = SequenceRange("1", 1, 5), SequenceRange("2", 5, 9), SequenceRange("3", 10, 12)
+    empty = SequenceRange("4", 0, 0)
     assert find_hole([]) is find_hole([empty]) is find_hole([one, two, empty]) is None
     assert find_hole([one, two, far]) == (two, far)
     assert find_hole([one, empty, two]) == (one, empty)
