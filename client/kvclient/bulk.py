@@ -24,7 +24,7 @@ from kvclient.operation import Lane
 from kvclient.signs import Signs
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
-from kvproto.stream import Dialled
+from kvproto.stream import ClientEnd
 
 log = logging.getLogger("kvclient")
 
@@ -53,7 +53,7 @@ class BulkStream:
     def __init__(
         self,
         lane: Lane,
-        open_stream: Callable[[], Awaitable[Dialled]],
+        open_stream: Callable[[], Awaitable[ClientEnd]],
         *,
         hello: bytes,
         large_bytes: int,
@@ -120,7 +120,7 @@ class BulkStream:
             writer.cancel()
             await asyncio.gather(writer, return_exceptions=True)
 
-    async def _write(self, stream: Dialled, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
         """Write while there is something to write; the stream does not outlive this."""
         try:
             await write(self._hello)

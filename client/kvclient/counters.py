@@ -18,7 +18,7 @@ from kvclient.operation import Operation
 from kvclient.port import Port
 from kvclient.request import Key
 from kvclient.view import View
-from kvproto.tallies import TOTAL_MAX
+from kvproto.counter_writers import TOTAL_MAX
 
 
 class Counters(View[Port]):

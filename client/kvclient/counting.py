@@ -8,8 +8,8 @@ Laws: each increment leaves in one carrier at most; one that has left is uncerta
 is answered; what nodes may have of it stays in the total, and is certain with the next answer.
 A total belongs to one generation of a keyspace, and nodes refuse it in any other.
 Tests: tests/unit/client/test_counting.py.
-Source: docs/client.md; kvproto.tallies for why no increment counts twice.
-Left out: the totals themselves (kvproto.tallies), attempts (`attempts`).
+Source: docs/client.md; kvproto.counter_writers for why no increment counts twice.
+Left out: the totals themselves (kvproto.counter_writers), attempts (`attempts`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvclient.errors import KVError, UnknownKeyspace
 from kvclient.lifetime import ExpiresAt, Lifetime
 from kvclient.operation import PUT_INCREMENT, Operation
 from kvclient.routing import Router
-from kvproto.tallies import Leaving, Tallies, Tally
+from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 TALLIES = 16_384
 """Counters of which a client remembers what it has added; to others it is a new writer."""
@@ -54,8 +54,8 @@ class Counting:
         self._router = router
         self._clock = clock
         self._random_bytes = random_bytes
-        self._tallies: Tallies[Operation] = Tallies(most=TALLIES)
-        self._back: list[Tally[Operation]] = []
+        self._tallies: CounterWriters[Operation] = CounterWriters(most=TALLIES)
+        self._back: list[CounterWriter[Operation]] = []
         """Those whose carrier is back."""
         self._refused: deque[Operation] = deque()
         """Increments to send again, because their keyspace was dropped and created again."""
@@ -83,14 +83,16 @@ class Counting:
                 wall_ms = self._clock.wall_ms(now)
                 self._carry(tally, tally.leave_anew(wall_ms, self._random_bytes), now)
 
-    def _leave(self, tally: Tally[Operation], now: float) -> None:
+    def _leave(self, tally: CounterWriter[Operation], now: float) -> None:
         # Whoever has given up before it left has added nothing.
         tally.waiting = [(by, each) for by, each in tally.waiting if not each.is_done]
         leaving = tally.leave(self._clock.wall_ms(now), self._random_bytes)
         if leaving is not None:
             self._carry(tally, leaving, now)
 
-    def _carry(self, tally: Tally[Operation], leaving: Leaving[Operation], now: float) -> None:
+    def _carry(
+        self, tally: CounterWriter[Operation], leaving: PendingIncrement[Operation], now: float
+    ) -> None:
         first = leaving.riders[0]
         carrier = Operation(
             first.keyspace,
@@ -108,7 +110,7 @@ class Counting:
             increment.may_have_applied = True
         self._engine.submit(carrier, now)
 
-    def _on_over(self, tally: Tally[Operation], carrier: Operation) -> None:
+    def _on_over(self, tally: CounterWriter[Operation], carrier: Operation) -> None:
         error = carrier.error
         self._back.append(tally)
         if error is None and carrier.latest:

@@ -12,7 +12,7 @@ import asyncio
 
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
-from kvproto.stream import Dialled, dial
+from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
 _PATH = "/kvnode.v1.KV/Lists"
@@ -58,7 +58,7 @@ class _PageStream:
         self._waiting: dict[int, asyncio.Future[pb.ListResponse]] = {}
         self._last = 0
         self._writing = asyncio.Lock()
-        self._stream: asyncio.Future[Dialled] = asyncio.get_running_loop().create_future()
+        self._stream: asyncio.Future[ClientEnd] = asyncio.get_running_loop().create_future()
         self._task = asyncio.create_task(self._run(address), name=f"kvclient pages {address}")
 
     @property

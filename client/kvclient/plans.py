@@ -18,7 +18,7 @@ from kvclient.errors import InvalidRequest, Unavailable
 from kvclient.making import OLD, PAUSES_S, SILENT_S, listed, places, told
 from kvclient.transfers import Transfers, transfers_of
 from kvproto import kv_pb2 as pb
-from kvproto.change_words import AND, read_changes
+from kvproto.change_syntax import AND, read_changes
 from kvproto.status import Code, StreamEnded
 
 if TYPE_CHECKING:

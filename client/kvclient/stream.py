@@ -28,7 +28,7 @@ from kvclient.signs import Signs
 from kvclient.strangers import Stranger
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded, is_denial
-from kvproto.stream import Dialled, dial
+from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
 PIPELINE = "/kvnode.v1.KV/Pipeline"
@@ -77,7 +77,7 @@ class NodeStream:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self._probe: asyncio.Task[None] | None = None
-        self._stream: Dialled | None = None
+        self._stream: ClientEnd | None = None
         self._signs: Signs | None = None
         self._asked_at = 0.0
         self._bulk: BulkStream | None = None
@@ -184,7 +184,7 @@ class NodeStream:
                 self._stream = self._signs = None
             await self._close_bulk()
 
-    async def _open(self) -> Dialled:
+    async def _open(self) -> ClientEnd:
         """Open a connection of its own for a stream. Raises: StreamEnded."""
         bounds = self._bounds
         return await dial(
@@ -197,7 +197,7 @@ class NodeStream:
 
     # ---- frames ----
 
-    async def _converse(self, stream: Dialled) -> str:
+    async def _converse(self, stream: ClientEnd) -> str:
         assert self._signs is not None
         writer = self._loop.create_task(self._write(stream, self._signs.write))
         try:
@@ -219,7 +219,7 @@ class NodeStream:
             self._engine.metrics.waiting += count - self.lane.waiting
             self.lane.waiting = count
 
-    async def _write(self, stream: Dialled, write: Callable[[bytes], Awaitable[None]]) -> None:
+    async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
         """Write frames while some are due; the stream does not outlive this."""
         try:
             # Where the stream has ended, the reader says why.

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from kvproto import kv_pb2 as pb
-from kvproto.words import count
+from kvproto.formatting import count
 
 FILLING = "filling"
 WAITING = "waiting"

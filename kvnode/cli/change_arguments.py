@@ -17,7 +17,7 @@ RESOLVE = ("majority", "newest", "siblings")
 DURABILITY = ("fsync", "periodic")
 WORDS = "changes"
 """What `plan`, `add` and their kind are told besides the flags below: in order, as it was typed.
-The default has the flags that may be among it. Read by kvproto.change_words."""
+The default has the flags that may be among it. Read by kvproto.change_syntax."""
 _FLAGS_OF_CHANGES = (
     "--rack", "--weight", "--address", "--lost", "--accept-loss", "--n", "--r", "--w",
 )  # fmt: skip

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING
 
+from kvproto.formatting import count as count
+from kvproto.formatting import size as size
 from kvproto.parts import BadManifest, Manifest, split
-from kvproto.words import count as count
-from kvproto.words import size as size
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -34,9 +34,9 @@ from kvnode.runtime.memory_budget import PartialMessages
 from kvnode.runtime.relay import Relay
 from kvnode.runtime.sockets import listen
 from kvproto import frames
-from kvproto.secured import HANDSHAKE, NO_TLS, Secured
 from kvproto.status import Code, Status, StreamEnded
-from kvproto.stream import Served
+from kvproto.stream import ServerEnd
+from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +96,7 @@ class Listener:
         """With the files that each takes, or will; those of a way through count with who came."""
         self._through: dict[asyncio.Transport, Relay] = {}
         """Of those, the ones that were handed through to gRPC's own server."""
-        self._single: dict[asyncio.Transport, Served] = {}
+        self._single: dict[asyncio.Transport, ServerEnd] = {}
         """Of those, the ones that carry a single stream."""
         self._is_shut = False
         self._parting: set[asyncio.Transport] = set()
@@ -209,7 +209,7 @@ class Listener:
         """Speak TLS from here on with one whose first bytes have come."""
         assert self.gate is not None
         self.leave(transport)
-        secured = Secured(_Knock(self, ticket), self.gate.context(), host=None)
+        secured = TlsTransport(_Knock(self, ticket), self.gate.context(), host=None)
         transport.set_protocol(secured)
         secured.connection_made(transport)
         secured.data_received(first)
@@ -261,14 +261,14 @@ class Listener:
             stream.end(status)
             waiting.discard()
             self.part(transport)
-            if self.gate is not None and not isinstance(transport, Secured):
+            if self.gate is not None and not isinstance(transport, TlsTransport):
                 self._loop.call_later(_HEARD_S, transport.close)  # nobody would answer another call
 
     async def _admit(
         self, gate: Gate, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, path: str
     ) -> None:
         """Learn who is calling. Raises: StreamEnded."""
-        if not isinstance(transport, Secured):
+        if not isinstance(transport, TlsTransport):
             raise StreamEnded(Code.UNAUTHENTICATED, PLAIN)
         if transport.is_closing():
             raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
@@ -381,7 +381,7 @@ class _Knock(asyncio.Protocol):
             transport.close()
 
 
-class _Stream(Served):
+class _Stream(ServerEnd):
     """A single stream."""
 
     def __init__(self, listener: Listener, *, quiet_s: float) -> None:

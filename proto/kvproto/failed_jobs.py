@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from kvproto import kv_pb2
-from kvproto.words import count
+from kvproto.formatting import count
 
 ADVICE = (
     "This is a bug in kvnode: please report it with the traceback that follows "

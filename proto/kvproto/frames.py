@@ -44,7 +44,7 @@ _NUMBER_MOST = (1 << 31) - 1
 STREAM_ID_MAX: Final = _NUMBER_MOST
 
 
-class BadBytes(Exception):
+class ProtocolError(Exception):
     """The other side does not speak HTTP/2, or not gRPC, or says too much."""
 
 
@@ -64,9 +64,9 @@ def say_settings(said: dict[int, int]) -> bytes:
 
 
 def settings(payload: bytes) -> dict[int, int]:
-    """Return what a SETTINGS frame says. Raises: BadBytes."""
+    """Return what a SETTINGS frame says. Raises: ProtocolError."""
     if len(payload) % _setting.size:
-        raise BadBytes("settings are cut off")
+        raise ProtocolError("settings are cut off")
     return dict(_setting.iter_unpack(payload))
 
 
@@ -85,19 +85,19 @@ def is_single(first: bytes) -> bool | None:
         return None
     try:
         return SINGLE in settings(first[begin : begin + size])
-    except BadBytes:  # which is for others to answer
+    except ProtocolError:  # which is for others to answer
         return False
 
 
 def number(payload: bytes) -> int:
-    """Return the number that is all of a payload. Raises: BadBytes."""
+    """Return the number that is all of a payload. Raises: ProtocolError."""
     if len(payload) != 4:
-        raise BadBytes("a frame that has not four bytes")
+        raise ProtocolError("a frame that has not four bytes")
     return int.from_bytes(payload, "big") & _NUMBER_MOST
 
 
 def unpadded(payload: bytes) -> bytes:
-    """Return a payload without its padding. Raises: BadBytes."""
+    """Return a payload without its padding. Raises: ProtocolError."""
     if not payload or payload[0] >= len(payload):
-        raise BadBytes("more padding than frame")
+        raise ProtocolError("more padding than frame")
     return payload[1 : len(payload) - payload[0]]

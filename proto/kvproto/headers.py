@@ -11,7 +11,7 @@ from typing import Final
 from hpack import Decoder, Encoder, HPACKError, OversizedHeaderListError
 from hpack.table import HeaderTable
 
-from kvproto.frames import BadBytes
+from kvproto.frames import ProtocolError
 
 HEADERS_BYTES_MAX: Final = 1 << 14
 """The limit on a header block, both encoded and decoded. gRPC's own implementation has the same."""
@@ -49,13 +49,13 @@ class HeaderDecoder:
         """Return the headers of a block.
 
         Raises:
-            BadBytes: the block is malformed or too large.
+            ProtocolError: the block is malformed or too large.
         """
         # The messages of hpack quote the block, which may hold a password.
         try:
             pairs = self._decoder.decode(block, raw=True)
         except OversizedHeaderListError:
-            raise BadBytes(f"headers of more than {HEADERS_BYTES_MAX:,} bytes") from None
+            raise ProtocolError(f"headers of more than {HEADERS_BYTES_MAX:,} bytes") from None
         except HPACKError:
-            raise BadBytes("headers that are not valid HPACK") from None
+            raise ProtocolError("headers that are not valid HPACK") from None
         return {name.decode("latin-1"): value.decode("latin-1") for name, value in pairs}

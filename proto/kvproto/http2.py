@@ -34,8 +34,8 @@ from kvproto.frames import (
     PREFACE,
     PRIORITY,
     SINGLE,
-    BadBytes,
     Kind,
+    ProtocolError,
     frame,
     goaway,
     number,
@@ -252,7 +252,7 @@ class Connection:
     def receive(self, data: bytes) -> list[bytes]:
         """Take what came, in whatever pieces; return the messages that it completes.
 
-        Raises: BadBytes, after which the connection is of no use.
+        Raises: ProtocolError, after which the connection is of no use.
         """
         messages: list[bytes] = []
         if self._lacking:
@@ -267,7 +267,7 @@ class Connection:
             size, kind = word >> 8, word & 0xFF
             if size > FRAME_BYTES_MAX:
                 # The first letters of a text make such a size.
-                raise BadBytes(f"a frame of {size:,} bytes" if self.is_met else _FOREIGN)
+                raise ProtocolError(f"a frame of {size:,} bytes" if self.is_met else _FOREIGN)
             begin, at_next = at + HEAD_BYTES, at + HEAD_BYTES + size
             if kind == _DATA and stream == _STREAM and (at_next <= end or not flags & PADDED):
                 self._take_data(data, begin, at_next, flags, messages)
@@ -291,9 +291,9 @@ class Connection:
     ) -> None:
         """Take a frame of data, or what has come of it."""
         if self.headers is None and not self._is_client:
-            raise BadBytes("data before the request's headers")
+            raise ProtocolError("data before the request's headers")
         if self.is_heard_out:
-            raise BadBytes("data after the end of the stream")
+            raise ProtocolError("data after the end of the stream")
         size = end - begin
         self._taken += size
         if self._taken >= _WINDOW_AGAIN:
@@ -325,7 +325,7 @@ class Connection:
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
         """Take a frame that is no data."""
         if kind in _OF_A_STREAM and stream != _STREAM:
-            raise BadBytes("more streams than one")
+            raise ProtocolError("more streams than one")
         match kind:
             case Kind.HEADERS | Kind.CONTINUATION:
                 self._take_headers(kind, flags, payload)
@@ -345,7 +345,7 @@ class Connection:
 
     def _take_ping(self, flags: int, payload: bytes) -> None:
         if len(payload) != _PING_BYTES:
-            raise BadBytes("a ping that has not eight bytes")
+            raise ProtocolError("a ping that has not eight bytes")
         if flags & ACK:
             self.pong = int.from_bytes(payload, "big")
         else:
@@ -358,7 +358,7 @@ class Connection:
         self._window_start = window
         frame_most = said.get(MAX_FRAME, self._frame_most)
         if frame_most < _FRAME_FIRST:
-            raise BadBytes(f"frames of at most {frame_most:,} bytes are wanted")
+            raise ProtocolError(f"frames of at most {frame_most:,} bytes are wanted")
         self._frame_most = min(frame_most, FRAME_BYTES_MAX)
         self.out.append(frame(Kind.SETTINGS, ACK, 0))
         self._send_more()
@@ -377,11 +377,11 @@ class Connection:
             self._block = payload[5:] if flags & PRIORITY else payload
             self._block_flags = flags
         elif self._block is None:
-            raise BadBytes("headers without a beginning")
+            raise ProtocolError("headers without a beginning")
         else:
             self._block += payload
         if len(self._block) > HEADERS_BYTES_MAX:
-            raise BadBytes("headers without end")
+            raise ProtocolError("headers without end")
         if flags & END_HEADERS:
             headers = self._decoder.decode(self._block)
             self._block = None
@@ -406,7 +406,7 @@ class Connection:
         self.is_heard_out = True
         code = _CODES.get(headers.get("grpc-status", ""), Code.UNKNOWN)
         if not self._messages.is_between and (code is Code.OK or not self._is_client):
-            raise BadBytes("the last message is cut off")
+            raise ProtocolError("the last message is cut off")
         if self._is_client:
             untold = "" if "grpc-status" in headers else _UNTOLD
             self._end_heard(Status(code, unquote(headers.get("grpc-message", untold))))
@@ -432,5 +432,5 @@ _OF_A_STREAM = (Kind.DATA, Kind.HEADERS, Kind.RST_STREAM, Kind.CONTINUATION)
 
 def _sound(window: int) -> int:
     if window > _WINDOW_MOST:
-        raise BadBytes("a window without end")
+        raise ProtocolError("a window without end")
     return window

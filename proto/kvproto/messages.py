@@ -11,7 +11,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
-from kvproto.frames import BadBytes
+from kvproto.frames import ProtocolError
 
 MESSAGE_BYTES_MAX: Final = 50 << 20
 """Above the largest answer: all that a record holds (32 MiB), of which the newest value comes twice
@@ -48,7 +48,7 @@ class Messages:
         return self._missing == _IN_ITS_HEAD and not self._head
 
     def take(self, piece: bytes) -> list[bytes]:
-        """Return the messages that a piece completes. Raises: BadBytes."""
+        """Return the messages that a piece completes. Raises: ProtocolError."""
         whole: list[bytes] = []
         view, at = memoryview(piece), 0
         while True:
@@ -76,9 +76,11 @@ class Messages:
         if len(self._head) == MESSAGE_HEAD.size:
             zipped, size = MESSAGE_HEAD.unpack(self._head)
             if zipped:
-                raise BadBytes("compressed messages are not taken")
+                raise ProtocolError("compressed messages are not taken")
             if size > MESSAGE_BYTES_MAX:
-                raise BadBytes(f"a message of {size:,} bytes; at most {MESSAGE_BYTES_MAX:,} go")
+                raise ProtocolError(
+                    f"a message of {size:,} bytes; at most {MESSAGE_BYTES_MAX:,} go"
+                )
             self._head, self._missing = b"", size
         return at
 

@@ -24,9 +24,9 @@ from typing import cast
 from kvproto import frames
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
-from kvproto.secured import Secured
 from kvproto.status import Code, Status, StreamEnded, Unanswered
 from kvproto.tls import TLS
+from kvproto.tls_transport import TlsTransport
 
 _UNREAD_BYTES_MAX = 1 << 20
 """Of messages that wait to be read; then nothing more is taken from the socket."""
@@ -148,7 +148,7 @@ class Stream(asyncio.Protocol):
         connection = self._connection
         try:
             messages = connection.receive(data)
-        except frames.BadBytes as error:
+        except frames.ProtocolError as error:
             self._lose(Status(Code.INTERNAL, str(error)))
             return
         if messages:
@@ -268,7 +268,7 @@ class Stream(asyncio.Protocol):
         self._watch = self._loop.call_later(wait_s, self._look)
 
 
-class Dialled(Stream):
+class ClientEnd(Stream):
     """A client's end."""
 
     def __init__(
@@ -317,7 +317,7 @@ class Dialled(Stream):
             self._flush()
 
 
-class Served(Stream):
+class ServerEnd(Stream):
     """A server's end."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -384,7 +384,7 @@ async def dial(
     within_ms: int = 0,
     tls: TLS | None = None,
     cluster_id: bytes = b"",
-) -> Dialled:
+) -> ClientEnd:
     """Return a stream to a method at `host:port`.
 
     Args:
@@ -402,8 +402,8 @@ async def dial(
     name, _, port = address.rpartition(":")
     name = name.strip("[]")
 
-    async def reach(host: str) -> Dialled:
-        stream = Dialled(
+    async def reach(host: str) -> ClientEnd:
+        stream = ClientEnd(
             path,
             address,
             quiet_s=quiet_s,
@@ -414,7 +414,7 @@ async def dial(
         )
         speaks: asyncio.Protocol = stream
         if tls is not None:
-            speaks = Secured(stream, tls.context(), host=tls.host or name)
+            speaks = TlsTransport(stream, tls.context(), host=tls.host or name)
         try:
             await asyncio.get_running_loop().create_connection(lambda: speaks, host, int(port))
         except BaseException:
@@ -448,11 +448,11 @@ async def _hosts(name: str) -> list[str]:
     return list(dict.fromkeys(str(place[0]) for *_, place in found))
 
 
-async def _first(hosts: list[str], reach: Callable[[str], Awaitable[Dialled]]) -> Dialled:
+async def _first(hosts: list[str], reach: Callable[[str], Awaitable[ClientEnd]]) -> ClientEnd:
     """Return the stream to the first host that answers; raise what the last one met."""
     if len(hosts) == 1:
         return await reach(hosts[0])
-    left, tried = deque(hosts), list[asyncio.Future[Dialled]]()
+    left, tried = deque(hosts), list[asyncio.Future[ClientEnd]]()
     found = None
     try:
         while found is None:
@@ -470,7 +470,7 @@ async def _first(hosts: list[str], reach: Callable[[str], Awaitable[Dialled]]) -
         for task in tried:
             task.cancel()
         for stream in await asyncio.gather(*tried, return_exceptions=True):
-            if isinstance(stream, Dialled) and stream is not found:
+            if isinstance(stream, ClientEnd) and stream is not found:
                 stream.cancel()
 
 

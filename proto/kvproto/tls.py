@@ -8,7 +8,7 @@ Laws: files are looked at for each new connection, and read again once they have
 do not fit together, as while they are being copied, change nothing; nothing older than TLS 1.2 is
 spoken; every connection proves itself anew.
 Tests: tests/unit/test_tls.py. Source: docs/security.md.
-Left out: the bytes (kvproto.secured), making certificates (kvnode.cli.access).
+Left out: the bytes (kvproto.tls_transport), making certificates (kvnode.cli.access).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _SECRET_NAME = "tls"
 _LABEL = re.compile(r"(?!x-)[a-z0-9_-]{1,63}")
 
 
-class Fresh(Generic[T]):
+class Reloadable(Generic[T]):
     """Something made of files, made anew once one of them has changed."""
 
     def __init__(
@@ -120,7 +120,7 @@ class TLS:
         """As HTTP has it; empty: the certificate alone says who is calling."""
         self.host = ""
         """What the other side's certificate must name; empty: the host that is dialled."""
-        self.context: Callable[[], ssl.SSLContext] = Fresh(self._made, self.files)
+        self.context: Callable[[], ssl.SSLContext] = Reloadable(self._made, self.files)
         """Returns what the next connection begins with."""
         self._missing = ""
         """What it means if the certificate does not exist, where `of` has chosen the file."""

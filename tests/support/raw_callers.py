@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvproto import frames
 from kvproto.frames import END_HEADERS, END_STREAM, Kind, frame
-from kvproto.secured import Secured
+from kvproto.tls_transport import TlsTransport
 
 MIB = 1 << 20
 PIECE = bytes(1 << 14)
@@ -83,7 +83,9 @@ class RawCaller(asyncio.Protocol):
     @classmethod
     async def connect(cls, target: Target) -> RawCaller:
         caller = cls()
-        speaks = Secured(caller, target.context, host="127.0.0.1") if target.context else caller
+        speaks = (
+            TlsTransport(caller, target.context, host="127.0.0.1") if target.context else caller
+        )
         loop = asyncio.get_running_loop()
         caller.socket, _ = await loop.create_connection(lambda: speaks, "127.0.0.1", target.port)
         return caller

@@ -13,7 +13,7 @@ from kvnode.core.versions.record import DamagedRecord, encode, verify
 from kvnode.runtime.clients.validation import decode_failure
 from kvproto import kv_pb2
 from kvproto.address import read_address
-from kvproto.frames import END_STREAM, PREFACE, BadBytes, Kind, frame
+from kvproto.frames import END_STREAM, PREFACE, Kind, ProtocolError, frame
 from kvproto.http2 import Connection
 from tests.soak.fuzz.targets.record import resealed
 from tests.unit.core.builders import CLUSTER_KEY, KEY, put, record, version
@@ -39,7 +39,7 @@ def test_a_server_refuses_data_after_the_end_of_the_stream():
     client, server = requesting_client(), Connection()
     client.finish()
     server.receive(b"".join(client.out).removeprefix(PREFACE))
-    with pytest.raises(BadBytes):
+    with pytest.raises(ProtocolError):
         server.receive(frame(Kind.DATA, 0, 1, MESSAGE))
 
 

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvproto import http2
-from kvproto.frames import PREFACE, BadBytes, Kind, frame, is_single
+from kvproto.frames import PREFACE, Kind, ProtocolError, frame, is_single
 from kvproto.headers import HeaderDecoder, encode_headers
 from kvproto.http2 import Connection
 from kvproto.messages import MESSAGE_BYTES_MAX
@@ -452,7 +452,7 @@ def test_a_later_block_may_refer_to_a_header_of_an_earlier_one() -> None:
 
 
 def test_a_server_refuses_data_before_the_headers_of_the_request() -> None:
-    with pytest.raises(BadBytes, match="data before"):
+    with pytest.raises(ProtocolError, match="data before"):
         Connection().receive(frame(Kind.DATA, 0, 1, pack(">BI", 0, MESSAGE_BYTES_MAX)))
 
 
@@ -498,26 +498,26 @@ CONTINUED = frame(Kind.CONTINUATION, 0, 1, bytes(1 << 14))
 )
 def test_bad_bytes_are_refused_with_the_reason(why: str, data: bytes) -> None:
     client, _ = met()
-    with pytest.raises(BadBytes, match=why):
+    with pytest.raises(ProtocolError, match=why):
         client.receive(data)
 
 
 def test_who_speaks_something_else_is_told_from_who_says_too_much() -> None:
     for greeting in (b"HTTP/1.1 400 Bad Request\r\n", b"SSH-2.0-OpenSSH_9.2\r\n"):
-        with pytest.raises(BadBytes, match="does not speak HTTP/2"):
+        with pytest.raises(ProtocolError, match="does not speak HTTP/2"):
             Connection().receive(greeting)
 
 
 def test_a_frame_that_is_too_large_is_refused_by_its_head() -> None:
     client, _ = met()
-    with pytest.raises(BadBytes, match="a frame of"):
+    with pytest.raises(ProtocolError, match="a frame of"):
         client.receive(TOO_LARGE[:9])
 
 
 @pytest.mark.parametrize("last", [frame(Kind.DATA, END_STREAM, 1), frame(Kind.HEADERS, 5, 1)])
 def test_a_client_that_stops_within_a_message_is_refused(last: bytes) -> None:
     _, server = met()
-    with pytest.raises(BadBytes, match="the last message is cut off"):
+    with pytest.raises(ProtocolError, match="the last message is cut off"):
         server.receive(PART + last)
 
 
@@ -537,7 +537,7 @@ rubbish = st.builds(
 def hears_or_refuses(connection: Connection, data: bytes) -> None:
     try:
         messages = connection.receive(data)
-    except BadBytes:
+    except ProtocolError:
         return
     assert sum(map(len, messages)) <= len(data)
     assert len(said(connection)) <= 2 * len(data)  # a ping's answer; an empty setting's

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvproto.frames import BadBytes
+from kvproto.frames import ProtocolError
 from kvproto.messages import MESSAGE_BYTES_MAX, MESSAGE_HEAD, Messages
 
 _SIZE = 1 << 16
@@ -56,5 +56,5 @@ def test_a_message_in_single_bytes_takes_no_more_memory_than_it_is_long() -> Non
     ("head", "why"), [((1, 3), "compressed"), ((0, MESSAGE_BYTES_MAX + 1), "a message of")]
 )
 def test_what_may_not_come_is_refused_by_its_head(head: tuple[int, int], why: str) -> None:
-    with pytest.raises(BadBytes, match=why):
+    with pytest.raises(ProtocolError, match=why):
         Messages().take(MESSAGE_HEAD.pack(*head))

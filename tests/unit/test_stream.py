@@ -23,11 +23,11 @@ from kvproto import frames, stream
 from kvproto.frames import Kind, frame
 from kvproto.headers import encode_headers
 from kvproto.status import Code, Status, StreamEnded, Unanswered
-from kvproto.stream import Dialled, Served, ask, dial
+from kvproto.stream import ClientEnd, ServerEnd, ask, dial
 from tests.support.nodes import free_base
 
 Act: TypeAlias = Callable[[], Awaitable[None]]
-Method: TypeAlias = Callable[[Served], Awaitable[None]]
+Method: TypeAlias = Callable[[ServerEnd], Awaitable[None]]
 
 MIB = 1 << 20
 PATTERN = bytes(range(251)) * (30 * MIB // 251)
@@ -83,7 +83,7 @@ class Clock:
 # --- who is at the other end ----------------------------------------------------------------------
 
 
-class Entered(Served):
+class Entered(ServerEnd):
     """A server's end that reads the preface itself, as in a node its door does."""
 
     def __init__(self, method: Method) -> None:
@@ -202,17 +202,17 @@ async def foreign() -> AsyncIterator[str]:
         await server.stop(None)
 
 
-async def echo(end: Served) -> None:
+async def echo(end: ServerEnd) -> None:
     while (message := await end.read()) is not None:
         await end.write(message)
 
 
-async def listen(end: Served) -> None:
+async def listen(end: ServerEnd) -> None:
     while await end.read() is not None:
         pass
 
 
-async def call(address: str, method: str = "Echo") -> Dialled:
+async def call(address: str, method: str = "Echo") -> ClientEnd:
     return await dial(address, f"/test/{method}", timeout_s=10, quiet_s=QUIET_S)
 
 
@@ -288,7 +288,7 @@ def test_a_single_question_has_an_answer_or_a_refusal(run: Callable[[Act], None]
 def test_a_question_that_was_put_and_not_answered_may_have_been_heard(
     run: Callable[[Act], None],
 ) -> None:
-    async def hang_up(end: Served) -> None:
+    async def hang_up(end: ServerEnd) -> None:
         await end.read()
         end.cancel()
 
@@ -309,7 +309,7 @@ def test_a_question_that_was_put_and_not_answered_may_have_been_heard(
 
 
 def test_a_question_that_is_not_answered_is_given_up(run: Callable[[Act], None]) -> None:
-    async def take(end: Served) -> None:
+    async def take(end: ServerEnd) -> None:
         await end.read()
 
     async def act() -> None:
@@ -352,7 +352,7 @@ def test_a_grpc_client_gets_and_gives_messages_of_any_size(
 
 @pytest.mark.parametrize("has_spoken", [False, True])
 def test_a_grpc_client_hears_a_refusal(run: Callable[[Act], None], has_spoken: bool) -> None:
-    async def refuse(end: Served) -> None:
+    async def refuse(end: ServerEnd) -> None:
         if has_spoken:
             await end.write(b"before")
         raise StreamEnded(Code.FAILED_PRECONDITION, TEXT)
@@ -499,15 +499,15 @@ def test_dialling_that_is_given_up_just_as_it_connects_leaves_no_timer(
     """It wrote to the closed connection a minute later: a traceback in a node's log."""
 
     async def act() -> None:
-        made: list[Dialled] = []
-        connect = Dialled.connection_made
+        made: list[ClientEnd] = []
+        connect = ClientEnd.connection_made
 
-        def give_up(end: Dialled, transport: asyncio.BaseTransport) -> None:
+        def give_up(end: ClientEnd, transport: asyncio.BaseTransport) -> None:
             connect(end, transport)
             made.append(end)
             dialling.cancel()
 
-        monkeypatch.setattr(Dialled, "connection_made", give_up)
+        monkeypatch.setattr(ClientEnd, "connection_made", give_up)
         async with parrot(b"") as (address, _):
             dialling = asyncio.create_task(call(address))
             with pytest.raises(asyncio.CancelledError):
@@ -526,7 +526,7 @@ def test_dialling_that_is_given_up_just_as_it_connects_leaves_no_timer(
 def test_a_slow_reader_holds_its_writer_up(run: Callable[[Act], None]) -> None:
     count, size, written = 1_000, 65_536, 0
 
-    async def write(end: Served) -> None:
+    async def write(end: ServerEnd) -> None:
         nonlocal written
         for _ in range(count):
             await end.write(PATTERN[:size])
@@ -550,12 +550,12 @@ def test_a_writer_can_tell_how_much_was_taken(run: Callable[[Act], None]) -> Non
     async def act() -> None:
         may_read = asyncio.Event()
 
-        async def read(end: Served) -> None:
+        async def read(end: ServerEnd) -> None:
             await may_read.wait()
             while await end.read() is not None:
                 pass
 
-        async def write(client: Dialled) -> None:
+        async def write(client: ClientEnd) -> None:
             for _ in range(1_000):
                 await client.write(PATTERN[:65_536])
 
@@ -656,7 +656,7 @@ def test_who_is_nudged_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_who_does_not_read_is_not_taken_for_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     count, size = 1_000, 65_536
 
-    async def write(end: Served) -> None:
+    async def write(end: ServerEnd) -> None:
         for _ in range(count):
             await end.write(PATTERN[:size])
 
@@ -679,7 +679,7 @@ def test_who_does_not_read_is_not_taken_for_silent(monkeypatch: pytest.MonkeyPat
 def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatch) -> None:
     count = 3
 
-    async def refuse(end: Served) -> None:
+    async def refuse(end: ServerEnd) -> None:
         for _ in range(count):
             await end.write(PATTERN[:MIB])
         raise StreamEnded(Code.UNKNOWN, TEXT)
@@ -699,7 +699,7 @@ def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatc
 
 
 def test_who_writes_on_hears_a_refusal_all_the_same(run: Callable[[Act], None]) -> None:
-    async def refuse(end: Served) -> None:
+    async def refuse(end: ServerEnd) -> None:
         await until(lambda: end._is_held_up)
         raise StreamEnded(Code.UNKNOWN, TEXT)
 
@@ -715,7 +715,7 @@ def test_who_writes_on_hears_a_refusal_all_the_same(run: Callable[[Act], None]) 
 
 
 def test_a_client_that_does_not_hang_up_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def leave(_: Served) -> None:
+    async def leave(_: ServerEnd) -> None:
         pass
 
     async def act() -> None:
@@ -816,7 +816,7 @@ def test_writes_that_are_cancelled_tear_no_message_and_pile_nothing_up(
     heard: list[bytes] = []
     may_read = asyncio.Event()
 
-    async def read(end: Served) -> None:
+    async def read(end: ServerEnd) -> None:
         await may_read.wait()
         while (message := await end.read()) is not None:
             heard.append(message)
@@ -887,7 +887,7 @@ def test_the_end_is_one_though_a_forked_child_holds_the_socket_too(
 
 
 def test_what_came_before_the_end_is_read_after_it(run: Callable[[Act], None]) -> None:
-    async def write(end: Served) -> None:
+    async def write(end: ServerEnd) -> None:
         for _ in range(3):
             await end.write(PATTERN[:MIB])
 

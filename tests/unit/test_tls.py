@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from kvproto.tls import TLS, Fresh, node_name
+from kvproto.tls import TLS, Reloadable, node_name
 from tests.support.certificates import Authority
 
 
 def test_what_was_made_of_files_stays_until_they_change(tmp_path: Path):
     file, made = tmp_path / "f", []
     file.write_text("1")
-    fresh = Fresh(lambda: made.append(file.read_text()) or len(made), [file])
+    fresh = Reloadable(lambda: made.append(file.read_text()) or len(made), [file])
     assert (fresh(), fresh(), made) == (1, 1, ["1"])
     file.write_text("two")
     assert (fresh(), made) == (2, ["1", "two"])
@@ -24,7 +24,7 @@ def test_what_was_made_of_files_stays_until_they_change(tmp_path: Path):
 def test_what_cannot_be_used_changes_nothing_and_is_told_once(tmp_path: Path):
     authority, told = Authority(tmp_path), []
     cert, key = authority.user("ada")
-    fresh = Fresh(TLS(authority.ca, cert, key)._made, [authority.ca, cert, key], told.append)
+    fresh = Reloadable(TLS(authority.ca, cert, key)._made, [authority.ca, cert, key], told.append)
     first = fresh()
     good = cert.read_bytes()
     cert.write_bytes(good[:50])  # half of it was copied

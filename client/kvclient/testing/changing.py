@@ -26,7 +26,7 @@ from kvclient.testing.files import KitError
 from kvclient.testing.nemesis import Event
 from kvclient.testing.process import NodeProcess
 from kvclient.testing.schedule import NEWCOMERS, Fault
-from kvproto.change_words import AND, parted
+from kvproto.change_syntax import AND, parted
 
 CHANGE_S = 180.0
 PASSING = "passing"

@@ -22,7 +22,7 @@ from kvnode.cli.changes.newcomers import Newcomers
 from kvnode.cli.cluster import description, target
 from kvnode.cli.errors import CommandError, UsageError
 from kvproto import kv_pb2
-from kvproto.change_words import AND, parted, read_changes
+from kvproto.change_syntax import AND, parted, read_changes
 
 _COLUMNS = ("node", "copies", "receives", "free after")
 

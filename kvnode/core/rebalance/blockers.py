@@ -16,7 +16,7 @@ from kvnode.core.ring.member_status import ClusterView
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import NOBODY, Keyspace, TransferStage
-from kvproto.words import count, listed, size
+from kvproto.formatting import count, listed, size
 
 
 def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:

@@ -42,7 +42,7 @@ from kvnode.core.ring.user_changes import AlterUser as AlterUser
 from kvnode.core.ring.user_changes import CreateUser as CreateUser
 from kvnode.core.ring.user_changes import RemoveUser as RemoveUser
 from kvnode.core.ring.user_changes import UserChange, with_user
-from kvproto.words import listed
+from kvproto.formatting import listed
 
 DEFAULT_KEYSPACE = "default"
 

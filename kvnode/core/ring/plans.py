@@ -25,7 +25,7 @@ from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.targets import at_risk
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import NOBODY, Keyspace, Member, Row, TransferStage
-from kvproto.words import count, listed, size
+from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0
 """What a move takes if there is nothing to copy: its epochs come at least half a second apart."""

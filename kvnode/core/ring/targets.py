@@ -22,7 +22,7 @@ from kvnode.core.ring.membership import MembershipEditor
 from kvnode.core.ring.preference_lists import PreferenceLists
 from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import NOBODY, Member, OwnerTerm, Row, Transfer, TransferStage
-from kvproto.words import listed
+from kvproto.formatting import listed
 
 Place = tuple[int, int]
 """A partition, and who holds it."""

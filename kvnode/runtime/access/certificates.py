@@ -19,7 +19,16 @@ from pathlib import Path
 from typing import Any
 
 from kvnode.runtime.settings.toml import ServeError
-from kvproto.tls import NODE_URI, TLS, USER_URI, Fresh, client_context, load, node_files, stamps
+from kvproto.tls import (
+    NODE_URI,
+    TLS,
+    USER_URI,
+    Reloadable,
+    client_context,
+    load,
+    node_files,
+    stamps,
+)
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +68,7 @@ class Certificates:
         self._node, self._host = node, host
         self._files = node_files(folder, node)
         self._lock = threading.Lock()
-        self._fresh = Fresh(self._load, self._files, self._on_fault)
+        self._fresh = Reloadable(self._load, self._files, self._on_fault)
         self._fault = ""
         """Why the files on disk are not in use; empty if they are."""
         self._announced: _Loaded | None = None

@@ -31,7 +31,7 @@ from uvicorn.server import ServerState
 from kvnode.runtime.access.gate import Gate, Way
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.sockets import listen
-from kvproto.secured import HANDSHAKE, Secured
+from kvproto.tls_transport import HANDSHAKE, TlsTransport
 
 _REQUEST_BYTES_MAX = 1 << 16
 """What one connection may send in all, including the TLS handshake and a request body."""
@@ -205,7 +205,7 @@ class _Connection(asyncio.Protocol):
         if gate is None:
             return self._exchange
         if first_byte == HANDSHAKE:
-            return Secured(self._exchange, gate.certificates.for_pages(), host=None)
+            return TlsTransport(self._exchange, gate.certificates.for_pages(), host=None)
         gate.refuse(self._host, "they speak no TLS")
         self._transport.write(_BAD_REQUEST + b"this port speaks HTTPS\n")
         self._transport.close()

@@ -1,4 +1,4 @@
-"""Unary increments: here the node is the writer, for callers that know of none (kvproto.tallies).
+"""Unary increments: here the node is the writer, for callers that know of none (kvproto.counter_writers).
 
 Calls that come for one counter while an increment of it is under way leave together, as the next.
 
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvnode.core.messages import ClientPut, Failure, Outcome, PutResult, Result
 from kvnode.core.versions.hlc import HybridClock
-from kvproto.tallies import Leaving, Tallies, Tally
+from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 from kvproto.traces import Trace
 
 _COUNTERS = 65_536
@@ -54,7 +54,7 @@ class Increments:
         self._clock = clock
         self._wall_ms = wall_ms
         self._fail = fail
-        self._tallies: Tallies[Caller] = Tallies(most=_COUNTERS)
+        self._tallies: CounterWriters[Caller] = CounterWriters(most=_COUNTERS)
 
     async def add(
         self, put: ClientPut, by: int, share: object, trace: Trace | None = None
@@ -66,12 +66,12 @@ class Increments:
         self._leave(tally)
         return await caller.result
 
-    def _leave(self, tally: Tally[Caller]) -> None:
+    def _leave(self, tally: CounterWriter[Caller]) -> None:
         tally.waiting = [each for each in tally.waiting if not each[1].result.done()]
         if (leaving := tally.leave(self._wall_ms(), os.urandom)) is not None:
             self._send(tally, leaving)
 
-    def _send(self, tally: Tally[Caller], leaving: Leaving[Caller]) -> None:
+    def _send(self, tally: CounterWriter[Caller], leaving: PendingIncrement[Caller]) -> None:
         last = max(leaving.riders, key=lambda caller: caller.put.deadline_us)
         put = last.put._replace(
             value=leaving.value,
@@ -82,13 +82,13 @@ class Increments:
         traces = [caller.trace for caller in leaving.riders if caller.trace is not None]
         self._begin(put, last.share, traces).add_done_callback(partial(self._on_done, tally))
 
-    def _on_done(self, tally: Tally[Caller], done: asyncio.Future[Result]) -> None:
+    def _on_done(self, tally: CounterWriter[Caller], done: asyncio.Future[Result]) -> None:
         try:
             self._on_over(tally, done.result())
         except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
             self._fail(exc)
 
-    def _on_over(self, tally: Tally[Caller], result: Result) -> None:
+    def _on_over(self, tally: CounterWriter[Caller], result: Result) -> None:
         if isinstance(result, PutResult) and result.latest:
             self._send(tally, tally.leave_anew(self._wall_ms(), os.urandom))
             return

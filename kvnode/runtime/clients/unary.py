@@ -38,7 +38,7 @@ from kvnode.runtime.clock import now_us, wall_ms
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.tracing import trace_of
 from kvproto import kv_pb2
-from kvproto.tallies import TOTAL_MAX, is_total
+from kvproto.counter_writers import TOTAL_MAX, is_total
 from kvproto.traces import Trace
 
 Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes

@@ -38,9 +38,9 @@ from kvnode.runtime.clients.columns import DIGESTS, GETS, PUTS, count_of, named,
 from kvnode.runtime.clients.columns import InvalidOperation as InvalidOperation
 from kvnode.runtime.clients.cursors import CursorCipher
 from kvproto import kv_pb2, peer_pb2
+from kvproto.counter_writers import is_total
 from kvproto.expiry import NEVER, requested_expiry
 from kvproto.parts import is_part_key
-from kvproto.tallies import is_total
 
 _IN_COLLECTION = int(kv_pb2.IN_COLLECTION)  # looked up once: it is asked for with each operation
 _INCREMENT, _TOUCH = int(kv_pb2.PUT_INCREMENT), int(kv_pb2.PUT_TOUCH)

@@ -46,7 +46,7 @@ from kvnode.runtime.peers.settling_codec import payload as settling
 from kvnode.runtime.pump import Pump, wall_ms
 from kvproto import peer_pb2
 from kvproto.status import StreamEnded
-from kvproto.stream import Dialled, dial
+from kvproto.stream import ClientEnd, dial
 from kvproto.tls import TLS
 
 log = logging.getLogger(__name__)
@@ -138,7 +138,7 @@ class Link:
         self._peer = peer
         self._is_bulk = kind == BULK
         self._kind = kind
-        self._stream: Dialled | None = None
+        self._stream: ClientEnd | None = None
         self._owes_beat = False
         self._last_why = ""
         self._told = 0
@@ -214,7 +214,7 @@ class Link:
             self._last_why = why
             log.info("link_lost peer=%s kind=%s why=%s", self._peer.id, self._kind, why)
 
-    async def _serve(self, stream: Dialled) -> None:
+    async def _serve(self, stream: ClientEnd) -> None:
         peer = self._peer
         async with asyncio.timeout(_HELLO_S):
             await stream.write(peer.hello())
@@ -244,11 +244,11 @@ class Link:
             # Not in an `except*`: until Python 3.11.4 that put what it raises into another group.
             raise _first(group) from None
 
-    async def _write(self, stream: Dialled, outgoing: Outgoing[PeerMessage]) -> None:
+    async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:
         await outgoing.run(stream.write, stream)
         raise BadFrame("closed")
 
-    async def _hear(self, stream: Dialled) -> None:
+    async def _hear(self, stream: ClientEnd) -> None:
         peer = self._peer
         while True:
             frame = parse_frame(await _read(stream))
@@ -277,7 +277,7 @@ class Link:
             self._peer.on_lost(self._kind)
 
 
-async def _read(stream: Dialled) -> bytes:
+async def _read(stream: ClientEnd) -> bytes:
     data = await stream.read()
     if data is None:
         raise BadFrame("the stream ended")

@@ -13,7 +13,7 @@ import pytest
 import kvclient
 from kvclient import codec
 from kvproto import kv_pb2 as pb
-from kvproto.stream import Dialled
+from kvproto.stream import ClientEnd
 from tests.unit.client.fakes import FakeCluster, FakeNode, Hold, Row
 
 LARGE = bytes(100_000)
@@ -94,14 +94,14 @@ class Held(bytes):
 def test_an_idle_stream_holds_nothing_of_what_it_carried_last(
     single: FakeCluster, monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
-    encode, read = codec.encode_frame, Dialled.read
+    encode, read = codec.encode_frame, ClientEnd.read
 
-    async def read_held(stream: Dialled) -> bytes | None:
+    async def read_held(stream: ClientEnd) -> bytes | None:
         data = await read(stream)
         return None if data is None else Held(data)
 
     monkeypatch.setattr(codec, "encode_frame", lambda *args, **more: Held(encode(*args, **more)))
-    monkeypatch.setattr(Dialled, "read", read_held)
+    monkeypatch.setattr(ClientEnd, "read", read_held)
     with kvclient.Client(single.seeds) as db:
         db.put("k", Held(value))
         with Held.changed:

@@ -25,7 +25,7 @@ from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
 from kvproto import frames, http2
 from kvproto.status import Code, Status, StreamEnded
-from kvproto.stream import Dialled, Served, ask, dial
+from kvproto.stream import ClientEnd, ServerEnd, ask, dial
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run
 
@@ -63,11 +63,11 @@ class House:
         await self.listener.close()
         await self._server.stop(None)
 
-    async def dial(self, path: str = TALK) -> Dialled:
+    async def dial(self, path: str = TALK) -> ClientEnd:
         return await dial(self.address, path, timeout_s=PATIENT_S, quiet_s=60.0)
 
     async def _talk(self, stream: Stream) -> None:
-        self.is_own.append(isinstance(stream, Served))
+        self.is_own.append(isinstance(stream, ServerEnd))
         try:
             while (data := await stream.read()) is not None:
                 if data == b"fill":
@@ -104,7 +104,7 @@ def unread(transport: asyncio.Transport) -> int:
     return int.from_bytes(count, sys.byteorder)
 
 
-async def end_of(stream: Dialled) -> Status:
+async def end_of(stream: ClientEnd) -> Status:
     """Read until a stream ends; return how."""
     try:
         while await stream.read() is not None:

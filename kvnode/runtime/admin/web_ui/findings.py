@@ -26,7 +26,7 @@ from kvnode.runtime.admin.web_ui.snapshot import (
 )
 from kvnode.runtime.settings.toml import is_loopback
 from kvproto import failed_jobs
-from kvproto.words import count, listed, size
+from kvproto.formatting import count, listed, size
 
 _FAILING = 0.01
 """Of all operations: fewer are what clients try again."""

@@ -6,7 +6,7 @@ Input: a byte that chooses the end, a byte for the size of the pieces, and the r
 from __future__ import annotations
 
 from kvproto import frames
-from kvproto.frames import BadBytes, Kind, frame
+from kvproto.frames import Kind, ProtocolError, frame
 from kvproto.http2 import Connection
 from kvproto.status import Code, Status
 from tests.soak.fuzz.inputs import pieces
@@ -50,7 +50,7 @@ def _receive(is_client, parts):
             messages += connection.receive(part)
             if connection.status is not None:
                 break
-    except BadBytes:
+    except ProtocolError:
         return None
     assert sum(map(len, messages)) <= sum(map(len, parts))
     return messages, connection.headers, connection.status, connection.is_heard_out, connection.pong

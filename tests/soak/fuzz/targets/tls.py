@@ -12,8 +12,8 @@ from functools import cache
 from pathlib import Path
 
 from kvnode.runtime.access.certificates import Certificates
-from kvproto.secured import Secured
 from kvproto.tls import TLS
+from kvproto.tls_transport import TlsTransport
 from tests.soak.fuzz.inputs import MemoryTransport, fields, joined, run_in_loop
 from tests.support.certificates import Authority
 
@@ -36,7 +36,7 @@ class _Side(asyncio.Protocol):
     def __init__(self, context, host):
         self.sent, self.received = b"", b""
         self.wire = MemoryTransport()
-        self.tls = Secured(self, context, host=host)
+        self.tls = TlsTransport(self, context, host=host)
         self.tls.connection_made(self.wire)
 
     def data_received(self, data):

@@ -21,10 +21,10 @@ from kvnode.runtime.access.principals import HERE
 from kvnode.runtime.access.route_permissions import Requirement
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
-from kvproto.secured import NO_TLS
 from kvproto.status import Code, StreamEnded
 from kvproto.stream import ask, dial
 from kvproto.tls import TLS
+from kvproto.tls_transport import NO_TLS
 from tests.support.certificates import Authority
 from tests.support.nodes import free_base
 from tests.unit.runtime.builders import run

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from kvproto import kv_pb2 as pb
-from kvproto.change_words import read_changes
+from kvproto.change_syntax import read_changes
 
 
 def read(text: str) -> list[pb.Change]:

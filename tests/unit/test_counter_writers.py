@@ -1,8 +1,8 @@
-"""What a writer of counters sends: kvproto.tallies."""
+"""What a writer of counters sends: kvproto.counter_writers."""
 
 from __future__ import annotations
 
-from kvproto.tallies import LIFE_MS, TOTAL_MAX, Tallies, Tally
+from kvproto.counter_writers import LIFE_MS, TOTAL_MAX, CounterWriter, CounterWriters
 
 NOW_MS = 1_700_000_000_000
 
@@ -11,13 +11,13 @@ def chance(count: int) -> bytes:
     return b"\x07" * count
 
 
-def added(tally: Tally[str], by: int, who: str = "a") -> Tally[str]:
+def added(tally: CounterWriter[str], by: int, who: str = "a") -> CounterWriter[str]:
     tally.waiting.append((by, who))
     return tally
 
 
 def test_a_writer_sends_its_total_under_a_number_that_grows() -> None:
-    tally: Tally[str] = Tally()
+    tally: CounterWriter[str] = CounterWriter()
     first = added(tally, 5).leave(NOW_MS, chance)
     assert first is not None
     assert tally.end(may_count=True) == ("a",)
@@ -29,7 +29,7 @@ def test_a_writer_sends_its_total_under_a_number_that_grows() -> None:
 
 
 def test_what_is_added_while_a_write_is_under_way_leaves_as_one() -> None:
-    tally: Tally[str] = Tally()
+    tally: CounterWriter[str] = CounterWriter()
     assert added(tally, 1).leave(NOW_MS, chance) is not None
     added(added(tally, 2, "b"), 3, "c")
     assert tally.leave(NOW_MS, chance) is None
@@ -40,7 +40,7 @@ def test_what_is_added_while_a_write_is_under_way_leaves_as_one() -> None:
 
 
 def test_what_had_no_effect_is_taken_off_and_what_may_have_had_one_stays() -> None:
-    tally: Tally[str] = Tally()
+    tally: CounterWriter[str] = CounterWriter()
     added(tally, 1).leave(NOW_MS, chance)
     tally.end(may_count=False)
     added(tally, 10).leave(NOW_MS, chance)
@@ -51,7 +51,7 @@ def test_what_had_no_effect_is_taken_off_and_what_may_have_had_one_stays() -> No
 
 
 def test_a_writer_takes_another_name_after_some_hours_and_before_its_total_is_too_large() -> None:
-    tally: Tally[str] = Tally()
+    tally: CounterWriter[str] = CounterWriter()
     first = added(tally, TOTAL_MAX).leave(NOW_MS, chance)
     tally.end(may_count=True)
     second = added(tally, 1).leave(NOW_MS, lambda count: b"\x08" * count)
@@ -65,7 +65,7 @@ def test_a_writer_takes_another_name_after_some_hours_and_before_its_total_is_to
 
 
 def test_a_copy_of_a_process_counts_on_as_another_writer() -> None:
-    tally: Tally[str] = Tally()
+    tally: CounterWriter[str] = CounterWriter()
     added(tally, 50).leave(NOW_MS, chance)
     tally.end(may_count=True)
     known = added(tally, 3).leave(NOW_MS, chance)
@@ -76,7 +76,7 @@ def test_a_copy_of_a_process_counts_on_as_another_writer() -> None:
 
 
 def test_writers_that_are_idle_are_forgotten_and_others_are_not() -> None:
-    tallies: Tallies[str] = Tallies(most=2)
+    tallies: CounterWriters[str] = CounterWriters(most=2)
     busy = added(tallies.of("a"), 1)
     idle = tallies.of("b")
     tallies.of("c")

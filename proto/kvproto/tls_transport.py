@@ -6,7 +6,7 @@ why, and tells this side nothing; nor can it begin with bytes that have come alr
 
 Laws: what is written before both sides have met leaves once they have; what was refused is told on
 both sides, by name; nothing is kept here: how fast may be written is for what is below to say.
-Tests: tests/unit/test_secured.py. Source: RFC 8446 (TLS 1.3); Python's ssl, "Memory BIO Support".
+Tests: tests/unit/test_tls_transport.py. Source: RFC 8446 (TLS 1.3); Python's ssl, "Memory BIO Support".
 Left out: whose certificates are believed (kvproto.tls).
 """
 
@@ -46,11 +46,11 @@ _REASONS = {
 }
 
 
-class Unproven(StreamEnded):
+class HandshakeFailed(StreamEnded):
     """Two sides have not met by TLS."""
 
 
-class Secured(asyncio.Transport, asyncio.Protocol):
+class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """One end of a connection.
 
     Args:
@@ -72,7 +72,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
         self._is_server = host is None
         self._unsaid: list[bytes] | None = []
         """Written before both have met; None: they have."""
-        self._why: Unproven | None = None
+        self._why: HandshakeFailed | None = None
         self._is_lost = False
         self._is_over = False
         """Whether TLS has failed or the connection is lost, so that `_tls` is of no use."""
@@ -227,7 +227,7 @@ class Secured(asyncio.Transport, asyncio.Protocol):
 
     def _part(self, error: ssl.SSLError) -> None:
         """Tell the other side why, and hang up."""
-        self._why, self._is_over = Unproven(*_told(error)), True
+        self._why, self._is_over = HandshakeFailed(*_told(error)), True
         self._flush()
         if self._is_server and self._below.can_write_eof():
             self._below.write_eof()  # to close with something unread would take it back

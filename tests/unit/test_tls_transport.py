@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 import pytest
 
-from kvproto.secured import HANDSHAKE, NO_TLS, Secured
 from kvproto.status import Code, StreamEnded
 from kvproto.tls import TLS, load
+from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
 from tests.support.certificates import Authority
 
 HOST = "node.example.org"
@@ -67,7 +67,7 @@ class End:
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         self.wire, self.talker = Wire(), Talker()
-        self.tls = Secured(self.talker, context, host=host)
+        self.tls = TlsTransport(self.talker, context, host=host)
         self.tls.connection_made(self.wire)
 
 

@@ -7,7 +7,7 @@ it has one write under way; what is added meanwhile leaves together, as the next
 Laws: a total is sent under a number that no other total of its writer has; what may have been
 applied stays in the total, so that the next write makes it certain; a writer's name is used for a
 few hours and for one counter (nodes fold those that are long gone).
-Tests: tests/unit/test_tallies.py, tests/property/test_counter_histories.py.
+Tests: tests/unit/test_counter_writers.py, tests/property/test_counter_histories.py.
 Left out: how a write is sent, and what becomes of it (kvclient.counting,
 kvnode.runtime.clients.increments).
 """
@@ -35,7 +35,7 @@ def is_total(value: bytes) -> bool:
     return digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
 
 
-class Leaving(NamedTuple, Generic[Rider]):
+class PendingIncrement(NamedTuple, Generic[Rider]):
     """One write: what its riders add, in a writer's new total."""
 
     write_id: bytes
@@ -46,7 +46,7 @@ class Leaving(NamedTuple, Generic[Rider]):
     riders: tuple[Rider, ...]
 
 
-class Tally(Generic[Rider]):
+class CounterWriter(Generic[Rider]):
     """One writer of one counter."""
 
     __slots__ = ("_born_ms", "_name", "_number", "_total", "under_way", "waiting")
@@ -57,14 +57,16 @@ class Tally(Generic[Rider]):
         self._number = self._total = 0
         self.waiting: list[tuple[int, Rider]] = []
         """What is to be added, by whom."""
-        self.under_way: Leaving[Rider] | None = None
+        self.under_way: PendingIncrement[Rider] | None = None
 
     @property
     def is_idle(self) -> bool:
         """Whether nobody waits for it."""
         return self.under_way is None and not self.waiting
 
-    def leave(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> Leaving[Rider] | None:
+    def leave(
+        self, now_ms: int, random_bytes: Callable[[int], bytes]
+    ) -> PendingIncrement[Rider] | None:
         """Return the next write, of all that waits; None: one is under way, or nothing waits."""
         if self.under_way is not None or not self.waiting:
             return None
@@ -76,7 +78,9 @@ class Tally(Generic[Rider]):
             self._begin(now_ms, random_bytes)
         return self._send(added, riders)
 
-    def leave_anew(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> Leaving[Rider]:
+    def leave_anew(
+        self, now_ms: int, random_bytes: Callable[[int], bytes]
+    ) -> PendingIncrement[Rider]:
         """Return the write that is under way as one of another writer.
 
         Nodes know a later one by this name: the process was put back to an earlier state, or is a
@@ -94,11 +98,11 @@ class Tally(Generic[Rider]):
             self._total -= over.added
         return over.riders
 
-    def _send(self, added: int, riders: tuple[Rider, ...]) -> Leaving[Rider]:
+    def _send(self, added: int, riders: tuple[Rider, ...]) -> PendingIncrement[Rider]:
         self._number += 1
         self._total += added
         write_id = self._name.to_bytes(8, "big") + self._number.to_bytes(8, "big")
-        self.under_way = Leaving(write_id, b"%d" % self._total, added, riders)
+        self.under_way = PendingIncrement(write_id, b"%d" % self._total, added, riders)
         return self.under_way
 
     def _begin(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> None:
@@ -108,18 +112,18 @@ class Tally(Generic[Rider]):
         self._number = self._total = 0
 
 
-class Tallies(Generic[Rider]):
+class CounterWriters(Generic[Rider]):
     """The writers of one process, by counter. Forgets those that were idle for longest."""
 
     __slots__ = ("_most", "_of")
 
     def __init__(self, *, most: int) -> None:
         self._most = most
-        self._of: dict[Hashable, Tally[Rider]] = {}
+        self._of: dict[Hashable, CounterWriter[Rider]] = {}
 
-    def of(self, counter: Hashable) -> Tally[Rider]:
+    def of(self, counter: Hashable) -> CounterWriter[Rider]:
         """Return the writer of a counter."""
-        tally = self._of.pop(counter, None) or Tally()
+        tally = self._of.pop(counter, None) or CounterWriter()
         self._of[counter] = tally
         if len(self._of) > self._most:
             idle = next((name for name, each in self._of.items() if each.is_idle), None)

@@ -1,6 +1,6 @@
 """How numbers read in texts for people.
 
-Tests: tests/unit/test_words.py.
+Tests: tests/unit/test_formatting.py.
 """
 
 from __future__ import annotations

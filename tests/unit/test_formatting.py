@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvproto.words import count, listed, size
+from kvproto.formatting import count, listed, size
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@
 
 Laws: what changes nothing is no fault (a verb's case, `--rack=b` for `--rack b`); what cannot be
 meant is refused, and the reason says what would be right.
-Tests: tests/unit/test_change_words.py. Left out: whether a cluster can be changed so.
+Tests: tests/unit/test_change_syntax.py. Left out: whether a cluster can be changed so.
 """
 
 from __future__ import annotations
