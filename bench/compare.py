@@ -27,7 +27,7 @@ from bench.driver import Load, in_turn, loading
 from bench.report import aligned
 from bench.target import BenchError
 from kvnode.bench import summary
-from kvnode.bench.workers import Figures, Generator, working
+from kvnode.bench.workers import Generator, RunMetrics, working
 from kvnode.bench.workload import BATCH, Job, default_keys
 
 _SERVE = """\
@@ -90,14 +90,14 @@ def _job(workload: str, in_flight: int, seconds: float, **more: Any) -> Job:
     )
 
 
-def _run(load: Load, job: Job) -> Figures:
+def _run(load: Load, job: Job) -> RunMetrics:
     figures = load.run(job)
     if faults := figures.tally.faults:
         raise BenchError(f"{job.workload}, {job.in_flight:,} in flight: failed with {dict(faults)}")
     return figures
 
 
-def _latency_ms(figures: Figures, quantile: str) -> float:
+def _latency_ms(figures: RunMetrics, quantile: str) -> float:
     return summary.latency_ms(figures.tally.all_latencies())[quantile]
 
 

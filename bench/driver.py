@@ -23,7 +23,7 @@ from bench import profiler, usage
 from bench.target import Target
 from kvnode.bench import summary
 from kvnode.bench.keys import Distribution
-from kvnode.bench.workers import Figures
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import WORKLOADS, Job, default_keys, populations
 
 T = TypeVar("T")
@@ -77,7 +77,7 @@ class Result:
 
     system: str
     round: int
-    figures: Figures
+    figures: RunMetrics
     cpu_s: dict[str, float]
     """By process: CLIENT, and the nodes where they are ours."""
     others_s: float
@@ -111,7 +111,7 @@ class Load(Protocol):
     def pids(self) -> Sequence[int]:
         """Its processes."""
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         """Carry out one run."""
 
 

@@ -21,8 +21,8 @@ from bench import driver, report
 from bench.driver import Load
 from bench.target import BenchError, Target
 from kvnode.bench import summary
-from kvnode.bench.tally import WINDOW_MS
-from kvnode.bench.workers import Figures
+from kvnode.bench.results import WINDOW_MS
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 
 FORMAT = 2
@@ -65,7 +65,7 @@ class Loss:
     system: str
     round: int
     plan: Plan
-    figures: Figures
+    figures: RunMetrics
     notes: Sequence[str]
 
     def outage(self) -> dict[str, float]:

@@ -29,7 +29,7 @@ from bench.driver import Load
 from bench.filled import fill, let_rest
 from kvclient.testing.ports import Ports
 from kvnode.bench import workers
-from kvnode.bench.tally import Tally
+from kvnode.bench.results import RunResults
 from kvnode.bench.workload import Job
 from kvnode.cli.changes.newcomers import Newcomers
 from kvnode.cli.cluster.local import LocalCluster
@@ -100,7 +100,7 @@ def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dic
         rate=asked.rate or None,
         seconds=_SLICE_S,
     )
-    before, during = Tally(), Tally()
+    before, during = RunResults(), RunResults()
     with Newcomers(cluster.directory) as new, ExitStack() as stack:
         pool = ThreadPoolExecutor(1)
         stack.callback(pool.shutdown, wait=False)  # who joins is heard of no more once nodes stop
@@ -136,7 +136,7 @@ def add(cluster: LocalCluster, new: Newcomers, node: NodeConfig) -> Move:
         return move
 
 
-def figures(move: Move, before: Tally, during: Tally) -> dict[str, Any]:
+def figures(move: Move, before: RunResults, during: RunResults) -> dict[str, Any]:
     """Return what was seen beside what was to be expected."""
     plan = move.plan
     told: dict[str, Any] = {

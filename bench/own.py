@@ -19,8 +19,8 @@ from typing import NamedTuple, Protocol
 
 from bench.target import BenchError, Target
 from kvnode.bench.histogram import Histogram, bucket_of
-from kvnode.bench.tally import Tally
-from kvnode.bench.workers import Figures
+from kvnode.bench.results import RunResults
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job, Kind
 
 KINDS: dict[str, Kind] = {"put": "update", "get": "read"}
@@ -76,11 +76,11 @@ class OwnLoad:
         self.notes = program.notes
         self._rates: dict[tuple[str, int, int], float] = {}
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         """Carry out one run. Raises: BenchError."""
         if job.is_load:
             self._program.load(job)
-            return Figures(job=job, elapsed_s=0.0, tally=Tally(), cpu_s=0.0, client={})
+            return RunMetrics(job=job, elapsed_s=0.0, tally=RunResults(), cpu_s=0.0, client={})
         if job.workload not in KINDS or job.rate is not None:
             raise BenchError(f"--generator own is for {' and '.join(KINDS)} without --rate")
         kind = (job.workload, job.in_flight, job.value_bytes)
@@ -90,17 +90,17 @@ class OwnLoad:
         self._rates[kind] = figures.rate
         return figures
 
-    def _run(self, job: Job, operations: int) -> Figures:
+    def _run(self, job: Job, operations: int) -> RunMetrics:
         before_s = _children_cpu_s()
         said = output(self._program.command(job, operations), job.seconds + _LATEST_S)
         try:
             told = self._program.read(said, operations)
         except ValueError as error:
             raise BenchError(f"cannot read what the generator said: {error}") from error
-        return Figures(
+        return RunMetrics(
             job=job,
             elapsed_s=operations / told.ops_per_s,
-            tally=Tally(latency={KINDS[job.workload]: histogram(told.points)}),
+            tally=RunResults(latency={KINDS[job.workload]: histogram(told.points)}),
             cpu_s=_children_cpu_s() - before_s,
             client={},
         )

@@ -19,8 +19,8 @@ import itertools
 import math
 from collections.abc import Awaitable, Callable
 
-from kvnode.bench.store import Store
-from kvnode.bench.tally import Tally
+from kvnode.bench.results import RunResults
+from kvnode.bench.store import StoreDriver
 from kvnode.bench.workload import Job, Step, Work
 
 NOT_SENT = "not sent"
@@ -34,14 +34,14 @@ class Run:
 
     def __init__(
         self,
-        store: Store,
+        store: StoreDriver,
         job: Job,
         *,
         clock: Callable[[], int],
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         """Time with `clock`, in nanoseconds; wait with `sleep`, for seconds."""
-        self.tally = Tally()
+        self.tally = RunResults()
         self._store, self._job = store, job
         self._clock, self._sleep = clock, sleep
         self._work = Work(job)

@@ -20,7 +20,7 @@ TIMEOUT_S = 30.0
 OURS = "kvnode.bench.store:connect"
 
 
-class Store(Protocol):
+class StoreDriver(Protocol):
     """A connected client of some store."""
 
     @property
@@ -58,7 +58,7 @@ class Store(Protocol):
 
 
 Options: TypeAlias = Mapping[str, Any]
-Connect: TypeAlias = Callable[[str, Options], Awaitable[Store]]
+Connect: TypeAlias = Callable[[str, Options], Awaitable[StoreDriver]]
 """Given where the store is and what its adapter understands besides."""
 
 
@@ -69,7 +69,7 @@ def named(name: str) -> Connect:
     return found
 
 
-class Kvnode:
+class KvnodeDriver:
     """Our own store, by its client for event loops."""
 
     failures: tuple[type[Exception], ...] = (kvclient.KVError,)
@@ -114,7 +114,7 @@ class Kvnode:
         await self._db.close()
 
 
-async def connect(where: str, options: Options) -> Store:
+async def connect(where: str, options: Options) -> StoreDriver:
     """Return a client of the kvnode cluster that has these seeds.
 
     Args:
@@ -126,4 +126,4 @@ async def connect(where: str, options: Options) -> Store:
         bounds = dataclasses.replace(bounds, silence_ms=options["silence_ms"])
     db = kvclient.AsyncClient(where, timeout=TIMEOUT_S, bounds=bounds)
     await db.__aenter__()
-    return Kvnode(db, options)
+    return KvnodeDriver(db, options)

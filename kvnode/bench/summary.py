@@ -2,7 +2,7 @@
 
 Decides which figures stand for a run. Laws: a latency is a quantile of everything that was
 answered, of each kind and of all; what failed is told beside it, never left out. Held by
-tests/unit/bench/test_tally.py. Leaves out how rows are drawn.
+tests/unit/bench/test_results.py. Leaves out how rows are drawn.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import math
 from typing import Any
 
 from kvnode.bench.histogram import Histogram
-from kvnode.bench.tally import WINDOW_MS, Window
-from kvnode.bench.workers import Figures
+from kvnode.bench.results import WINDOW_MS, Window
+from kvnode.bench.workers import RunMetrics
 
 QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999}
 ALL = "all"
@@ -28,7 +28,7 @@ def latency_ms(histogram: Histogram) -> dict[str, float]:
     return {"mean": histogram.mean / 1e6, **quantiles, "max": histogram.highest / 1e6}
 
 
-def rows(figures: Figures) -> list[dict[str, Any]]:
+def rows(figures: RunMetrics) -> list[dict[str, Any]]:
     """Return a row for each kind of operation, and if there are several, one for all."""
     kinds = {str(kind): one for kind, one in sorted(figures.tally.latency.items())}
     if len(kinds) != 1:
@@ -36,7 +36,7 @@ def rows(figures: Figures) -> list[dict[str, Any]]:
     return [_row(kind, histogram, figures) for kind, histogram in kinds.items()]
 
 
-def _row(kind: str, histogram: Histogram, figures: Figures) -> dict[str, Any]:
+def _row(kind: str, histogram: Histogram, figures: RunMetrics) -> dict[str, Any]:
     return {
         "operation": kind,
         "operations": histogram.total,
@@ -79,7 +79,7 @@ def _with_nulls(value: Any) -> Any:
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def to_json(figures: Figures) -> dict[str, Any]:
+def to_json(figures: RunMetrics) -> dict[str, Any]:
     """Return everything about a run, to be kept."""
     return {
         "job": figures.job.to_json(),

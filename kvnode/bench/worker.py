@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 from kvnode.bench.loops import Run
-from kvnode.bench.store import Options, Store, named
+from kvnode.bench.store import Options, StoreDriver, named
 from kvnode.bench.workload import Job
 
 TELL_EVERY_S = 1.0
@@ -30,7 +30,7 @@ Commands: TypeAlias = "asyncio.Queue[Mapping[str, Any] | None]"
 """None is their end."""
 
 
-async def carry_out(store: Store, job: Job, commands: Commands, tell: Tell) -> None:
+async def carry_out(store: StoreDriver, job: Job, commands: Commands, tell: Tell) -> None:
     """Do one run, and tell its figures; a command meanwhile, or the end of them, stops it."""
     run = Run(store, job, clock=time.perf_counter_ns)
     before = store.counters()

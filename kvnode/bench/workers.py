@@ -21,8 +21,8 @@ from typing import Any, Literal, TypeAlias
 import kvclient
 import kvnode
 import kvproto
+from kvnode.bench.results import RunResults
 from kvnode.bench.store import OURS, Options
-from kvnode.bench.tally import Tally
 from kvnode.bench.workload import Job
 
 Loop: TypeAlias = Literal["uvloop", "asyncio"]
@@ -53,13 +53,13 @@ class Generator:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Figures:
+class RunMetrics:
     """What one run showed, all processes together."""
 
     job: Job
     elapsed_s: float
     """Of the process that took longest."""
-    tally: Tally
+    tally: RunResults
     cpu_s: float
     """Of the load generator."""
     client: dict[str, int]
@@ -105,7 +105,7 @@ class Workers:
         """Their process ids."""
         return tuple(one.pid for one in self._all)
 
-    def run(self, job: Job, so_far: SoFar = lambda _done, _failed: None) -> Figures:
+    def run(self, job: Job, so_far: SoFar = lambda _done, _failed: None) -> RunMetrics:
         """Carry out a run; return its figures, also if it was stopped. Raises: WorkerDied."""
         self._is_stopped = False
         count = min(len(self._all), job.in_flight)
@@ -130,12 +130,12 @@ class Workers:
         for one in self._all:
             one.kill()
 
-    def _together(self, job: Job, parts: list[Mapping[str, Any]]) -> Figures:
-        tally, client = Tally(), Counter[str]()
+    def _together(self, job: Job, parts: list[Mapping[str, Any]]) -> RunMetrics:
+        tally, client = RunResults(), Counter[str]()
         for part in parts:
-            tally.add(Tally.from_json(part["tally"]))
+            tally.add(RunResults.from_json(part["tally"]))
             client.update(part["client"])
-        return Figures(
+        return RunMetrics(
             job=job,
             elapsed_s=max(part["elapsed_s"] for part in parts),
             tally=tally,

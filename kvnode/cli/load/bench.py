@@ -21,7 +21,7 @@ from typing import Any
 import kvclient
 from kvnode.bench import machine, summary, workers
 from kvnode.bench.store import TIMEOUT_S, Options
-from kvnode.bench.workers import Figures, Generator, WorkerDied, Workers
+from kvnode.bench.workers import Generator, RunMetrics, WorkerDied, Workers
 from kvnode.bench.workload import WORKLOADS, Job, default_keys, key_at, populations, thread_of
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
@@ -114,8 +114,8 @@ def _refuse_what_cannot_be(where: str, options: Options, job: Job, arguments: Ar
 # ---- the runs --------------------------------------------------------------------------------
 
 
-def _carry_out(generator: Generator, jobs: Sequence[Job], arguments: Arguments) -> list[Figures]:
-    done: list[Figures] = []
+def _carry_out(generator: Generator, jobs: Sequence[Job], arguments: Arguments) -> list[RunMetrics]:
+    done: list[RunMetrics] = []
     with workers.working(generator) as load, _stopped_by_ctrl_c(load):
         for job in jobs:
             _say(_about(job))
@@ -177,7 +177,7 @@ def _about(job: Job) -> str:
 # ---- what came of it -------------------------------------------------------------------------
 
 
-def show(done: Sequence[Figures]) -> None:
+def show(done: Sequence[RunMetrics]) -> None:
     """Print a row for each kind of operation of each run, and what failed below."""
     rows = [_cells(figures, row) for figures in done for row in summary.rows(figures)]
     if rows:
@@ -196,7 +196,7 @@ def show(done: Sequence[Figures]) -> None:
             print(f"{name}: began late by {late['p50']:.2f} ms (p50), {late['p99']:.2f} ms (p99)")
 
 
-def _cells(figures: Figures, row: dict[str, Any]) -> list[str]:
+def _cells(figures: RunMetrics, row: dict[str, Any]) -> list[str]:
     latency = row["latency_ms"]
     return [
         _name(figures.job),
@@ -211,7 +211,7 @@ def _name(job: Job) -> str:
     return "load" if job.is_load else job.workload
 
 
-def document(arguments: Arguments, done: Sequence[Figures]) -> dict[str, Any]:
+def document(arguments: Arguments, done: Sequence[RunMetrics]) -> dict[str, Any]:
     """Return everything about the runs, to be kept as JSON."""
     settings = {name: value for name, value in vars(arguments).items() if name != "json"}
     return {

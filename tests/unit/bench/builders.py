@@ -7,8 +7,8 @@ from typing import Any
 
 from bench.driver import CLIENT, Result
 from kvnode.bench.histogram import Histogram
-from kvnode.bench.tally import Tally, Window
-from kvnode.bench.workers import Figures
+from kvnode.bench.results import RunResults, Window
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import WORKLOADS, Job
 
 
@@ -26,13 +26,13 @@ def a_job(workload: str = "a", **changes: Any) -> Job:
 
 def some_figures(
     job: Job, *, operations: int = 1000, faults: dict[str, int] | None = None
-) -> Figures:
+) -> RunMetrics:
     """A second in which each operation took 2 ms, half of them updates, 10 us of the generator."""
     halves = {"update": operations // 2, "read": operations - operations // 2}
-    return Figures(
+    return RunMetrics(
         job=job,
         elapsed_s=1.0,
-        tally=Tally(
+        tally=RunResults(
             latency={kind: Histogram([2_000_000] * n) for kind, n in halves.items() if n},  # type: ignore[misc]  # a kind, as typed above
             faults=Counter(faults or {}),
             windows=[Window(operations // 10, 0, 2_000_000)] * 10,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 import kvclient
-from kvnode.bench.store import Options, Store
+from kvnode.bench.store import Options, StoreDriver
 
 ANSWER_NS = 50_000_000
 
@@ -57,7 +57,7 @@ class Memory:
         await asyncio.sleep(0)
 
 
-async def connect(where: str, options: Options) -> Store:
+async def connect(where: str, options: Options) -> StoreDriver:
     """Return an empty store. Raises: ConnectionError, for the address "nowhere"."""
     if where == "nowhere":
         raise ConnectionError("nobody there")

@@ -10,7 +10,7 @@ import pytest
 from bench import compare
 from bench.compare import FIGURES, Row, Side
 from bench.target import BenchError
-from kvnode.bench.workers import Figures
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
 
@@ -22,7 +22,7 @@ class NotedLoad:
         self.pids = (os.getpid(),)
         self._name, self._told, self._operations = name, told, operations
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         if not job.is_load:
             self._told.append(self._name)
         return some_figures(job, operations=self._operations)

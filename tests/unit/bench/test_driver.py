@@ -11,7 +11,7 @@ import pytest
 from bench import driver
 from bench.driver import CLIENT, Result, Settings, Side
 from bench.target import Target
-from kvnode.bench.workers import Figures
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
 
@@ -36,7 +36,7 @@ class NotedLoad:
         self.pids = (os.getpid(),)
         self._system, self._told, self._tags = system, told, tags
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         name = "load" if job.is_load else job.workload
         self._told.append((self._system, name, job.in_flight, job.seconds))
         self._tags.append(job.tag)

@@ -13,8 +13,8 @@ import pytest
 from bench import failover
 from bench.failover import Loss, Plan
 from bench.target import BenchError, Target
-from kvnode.bench.tally import Window
-from kvnode.bench.workers import Figures
+from kvnode.bench.results import Window
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import some_figures
 
@@ -32,7 +32,7 @@ class WaitsForTheEnd:
         self.node = node
         self.seen: list[tuple[bool, float | None]] = []
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         self.seen.append((job.is_load, job.rate))
         if not job.is_load:
             self.node.wait(timeout=30)

@@ -13,7 +13,7 @@ from bench import growth
 from bench.driver import Result, Settings, Side
 from bench.growth import Idle
 from bench.target import Target
-from kvnode.bench.workers import Figures
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from tests.unit.bench.builders import a_job, a_result, some_figures
 
@@ -35,7 +35,7 @@ class Answers:
 
     pids = ()
 
-    def run(self, job: Job) -> Figures:
+    def run(self, job: Job) -> RunMetrics:
         return some_figures(job)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import kvclient
 from bench.moving import Move, figures
-from kvnode.bench.tally import Tally
+from kvnode.bench.results import RunResults
 from kvnode.bench.workload import Kind
 
 PLAN = kvclient.Plan(
@@ -13,8 +13,8 @@ PLAN = kvclient.Plan(
 )  # fmt: skip
 
 
-def tally(*took_ms: int, fault: str | None = None) -> Tally:
-    made = Tally()
+def tally(*took_ms: int, fault: str | None = None) -> RunResults:
+    made = RunResults()
     for each in took_ms:
         made.record(next(iter(Kind)), 0, each * 1_000_000, None)
     if fault:
@@ -32,4 +32,4 @@ def test_latencies_are_told_as_a_ratio_of_the_same_run_and_failures_beside_them(
 
 
 def test_an_idle_cluster_has_no_latencies() -> None:
-    assert "p99_ratio" not in figures(Move(PLAN), Tally(), Tally())
+    assert "p99_ratio" not in figures(Move(PLAN), RunResults(), RunResults())

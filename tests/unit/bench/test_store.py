@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvnode.bench import store
-from kvnode.bench.store import Kvnode
+from kvnode.bench.store import KvnodeDriver
 
 
 class NotedKeyspace:
@@ -40,14 +40,14 @@ class NotedKeyspace:
         self.asked.append(("put_many", items, options))
 
 
-def adapter(asked: NotedKeyspace, **options: Any) -> Kvnode:
+def adapter(asked: NotedKeyspace, **options: Any) -> KvnodeDriver:
     names: list[str] = []
 
     def named(name: str) -> NotedKeyspace:
         names.append(name)
         return asked
 
-    made = Kvnode(cast("kvclient.AsyncClient", SimpleNamespace(keyspace=named)), options)
+    made = KvnodeDriver(cast("kvclient.AsyncClient", SimpleNamespace(keyspace=named)), options)
     assert names == [options.get("keyspace", "default")]
     return made
 

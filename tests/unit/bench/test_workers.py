@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvnode.bench import worker, workers
-from kvnode.bench.tally import Tally
+from kvnode.bench.results import RunResults
 from kvnode.bench.workers import Generator, WorkerDied
 from tests.unit.bench.builders import a_job
 from tests.unit.bench.memory import Memory
@@ -36,7 +36,7 @@ def test_a_run_tells_its_figures_and_what_the_client_counted() -> None:
     asyncio.run(carried_out())
     (last,) = told
     done = last["done"]
-    assert Tally.from_json(done["tally"]).operations == 50
+    assert RunResults.from_json(done["tally"]).operations == 50
     assert done["client"] == {"asked": 50}
     assert done["cpu_s"] > 0
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvnode.bench import workers
 from kvnode.bench.histogram import Histogram
-from kvnode.bench.workers import Figures
+from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
 from kvnode.cli.arguments import COMMANDS, Arguments, parse
 from kvnode.cli.cluster import target
@@ -66,7 +66,7 @@ class Stopped:
     def __init__(self, number: int) -> None:
         self.left = number
 
-    def run(self, job: Job, course: object = None) -> Figures:
+    def run(self, job: Job, course: object = None) -> RunMetrics:
         self.left -= 1
         return replace(some_figures(job), is_whole=self.left > 0)
 

@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/tally.py and kvnode/bench/summary.py."""
+"""Claims about kvnode/bench/results.py and kvnode/bench/summary.py."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import math
 import pytest
 
 from kvnode.bench import summary
-from kvnode.bench.tally import Tally, Window
+from kvnode.bench.results import RunResults, Window
 from tests.unit.bench.builders import a_job, some_figures
 
 MS = 1_000_000
 
 
-def a_tally(*operations: tuple[int, int, str | None]) -> Tally:
-    tally = Tally()
+def a_tally(*operations: tuple[int, int, str | None]) -> RunResults:
+    tally = RunResults()
     for since_ms, took_ms, fault in operations:
         tally.record("read", since_ms * MS, took_ms * MS, fault)
     return tally
@@ -37,14 +37,14 @@ def test_adding_tallies_equals_counting_everything_in_one() -> None:
     one, other = [(50, 5, None), (450, 8, "Timeout")], [(20, 9, None), (120, 1, "absent")]
     merged = a_tally(*one)
     merged.add(a_tally(*other))
-    merged.add(Tally())
+    merged.add(RunResults())
     assert merged == a_tally(*one, *other)
 
 
 def test_a_tally_survives_json() -> None:
     tally = a_tally((50, 5, None), (450, 8, "Timeout"))
     tally.late.record(7)
-    assert Tally.from_json(json.loads(json.dumps(tally.to_json()))) == tally
+    assert RunResults.from_json(json.loads(json.dumps(tally.to_json()))) == tally
 
 
 def test_rows_are_of_each_kind_and_of_all() -> None:

@@ -3,7 +3,7 @@
 Decides what a run remembers of its operations. Laws: an operation that failed is counted by its
 reason and never among the latencies; every operation is in the window in which it ended; adding
 tallies equals counting everything in one; its JSON form comes back equal. Held by
-tests/unit/bench/test_tally.py. Leaves out what the figures mean: kvnode/bench/summary.py.
+tests/unit/bench/test_results.py. Leaves out what the figures mean: kvnode/bench/summary.py.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Window:
 
 
 @dataclass(slots=True)
-class Tally:
+class RunResults:
     """Everything that was counted in one run."""
 
     latency: dict[Kind, Histogram] = field(default_factory=dict)
@@ -79,7 +79,7 @@ class Tally:
             made.merge(one)
         return made
 
-    def add(self, other: Tally) -> None:
+    def add(self, other: RunResults) -> None:
         """Add what another process counted in the same run."""
         for kind, histogram in other.latency.items():
             self.latency.setdefault(kind, Histogram()).merge(histogram)
@@ -106,7 +106,7 @@ class Tally:
         }
 
     @classmethod
-    def from_json(cls, told: Mapping[str, Any]) -> Tally:
+    def from_json(cls, told: Mapping[str, Any]) -> RunResults:
         """Return the tally that `to_json` described."""
         latencies = told["latency_ns"].items()
         return cls(
