@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvclient.operation import Lane, LaneState, Operation
-from kvclient.routing import KeyspaceSettings, Member, Router, Topology
+from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.router import KeyspaceSettings, Member, Router, Topology
 from kvnode.core.ring.assignment.ownership import Owners, assign
 
 REPLICAS = 3
@@ -64,11 +64,11 @@ def _assigned(previous: Owners, members: Sequence[Member], partitions: int) -> O
 
 def _following(members: Sequence[Member], owners: Owners) -> tuple[Router, float]:
     lanes = {
-        one.number: Lane(one.id, number=one.number, wake=lambda: None, dial=lambda: None)
+        one.number: NodeConnection(one.id, number=one.number, wake=lambda: None, dial=lambda: None)
         for one in members
     }
     for lane in lanes.values():
-        lane.state = LaneState.READY
+        lane.state = ConnectionState.READY
     topology = Topology(
         cluster_id=b"",
         name="bench",

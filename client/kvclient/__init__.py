@@ -8,12 +8,23 @@
 protobuf and mmh3, and nothing of the node.
 """
 
-from kvclient.aio import AsyncClient, AsyncKeyspace, AsyncSessionClient, AsyncTypedKeyspace
-from kvclient.aiocollection import AsyncCollection, AsyncTypedCollection
-from kvclient.api import Client, Keyspace, SessionClient, TypedKeyspace
+from kvclient._admin.convergence import Convergence, Difference, HintLedger
+from kvclient._admin.plans import NodePlan, Plan
+from kvclient._admin.transfers import Transfer, Transfers
+from kvclient._admin.users import Right, User
+from kvclient._api.async_client import (
+    AsyncClient,
+    AsyncKeyspace,
+    AsyncSessionClient,
+    AsyncTypedKeyspace,
+)
+from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
+from kvclient._api.client import Client, Keyspace, SessionClient, TypedKeyspace
+from kvclient._api.collection import Collection, TypedCollection
+from kvclient._base.ttl import ExpiresAt
+from kvclient._routing.router import KeyspaceSettings, Member, Topology
+from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
-from kvclient.collection import Collection, TypedCollection
-from kvclient.convergence import Convergence, Difference, HintLedger
 from kvclient.errors import (
     CorruptData,
     DecodeError,
@@ -32,8 +43,6 @@ from kvclient.errors import (
     Uncertain,
     UnknownKeyspace,
 )
-from kvclient.lifetime import ExpiresAt
-from kvclient.plans import NodePlan, Plan
 from kvclient.results import (
     Confidence,
     Conflict,
@@ -46,10 +55,6 @@ from kvclient.results import (
     Status,
     WriteResult,
 )
-from kvclient.routing import KeyspaceSettings, Member, Topology
-from kvclient.session import Session
-from kvclient.transfers import Transfer, Transfers
-from kvclient.users import Right, User
 from kvproto.tls import TLS
 
 __all__ = [

@@ -2,7 +2,7 @@
 
 Decides how much a client may hold, send and wait for. A bound that is met is answered at once with
 a typed error or with waiting that has its own bound; nothing grows without limit.
-Tests: tests/unit/client/test_engine.py (those of the engine).
+Tests: tests/unit/client/routing/test_engine.py (those of the engine).
 Source: docs/client.md.
 Left out: what a node refuses by itself (values over its limit, its own queues).
 """

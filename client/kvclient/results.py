@@ -1,7 +1,7 @@
 """What the client gives back: plain frozen values.
 
 Decides how an answer looks to a user; nothing here acts.
-Tests: tests/unit/client/test_codec.py (made from messages there).
+Tests: tests/unit/client/transport/test_codec.py (made from messages there).
 Source: docs/client.md.
 Left out: failures, which are in `errors`.
 """
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from kvclient.clock import ms_of_hlc
+from kvclient._base.clock import ms_of_hlc
 
 
 class Confidence(StrEnum):

@@ -8,7 +8,7 @@ Laws: a total is sent under a number that no other total of its writer has; what
 applied stays in the total, so that the next write makes it certain; a writer's name is used for a
 few hours and for one counter (nodes fold those that are long gone).
 Tests: tests/unit/test_counter_writers.py, tests/property/test_counter_histories.py.
-Left out: how a write is sent, and what becomes of it (kvclient.counting,
+Left out: how a write is sent, and what becomes of it (kvclient._routing.increments,
 kvnode.runtime.clients.increments).
 """
 

@@ -21,7 +21,7 @@ can be removed whatever else is going on, and a manifest that is written last ne
 that are not there. Parts and cards never expire: only the manifest has a TTL, and nodes remove the
 parts some time after it is gone. So no change of the manifest's TTL can make it outlive its parts.
 Tests: tests/unit/test_parts.py; docs/client.md tells it to other languages.
-Left out: reading and removing them (kvclient.large).
+Left out: reading and removing them (kvclient._calls.large_values).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import kvclient
-from kvclient import direct
+from kvclient._routing import direct_reads
 from tests.support.nodes import Nodes
 from tests.support.scale import soak_bound
 
@@ -85,7 +85,7 @@ async def killing(nodes: Nodes) -> Run:
 def test_where_owners_hold_the_same_every_read_takes_one_hop(
     survivors: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(direct, "LATE_S", 60.0)  # nobody is late, however busy the machine
+    monkeypatch.setattr(direct_reads, "LATE_S", 60.0)  # nobody is late, however busy the machine
     assert asyncio.run(at_rest(survivors)) == [_KEYS] * 50
 
 

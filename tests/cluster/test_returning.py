@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient.routing import Topology
+from kvclient._routing.router import Topology
 from kvclient.testing import Cluster
 from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import KEYSPACES, Load

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvclient import collection
+from kvclient._api import collection
 from kvclient.bounds import BOUNDS
 from kvnode.core import constants, keyspace_cleanup
 from kvnode.core.antientropy import exchange, exchange_runner, range_cursor, streaming, tree_rebuild

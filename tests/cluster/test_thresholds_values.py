@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvclient import large
+from kvclient._calls import large_values
 from kvclient.bounds import BOUNDS
 from kvnode.cli.backup import restoring, segments
 from kvnode.cli.exports import importing
@@ -132,7 +132,9 @@ def test_a_backlog_larger_than_the_outbox_reaches_a_restarted_node(
 @pytest.mark.timeout(400)
 def test_files_in_parts_imports_and_backups_reach_a_restarted_node(tmp_path: Path) -> None:
     chance = random.Random(3)
-    film = chance.randbytes(parts.PART_BYTES * (max(large._WINDOW, importing._PARTS) + 1) + 1)
+    film = chance.randbytes(
+        parts.PART_BYTES * (max(large_values._WINDOW, importing._PARTS) + 1) + 1
+    )
     (tmp_path / "files").mkdir()
     (tmp_path / "files" / "film").write_bytes(film)
     rows = {

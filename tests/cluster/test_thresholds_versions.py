@@ -14,7 +14,8 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient import asking, counting
+from kvclient._routing import increments
+from kvclient._transport import unary
 from kvnode.core import constants
 from kvnode.core.batch import Family
 from kvnode.core.conflicts import settler
@@ -237,7 +238,7 @@ def test_more_conflicts_than_a_node_watches_are_settled_listed_and_handed_over(
     tmp_path: Path,
 ) -> None:
     watched = 2 * settler._SLICE
-    count = max(asking.CONFLICTS_A_PAGE, 2 * watched, constants.LOG_HANDOFF_ENTRIES) + 20
+    count = max(unary.CONFLICTS_A_PAGE, 2 * watched, constants.LOG_HANDOFF_ENTRIES) + 20
     lowered = {
         "kvnode.core.constants.SETTLING_KEYS_MAX": watched,
         "kvnode.core.constants.LOGGED_NAMES_MAX": watched,
@@ -270,7 +271,7 @@ def test_a_restarted_node_catches_up_after_the_bookkeeping_of_the_others_overflo
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remembered = 2
-    monkeypatch.setattr(counting, "TALLIES", remembered)
+    monkeypatch.setattr(increments, "TALLIES", remembered)
     lowered = {
         "kvnode.core.constants.DROPPED_MAX": remembered,
         "kvnode.core.constants.CHANGES_KNOWN": remembered,

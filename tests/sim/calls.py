@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvclient.operation import Operation
+from kvclient._routing.operation import Operation
 from kvnode.core.messages import NodeNumber, SessionId
 from kvnode.core.ring.topology import Resolve
 from kvnode.core.versions.context import open_watermark

@@ -15,14 +15,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from kvclient._base.clock import hlc_of_ms
+from kvclient._base.key_names import Name
+from kvclient._routing.engine import Engine
+from kvclient._routing.operation import (
+    GET_EXPLAIN,
+    PUT_DELETE,
+    PUT_EXPLICIT,
+    ConnectionState,
+    NodeConnection,
+    Operation,
+)
+from kvclient._routing.router import Topology
+from kvclient._sessions.session import Session, _Entry
+from kvclient._transport.topology_codec import topology_of
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.clock import hlc_of_ms
-from kvclient.engine import Engine
-from kvclient.names import Name
-from kvclient.operation import GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT, Lane, LaneState, Operation
-from kvclient.routing import Topology
-from kvclient.session import Session, _Entry
-from kvclient.topologies import topology_of
 from kvnode.core.batch import Family
 from kvnode.core.handoff.hints import split_hint_key
 from kvnode.core.keys import StorageKey
@@ -71,7 +78,7 @@ class Client:
         self.seen: dict[StorageKey, Context] = {}
         """What the session has been told, to hold its reads to it."""
         self.answered: Operation | None = None
-        """The get that succeeded last, as kvclient.answers makes of it what callers are given."""
+        """The get that succeeded last, as kvclient._calls.responses makes of it what callers are given."""
         self.told: dict[int, dict[NodeNumber, int]] = {}
         """Digests of what nodes hold, by the operation for which they were asked."""
         self.lost_us: dict[StorageKey, int] = {}
@@ -113,7 +120,7 @@ class Client:
         return engine
 
     def _install(self, topology: Topology) -> None:
-        """Route by a topology, as kvclient.cluster does."""
+        """Route by a topology, as kvclient._transport.cluster_connection does."""
         old, self.streams = self.streams, {}
         for each in topology.members:
             self.streams[each.number] = old.pop(each.number, None) or Stream(self, each.number)
@@ -251,7 +258,7 @@ class Client:
         self.cluster.run(2 * DEADLINE_US, until=lambda: call.outcome is not None)
         assert call.outcome is not None
 
-    def _choose(self, operation: Operation) -> Lane | None:
+    def _choose(self, operation: Operation) -> NodeConnection | None:
         """Return the lane that the test wants, if any; each wish holds for one attempt."""
         node = self._pinned.pop(operation.id, None)
         if node is None:
@@ -263,7 +270,9 @@ class Client:
             return None  # it has left
         stream.connect()
         lane = stream.lane
-        return lane if lane.state is LaneState.READY and lane not in operation.others else None
+        return (
+            lane if lane.state is ConnectionState.READY and lane not in operation.others else None
+        )
 
     def on_renounced(self, name: StorageKey, found: bytes) -> None:
         """The session takes what was found of a key for all there is: no store may have more.
@@ -283,7 +292,7 @@ class Client:
                 told = f"a session gives up what node {node} has"
                 self.cluster.fail(name, told, name="5-session-goes-on")
 
-    def _suspect(self, lane: Lane) -> None:
+    def _suspect(self, lane: NodeConnection) -> None:
         if lane.number in self.streams:
             self.streams[lane.number].suspect()
 

@@ -1,4 +1,4 @@
-"""One client's connection to one node of the simulated cluster, as kvclient.stream has it.
+"""One client's connection to one node of the simulated cluster, as kvclient._transport.node_stream has it.
 
 What it decides: nothing of its own: connections are opened, break and stall, frames are written and
 read as they would be there. Law: of one direction no frame overtakes another.
@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvclient import codec
-from kvclient.operation import Lane, LaneState
+from kvclient._routing.operation import ConnectionState, NodeConnection
+from kvclient._transport import codec
 from kvnode.core.messages import NodeNumber, SessionId
 from kvproto import kv_pb2
 from tests.sim.calls import Call
@@ -50,7 +50,7 @@ class Stream:
         self._last_us = [0, 0]
         """When the latest frame of each direction arrives: none overtakes another."""
         self._chance = random.Random(f"{client.cluster.seed} client {client.number} to {node}")
-        self.lane = Lane(
+        self.lane = NodeConnection(
             f"n{node}", number=node, wake=self._wake, dial=self.connect, bounds=self._bounds
         )
         self.lane.is_apart = False  # large values go with the others
@@ -108,7 +108,7 @@ class Stream:
         return not front.is_silent
 
     def _probe(self, now: float, since: float) -> None:
-        if self.lane.state is not LaneState.SUSPECTED:
+        if self.lane.state is not ConnectionState.SUSPECTED:
             self.suspected_at = None
         elif now - since >= self._bounds.probe_ms / 1_000 and self._is_heard():
             self.suspected_at = None
@@ -167,7 +167,7 @@ class Stream:
         self._cluster.later(at_us - self._cluster.now_us, arrive)
 
     def _on_frame(self, session: SessionId, data: bytes) -> None:
-        """Take in answers, as kvclient.stream does."""
+        """Take in answers, as kvclient._transport.node_stream does."""
         if self.front is None or session != self._session or self.front.is_over:
             return  # of a stream that has ended
         engine, lane, now = self._client.engine, self.lane, self._client.now_s

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from kvclient.names import Entry, Name
+from kvclient._base.key_names import Entry, Name
 from kvnode.core.keys import StorageKey, decode_key, encode_key
 
 

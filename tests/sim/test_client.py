@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from kvclient._sessions.session import Session
 from kvclient.bounds import BOUNDS
-from kvclient.session import Session
 from kvnode.core.keys import encode_key
 from tests.sim.checks import FAILED, NOT_APPLIED, OK, UNCERTAIN
 from tests.sim.client import Client

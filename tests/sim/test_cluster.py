@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from kvclient.retry import Code, Refusal
+from kvclient._routing.retry import Code, Refusal
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import (

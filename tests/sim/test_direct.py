@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvclient.direct import Agreement
+from kvclient._routing.direct_reads import DigestMatch
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import NodeNumber, ReplicaWrite
 from kvnode.core.ring.topology import Keyspace
@@ -100,7 +100,7 @@ def test_keys_of_a_batch_are_read_together_and_one_that_differs_by_itself(seed: 
 def test_a_batch_whose_owners_are_not_compared_is_found(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Agreement, "may_take", lambda *_: True)
+    monkeypatch.setattr(DigestMatch, "may_take", lambda *_: True)
     with pytest.raises(Broken):
         read_together(seed)
 

@@ -11,12 +11,12 @@ from struct import Struct
 
 import pytest
 
-from kvclient import clock
-from kvclient import session as sessions
-from kvclient.attempts import Attempts
+from kvclient._base import clock
+from kvclient._routing.attempts import Attempts
+from kvclient._routing.operation import Operation
+from kvclient._sessions import session as sessions
+from kvclient._sessions.session import CONTEXT_HEAD_BYTES, MAC_BYTES, Pairs, Session, pack_pairs
 from kvclient.bounds import BOUNDS, Bounds
-from kvclient.operation import Operation
-from kvclient.session import CONTEXT_HEAD_BYTES, MAC_BYTES, Pairs, Session, pack_pairs
 from kvnode.core.batch import Family
 from kvnode.core.conflicts.settler import Settler
 from kvnode.core.keys import encode_key

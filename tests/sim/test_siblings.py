@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvclient import answers
+from kvclient._calls import responses
 from kvclient.errors import MultipleValues
 from kvclient.results import Record
 from kvnode.core.settings import Limits
@@ -28,7 +28,7 @@ def got(client: Client) -> bytes | tuple[bytes, ...] | None:
     assert client.get(KEY, r=3).outcome == OK
     assert client.answered is not None
     try:
-        return answers.value_of(client.answered)
+        return responses.value_of(client.answered)
     except MultipleValues as several:
         return several.values
 
@@ -37,7 +37,7 @@ def record_of(client: Client) -> Record:
     """Return what `Client.get_record` returns."""
     assert client.get(KEY, r=3).outcome == OK
     assert client.answered is not None
-    record = answers.record_of(client.answered)
+    record = responses.record_of(client.answered)
     assert record is not None
     return record
 

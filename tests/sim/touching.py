@@ -7,7 +7,7 @@ tests/sim/test_touches.py.
 
 from __future__ import annotations
 
-from kvclient.operation import Operation
+from kvclient._routing.operation import Operation
 from kvnode.core.keys import StorageKey
 from kvproto import kv_pb2
 from tests.sim.calls import Call

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.errors import KVError
 
 _LOOK_S = 1.0

@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Any, Protocol
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.errors import InvalidRequest, KVError, UnknownKeyspace
 from kvclient.testing.files import KitError
 from kvclient.testing.nemesis import Event

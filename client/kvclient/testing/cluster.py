@@ -22,8 +22,8 @@ from signal import SIGKILL, SIGTERM
 from types import TracebackType
 from typing import Any, Self
 
-from kvclient.aio import AsyncClient
-from kvclient.api import Client
+from kvclient._api.async_client import AsyncClient
+from kvclient._api.client import Client
 from kvclient.errors import KVError
 from kvclient.testing import changing
 from kvclient.testing.certificates import make_certificates, use

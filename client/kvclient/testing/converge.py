@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.errors import KVError
 from kvclient.results import ReplicaReport
 

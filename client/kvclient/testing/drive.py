@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.testing.history import Recorder
 from kvclient.testing.workloads import WORKLOADS, Load, Pace, Tally, Worker, Workload
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.testing.changing import Changer, wait_settled
 from kvclient.testing.checks import Verdict, check
 from kvclient.testing.cluster import Cluster

@@ -17,7 +17,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from typing import Protocol
 
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import terminal
 from kvnode.core.constants import WRITE_ID_BYTES
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
@@ -27,14 +27,14 @@ from kvproto.parts import MANIFEST_MARK, BadManifest, Manifest, is_part_key, spl
 class Source(Protocol):
     """A keyspace in its stored form."""
 
-    def saved(self) -> AsyncGenerator[Saved, None]:
+    def saved(self) -> AsyncGenerator[SavedRecord, None]:
         """Yield every record."""
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return the value that is stored under a key."""
 
 
-async def with_all_parts(source: Source) -> AsyncIterator[Saved]:
+async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
     """Yield the records of a keyspace, and then the parts of large values that the scan missed."""
     manifests: list[tuple[bytes, SavedVersion, Manifest]] = []
     parts: dict[bytes, SavedVersion] = {}
@@ -67,7 +67,7 @@ async def with_all_parts(source: Source) -> AsyncIterator[Saved]:
             timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)
             write_id = hashlib.blake2b(version.write_id + part, digest_size=WRITE_ID_BYTES).digest()
             fetched = SavedVersion(timestamp, write_id, expires_ms=0, is_deleted=False, value=value)
-            yield Saved(b"", part, packed([fetched]))
+            yield SavedRecord(b"", part, packed([fetched]))
 
 
 def _manifest_of(version: SavedVersion) -> Manifest | None:

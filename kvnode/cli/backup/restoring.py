@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
 import kvclient
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, settings, users
@@ -45,10 +45,10 @@ _EXPIRED_SIBLING = SavedVersion(1, bytes(16), 1, is_deleted=False, value=b"")
 class Store(Protocol):
     """Where keys go."""
 
-    def first_owner(self, key: Saved) -> int:
+    def first_owner(self, key: SavedRecord) -> int:
         """Return the number of the node that a key is best sent to."""
 
-    async def restore(self, several: Iterable[Saved]) -> int:
+    async def restore(self, several: Iterable[SavedRecord]) -> int:
         """Write some as they were; return how many have expired."""
 
 
@@ -212,7 +212,9 @@ class Restoring:
             except ExceptionGroup as several:
                 raise several.exceptions[0] from None
 
-    async def _work(self, waiting: Iterator[list[Saved]], store: Store, shown: Progress) -> None:
+    async def _work(
+        self, waiting: Iterator[list[SavedRecord]], store: Store, shown: Progress
+    ) -> None:
         for several in waiting:
             # A key that takes several requests has expired only if each of them says so.
             expired = min([await store.restore(request) for request in within_limit(several)])
@@ -240,7 +242,7 @@ class Restoring:
             yield from found.items()
 
 
-def _with_explicit_expiry(key: Saved) -> Saved:
+def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:
     """Spell out "never expires": nodes of 0.2.0 restore an expiry of 0 as the default TTL."""
     versions = (
         one if one.is_deleted else one._replace(expires_ms=requested_expiry(one.expires_ms))
@@ -249,9 +251,11 @@ def _with_explicit_expiry(key: Saved) -> Saved:
     return key._replace(versions=packed(versions))
 
 
-def requests_of(keys: Iterable[Saved], owner_of: Callable[[Saved], int]) -> Iterator[list[Saved]]:
+def requests_of(
+    keys: Iterable[SavedRecord], owner_of: Callable[[SavedRecord], int]
+) -> Iterator[list[SavedRecord]]:
     """Yield keys in batches that have one owner. A key that is larger than a batch comes alone."""
-    batches, sizes = defaultdict[int, list[Saved]](list), Counter[int]()
+    batches, sizes = defaultdict[int, list[SavedRecord]](list), Counter[int]()
     for key in keys:
         if len(key.versions) > _BYTES:
             yield [key]
@@ -265,7 +269,7 @@ def requests_of(keys: Iterable[Saved], owner_of: Callable[[Saved], int]) -> Iter
     yield from batches.values()
 
 
-def within_limit(batch: list[Saved]) -> list[list[Saved]]:
+def within_limit(batch: list[SavedRecord]) -> list[list[SavedRecord]]:
     """Return the requests for a batch: one, or one for each sibling of a large key."""
     key = batch[0]
     if len(key.versions) <= _BYTES or len(versions := saved_versions(key.versions)) == 1:

@@ -19,7 +19,7 @@ import time
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, closing
 
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
 from kvnode.cli.backup.segments import count_keys, keys_of, packed
 from kvnode.cli.errors import CommandError
@@ -50,7 +50,7 @@ class ForeignData(Exception):
 
 
 async def restored_segments(
-    folder: BackupFolder, space: SavedKeyspace, present: AsyncGenerator[Saved, None]
+    folder: BackupFolder, space: SavedKeyspace, present: AsyncGenerator[SavedRecord, None]
 ) -> dict[int, int]:
     """Return the segments that need not be restored: their positions and their numbers of keys.
 
@@ -102,7 +102,7 @@ class _VersionIndex:
         self._database.executemany("INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, 0)", rows)
         self._keys.append(count_keys(keys))
 
-    def mark_present(self, key: Saved) -> None:
+    def mark_present(self, key: SavedRecord) -> None:
         """Record a key of the cluster. Raises: ForeignData."""
         for identity, one in _versions(key):
             marked = self._database.execute(
@@ -128,7 +128,7 @@ class _VersionIndex:
         return {segment for (segment,) in self._database.execute(query, values)}
 
 
-def _versions(key: Saved) -> Iterator[tuple[bytes, SavedVersion]]:
+def _versions(key: SavedRecord) -> Iterator[tuple[bytes, SavedVersion]]:
     """Yield the versions of a key, each with a digest that identifies the write."""
     for one in saved_versions(key.versions):
         write = b"%d %b" % (one.timestamp, one.write_id)

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.core.versions.saved import saved_versions
 from kvproto.parts import is_part_key
 
@@ -41,19 +41,19 @@ class Segment(NamedTuple):
     keys: int
 
 
-def packed(key: Saved) -> bytes:
+def packed(key: SavedRecord) -> bytes:
     """Return the bytes of a key."""
     return b"".join([_SIZE.pack(len(part)) + part for part in key])
 
 
-def keys_of(data: bytes) -> Iterator[Saved]:
+def keys_of(data: bytes) -> Iterator[SavedRecord]:
     """Yield the keys of a segment. Raises: DamagedSegment."""
     at = 0
     while at < len(data):
         collection, at = _part(data, at)
         key, at = _part(data, at)
         versions, at = _part(data, at)
-        yield Saved(collection, key, versions)
+        yield SavedRecord(collection, key, versions)
 
 
 class Cutter:
@@ -63,7 +63,7 @@ class Cutter:
         self._parts: list[bytes] = []
         self._size = 0
 
-    def add(self, key: Saved) -> Segment | None:
+    def add(self, key: SavedRecord) -> Segment | None:
         """Take one more; return the segment that it ends."""
         data = packed(key)
         self._parts.append(data)
@@ -90,7 +90,7 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
     return data[start:end], end
 
 
-def count_keys(records: Iterable[Saved]) -> int:
+def count_keys(records: Iterable[SavedRecord]) -> int:
     """Count the records that users know as keys: not tombstones, nor the parts of large values."""
     return sum(
         (bool(record.collection) or not is_part_key(record.key))

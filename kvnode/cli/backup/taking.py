@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import kvclient
+from kvclient._calls.raw_keyspace import RawKeyspace, SavedRecord
 from kvclient.bounds import Bounds
-from kvclient.stored import Saved, Stored
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, users
@@ -127,7 +127,7 @@ async def _read_cluster(
 
 
 async def save_keyspace(
-    taking: Taking, settings: kvclient.KeyspaceSettings, stored: Stored
+    taking: Taking, settings: kvclient.KeyspaceSettings, stored: RawKeyspace
 ) -> SavedKeyspace | None:
     """Save a keyspace; return None if it was dropped before it had been read completely."""
     attempts = 0
@@ -169,7 +169,7 @@ class Taking:
         self._shown = shown
 
     async def keyspace(
-        self, settings: kvclient.KeyspaceSettings, every: AsyncIterator[Saved]
+        self, settings: kvclient.KeyspaceSettings, every: AsyncIterator[SavedRecord]
     ) -> SavedKeyspace:
         """Save all keys of a keyspace."""
         cutter, segments, keys = Cutter(), [], 0

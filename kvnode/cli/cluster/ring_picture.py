@@ -14,7 +14,7 @@ import math
 from collections import Counter
 from dataclasses import dataclass, field
 
-from kvclient.transfers import Transfers, transfers_of
+from kvclient._admin.transfers import Transfers, transfers_of
 from kvnode.cli import terminal
 from kvproto import kv_pb2
 

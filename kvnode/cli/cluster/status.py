@@ -12,7 +12,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from kvclient.transfers import Transfers, transfers_of
+from kvclient._admin.transfers import Transfers, transfers_of
 from kvnode.cli import ask, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target

@@ -7,7 +7,7 @@ Tests: tests/unit/cli/data/test_conflicts.py.
 
 from __future__ import annotations
 
-from kvclient.conflicts import merged_conflicts
+from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient.results import Conflict, Sibling
 from kvnode.cli import ask, terminal
 from kvnode.cli.arguments import Arguments

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 import kvclient
-from kvclient.lifetime import TTL
+from kvclient._base.ttl import TTL
 from kvnode.cli import ask, interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target

@@ -13,7 +13,7 @@ import time
 from typing import cast
 
 import kvclient
-from kvclient.rows import Listing
+from kvclient._calls.scan_iterators import Listing
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data import notes

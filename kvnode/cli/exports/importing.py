@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields
 from typing import BinaryIO, Protocol
 
 import kvclient
-from kvclient.lifetime import TTL
+from kvclient._base.ttl import TTL
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target

@@ -14,7 +14,7 @@ that there is nothing to vote on; and all that the session has seen. Else it coo
 Laws: nothing is kept of a direct read; what is told here alone is no answer to anybody.
 Tests: tests/unit/core/quorum/test_direct.py; as whole clusters: tests/sim/test_direct.py.
 Source: DeCandia et al., "Dynamo" (SOSP 2007), section 6.4. Left out: who is asked, and what becomes
-of answers that differ (kvclient.direct).
+of answers that differ (kvclient._routing.direct_reads).
 """
 
 from __future__ import annotations

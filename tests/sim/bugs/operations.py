@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from kvclient import attempts as client_attempts
-from kvclient import direct as client_direct
-from kvclient import session as client_session
-from kvclient.operation import Operation
+from kvclient._routing import attempts as client_attempts
+from kvclient._routing import direct_reads as client_direct
+from kvclient._routing.operation import Operation
+from kvclient._sessions import session as client_session
 from kvnode.core import backlog
 from kvnode.core.messages import (
     ErrorCode,
@@ -90,7 +90,7 @@ def _session_forgets() -> Sequence[Place]:
 @mutant("one owner's word is the answer", breaks="5-direct-is-agreed", seed=1)
 def _one_word() -> Sequence[Place]:
     """A client takes what the first owner holds, and waits for no other."""
-    return [(client_direct.Direct, "is_settled", lambda self, operation, now: True)]
+    return [(client_direct.DirectReads, "is_settled", lambda self, operation, now: True)]
 
 
 @mutant("an owner in doubt vouches for its record", breaks="5-unproven-says-so", seed=22)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from bench import ring
-from kvclient.operation import Operation
-from kvclient.routing import Router
+from kvclient._routing.operation import Operation
+from kvclient._routing.router import Router
 
 
 def test_every_figure_of_a_ring_is_told(monkeypatch: pytest.MonkeyPatch) -> None:

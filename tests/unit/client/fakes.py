@@ -18,11 +18,11 @@ from typing import Any
 import grpc
 from grpc import aio
 
+from kvclient._routing.engine import Engine
+from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.router import KeyspaceSettings, Topology
+from kvclient._sessions.session import Session, pack_pairs
 from kvclient.bounds import Bounds
-from kvclient.engine import Engine
-from kvclient.operation import Lane, LaneState, Operation
-from kvclient.routing import KeyspaceSettings, Topology
-from kvclient.session import Session, pack_pairs
 from kvproto import kv_pb2 as pb
 from tests.support.nodes import free_base
 
@@ -542,16 +542,16 @@ class Bench:
         self.engine.router.install(topology, {lane.number: lane for lane in self.lanes})
         self.engine.clock.hear(EPOCH_HLC, EPOCH_HLC >> 16, self.now)
 
-    def _lane(self, number: int) -> Lane:
+    def _lane(self, number: int) -> NodeConnection:
         node = f"n{number}"
-        lane = Lane(
+        lane = NodeConnection(
             node,
             number=number,
             wake=lambda: None,
             dial=lambda: self.dialled.append(node),
             bounds=self.bounds,
         )
-        lane.state = LaneState.READY
+        lane.state = ConnectionState.READY
         return lane
 
     def put(
@@ -588,7 +588,7 @@ class Bench:
 
     def acknowledge(
         self,
-        lane: Lane,
+        lane: NodeConnection,
         operation: Operation,
         *,
         context: bytes = b"",
@@ -602,7 +602,7 @@ class Bench:
             self.engine.on_puts([operation], self.now)
         self.engine._check()
 
-    def advance(self, seconds: float, *, heard: tuple[Lane, ...] = ()) -> None:
+    def advance(self, seconds: float, *, heard: tuple[NodeConnection, ...] = ()) -> None:
         """Let time pass, keeping every alarm; the nodes of some lanes say something all along."""
         end = self.now + seconds
         while self.alarms and min(self.alarms) <= end:
@@ -614,7 +614,7 @@ class Bench:
             self.engine._check()
         self.now = end
 
-    def holder(self, operation: Operation) -> Lane:
+    def holder(self, operation: Operation) -> NodeConnection:
         """Return the one lane that an operation is queued or unanswered on."""
         assert operation.lane is not None
         return operation.lane

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvclient import _thread
+from kvclient._transport import loop_thread
 from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 from tests.support.scale import soak_bound
@@ -36,7 +36,7 @@ def test_a_closed_client_says_so_and_closing_again_is_harmless(cluster: FakeClus
     for call in (lambda: client.get("k"), lambda: client.get_many(["k"]), client.status):
         with pytest.raises(RuntimeError, match="closed"):
             call()
-    assert _thread._process.thread is None
+    assert loop_thread._process.thread is None
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_client_that_is_lost_with_a_call_that_failed_is_closed(
         return ""
 
     assert "refused by the script" in lose()
-    assert _thread._process.thread is None
+    assert loop_thread._process.thread is None
 
 
 def test_a_call_under_way_ends_when_another_thread_closes(cluster: FakeCluster) -> None:
@@ -184,10 +184,10 @@ def test_a_use_in_the_thread_behind_it_is_refused_and_not_waited_for(cluster: Fa
     db._port.thread.post(notes.clear)  # as garbage collection may
     db._port.thread.post(is_over.set)
     assert is_over.wait(10)
-    assert errors == [_thread.INSIDE] * 4
+    assert errors == [loop_thread.INSIDE] * 4
     db.put("k", b"v")
     db.close()
-    assert _thread._process.thread is None
+    assert loop_thread._process.thread is None
 
 
 PROGRAM = """
@@ -299,7 +299,7 @@ def test_what_a_program_saves_at_its_very_end_is_saved(cluster: FakeCluster, clo
 def test_what_comes_after_the_end_is_refused_and_not_waited_for(cluster: FakeCluster) -> None:
     began = time.monotonic()
     assert run_program(DELETED.format(seeds=cluster.seeds)) == (0, "too late: True\n", "")
-    a_timeout_s = kvclient.aio.DEFAULT_TIMEOUT_S + _thread.GRACE_S
+    a_timeout_s = kvclient._api.async_client.DEFAULT_TIMEOUT_S + loop_thread.GRACE_S
     soak_bound("seconds until the program ends", time.monotonic() - began, at_most=a_timeout_s)
 
 

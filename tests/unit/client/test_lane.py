@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from kvclient._routing.operation import NodeConnection, Operation
 from kvclient.bounds import Bounds
-from kvclient.operation import Lane, Operation
 
 FLUSH_S = 0.004
 
 
-def lane_of(**bounds: float) -> Lane:
-    return Lane("n1", wake=lambda: None, dial=lambda: None, bounds=Bounds(**bounds))  # type: ignore[arg-type]
+def lane_of(**bounds: float) -> NodeConnection:
+    return NodeConnection("n1", wake=lambda: None, dial=lambda: None, bounds=Bounds(**bounds))  # type: ignore[arg-type]
 
 
-def queue(lane: Lane, count: int, *, now: float = 0.0, size: int = 1) -> list[Operation]:
+def queue(lane: NodeConnection, count: int, *, now: float = 0.0, size: int = 1) -> list[Operation]:
     operations = []
     for number in range(count):
         operation = Operation("default", b"k", is_put=True, value=b"v" * size)

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient import Bounds, large
+from kvclient import Bounds
+from kvclient._calls import large_values
 from kvproto import kv_pb2 as pb
 from kvproto import parts
 from kvproto.parts import MARK, Manifest
@@ -170,7 +171,7 @@ def test_more_than_a_client_holds_is_refused_with_the_other_way(cluster: FakeClu
 def test_concurrent_values_are_whole_too() -> None:
     manifest = manifest_of(VALUE)
     table = dict(zip(manifest.keys(b"k"), _cut(VALUE), strict=True))
-    get = large.Asked("default", b"k", 0, 3).gets([b"k"])[0]
+    get = large_values.Asked("default", b"k", 0, 3).gets([b"k"])[0]
     get.value = manifest.encoded()
     get.detail = pb.Detail(
         siblings=[
@@ -180,7 +181,7 @@ def test_concurrent_values_are_whole_too() -> None:
         ]
     )
     topology = _Topology()
-    for gets in large.fill([get], topology, Bounds()):  # type: ignore[arg-type]
+    for gets in large_values.fill([get], topology, Bounds()):  # type: ignore[arg-type]
         for one in gets:
             one.value = table.get(one.key)
     assert get.value == VALUE
@@ -222,6 +223,6 @@ def test_a_card_shows_that_a_manifest_of_another_part_size_had_parts(db, cluster
 
 
 def test_a_manifest_is_recognised_when_the_detail_does_not_repeat_it() -> None:
-    get = large.Asked("default", b"k", 0, 3).gets([b"k"])[0]
+    get = large_values.Asked("default", b"k", 0, 3).gets([b"k"])[0]
     get.value, get.detail = manifest_of(VALUE).encoded(), pb.Detail(repair_failed=True)
-    assert large.is_marked(get)
+    assert large_values.is_marked(get)

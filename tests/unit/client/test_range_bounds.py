@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvclient import request
+from kvclient._calls import validation
 from kvproto import kv_pb2 as pb
 from tests.unit.runtime.clients.test_lists import asked
 
 
 def sent(**selection):
-    return request.listing("default", pb.LIST_KEYS, None, collection=b"room", **selection)
+    return validation.listing("default", pb.LIST_KEYS, None, collection=b"room", **selection)
 
 
 def is_empty_at_a_node(start, end):

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient import _thread, asking
+from kvclient._transport import loop_thread, unary
 from tests.support.nodes import free_base
 from tests.unit.client.fakes import (
     EPOCH_HLC,
@@ -70,14 +70,14 @@ def test_no_seed_that_answers_is_unavailable_and_says_what_was_tried(
         kvclient.Client(seeds, timeout=1.0)
     assert [reply.node for reply in caught.value.replies] == seeds
     assert all(f"{seed}: unreached: cannot connect" in str(caught.value) for seed in seeds)
-    assert _thread._process.thread is None
+    assert loop_thread._process.thread is None
 
 
 def test_a_client_may_begin_before_its_cluster(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.kill()
     attempts = 0
-    asked = asking.ask
+    asked = unary.ask
 
     async def count(*args: Any, **how: Any) -> bytes:
         nonlocal attempts
@@ -87,7 +87,7 @@ def test_a_client_may_begin_before_its_cluster(cluster: FakeCluster) -> None:
         return await asked(*args, **how)
 
     with pytest.MonkeyPatch.context() as patched, ThreadPoolExecutor() as threads:
-        patched.setattr(asking, "ask", count)
+        patched.setattr(unary, "ask", count)
         beginning = threads.submit(kvclient.Client, cluster.seeds, timeout=30)
         cluster.wait_for(lambda: attempts > 2 * len(cluster.nodes))  # all were asked, some again
         cluster.nodes[1].start()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvclient.aio import AsyncClient
+from kvclient._api.async_client import AsyncClient
 from kvclient.testing import changing
 from kvclient.testing.changing import Changer
 from kvclient.testing.files import KitError

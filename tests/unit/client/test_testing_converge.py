@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvclient import errors
-from kvclient.convergence import Convergence
+from kvclient._admin.convergence import Convergence
 from kvclient.results import Explain, Record, ReplicaReport
 from kvclient.testing import converge
 from kvclient.testing.converge import agree, wait_converged

@@ -8,23 +8,23 @@ from collections.abc import Callable
 
 import pytest
 
-from kvclient import _thread
+from kvclient._transport import loop_thread
 
 
 def test_clients_share_one_thread_which_ends_with_the_last() -> None:
-    first, second = _thread.acquire(), _thread.acquire()
+    first, second = loop_thread.acquire(), loop_thread.acquire()
     assert first is second
-    _thread.release(first)
+    loop_thread.release(first)
     assert first.loop.is_running()
-    _thread.release(second)
+    loop_thread.release(second)
     assert first.loop.is_closed()
-    third = _thread.acquire()
+    third = loop_thread.acquire()
     assert third is not first
-    _thread.release(third)
+    loop_thread.release(third)
 
 
 def test_actions_are_done_in_order_and_share_wake_ups() -> None:
-    thread = _thread.acquire()
+    thread = loop_thread.acquire()
     done: list[int] = []
     held, blocked, finished = threading.Event(), threading.Event(), threading.Event()
 
@@ -42,13 +42,13 @@ def test_actions_are_done_in_order_and_share_wake_ups() -> None:
     held.set()
     assert finished.wait(10)
     assert done == list(range(100))
-    _thread.release(thread)
+    loop_thread.release(thread)
 
 
 def test_an_action_that_fails_is_told_and_holds_up_none_behind_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    thread = _thread.acquire()
+    thread = loop_thread.acquire()
     held, finished = threading.Event(), threading.Event()
 
     def fail() -> None:
@@ -59,23 +59,23 @@ def test_an_action_that_fails_is_told_and_holds_up_none_behind_it(
     thread.post(finished.set)
     held.set()
     assert finished.wait(10)
-    _thread.release(thread)
+    loop_thread.release(thread)
     assert "KeyError: 'k'" in caplog.text
 
 
 def test_an_error_in_the_loop_reaches_the_caller() -> None:
-    thread = _thread.acquire()
+    thread = loop_thread.acquire()
 
     async def fail() -> None:
         raise KeyError("k")
 
     with pytest.raises(KeyError):
         thread.call(fail())
-    _thread.release(thread)
+    loop_thread.release(thread)
 
 
 def test_it_does_not_wait_for_itself() -> None:
-    thread, is_over = _thread.acquire(), threading.Event()
+    thread, is_over = loop_thread.acquire(), threading.Event()
     errors: list[str] = []
 
     async def nothing() -> None: ...
@@ -89,42 +89,42 @@ def test_it_does_not_wait_for_itself() -> None:
 
     thread.post(call)
     assert is_over.wait(10)
-    assert errors == [_thread.INSIDE]
-    _thread.release(thread)
+    assert errors == [loop_thread.INSIDE]
+    loop_thread.release(thread)
 
 
 def test_one_that_is_made_and_closed_while_another_begins_holds_up_neither(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    class Interrupted(_thread.LoopThread):
+    class Interrupted(loop_thread.LoopThread):
         """As it begins, garbage collection runs somebody's __del__."""
 
         def __init__(self) -> None:
             monkeypatch.undo()
-            _thread.release(_thread.acquire())
+            loop_thread.release(loop_thread.acquire())
             super().__init__()
 
-    monkeypatch.setattr(_thread, "LoopThread", Interrupted)
-    user = threading.Thread(target=lambda: _thread.release(_thread.acquire()), daemon=True)
+    monkeypatch.setattr(loop_thread, "LoopThread", Interrupted)
+    user = threading.Thread(target=lambda: loop_thread.release(loop_thread.acquire()), daemon=True)
     user.start()
     user.join(10)
     assert not user.is_alive()
-    assert _thread._process.thread is None
+    assert loop_thread._process.thread is None
 
 
 def test_a_loop_of_its_own_is_not_the_callers() -> None:
     async def main() -> bool:
-        thread = _thread.acquire()
+        thread = loop_thread.acquire()
         try:
             return thread.loop is not asyncio.get_running_loop()
         finally:
-            await asyncio.to_thread(_thread.release, thread)
+            await asyncio.to_thread(loop_thread.release, thread)
 
     assert asyncio.run(main())
 
 
 def test_what_waits_in_the_loop_ends_with_its_last_client() -> None:
-    thread, is_waiting = _thread.acquire(), threading.Event()
+    thread, is_waiting = loop_thread.acquire(), threading.Event()
     ended: list[str] = []
 
     async def wait() -> None:
@@ -143,13 +143,13 @@ def test_what_waits_in_the_loop_ends_with_its_last_client() -> None:
     caller = threading.Thread(target=call)
     caller.start()
     assert is_waiting.wait(10)
-    _thread.release(thread)
+    loop_thread.release(thread)
     caller.join(10)
-    assert ended == ["cleaned up", _thread.CLOSED]
+    assert ended == ["cleaned up", loop_thread.CLOSED]
 
 
 def test_after_its_end_nothing_is_taken_and_what_was_taken_before_is_done() -> None:
-    thread = _thread.acquire()
+    thread = loop_thread.acquire()
     done: list[int] = []
     held, blocked = threading.Event(), threading.Event()
 
@@ -162,9 +162,9 @@ def test_after_its_end_nothing_is_taken_and_what_was_taken_before_is_done() -> N
     assert blocked.wait(10)
     thread.post(lambda: done.append(1))
     held.set()
-    _thread.release(thread)
+    loop_thread.release(thread)
     assert done == [1]
-    with pytest.raises(RuntimeError, match=_thread.CLOSED):
+    with pytest.raises(RuntimeError, match=loop_thread.CLOSED):
         thread.post(lambda: done.append(2))
     assert done == [1]
 
@@ -173,7 +173,7 @@ def test_after_its_end_nothing_is_taken_and_what_was_taken_before_is_done() -> N
 def test_an_interrupt_at_the_wake_up_loses_nothing_that_comes_later(
     monkeypatch: pytest.MonkeyPatch, is_late: bool
 ) -> None:
-    thread, finished = _thread.acquire(), threading.Event()
+    thread, finished = loop_thread.acquire(), threading.Event()
     wake = thread.loop.call_soon_threadsafe
 
     def interrupted(action: Callable[[], object]) -> None:
@@ -188,4 +188,4 @@ def test_an_interrupt_at_the_wake_up_loses_nothing_that_comes_later(
     assert thread.loop.call_soon_threadsafe == wake
     thread.post(finished.set)
     assert finished.wait(10)
-    _thread.release(thread)
+    loop_thread.release(thread)

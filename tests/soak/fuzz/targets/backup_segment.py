@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup import segments
 from kvnode.core.versions import saved
 from kvnode.core.versions.saved import DamagedSave, SavedVersion
@@ -13,8 +13,11 @@ from kvnode.core.versions.saved import DamagedSave, SavedVersion
 def seeds():
     value = SavedVersion(5, b"w" * 16, 0, False, b"value")
     deletion = SavedVersion(6, b"x" * 16, 77, True, b"")
-    first = segments.packed(Saved(b"", b"key", saved.packed([value])))
-    return [first, first + segments.packed(Saved(b"cart", b"k", saved.packed([value, deletion])))]
+    first = segments.packed(SavedRecord(b"", b"key", saved.packed([value])))
+    return [
+        first,
+        first + segments.packed(SavedRecord(b"cart", b"k", saved.packed([value, deletion]))),
+    ]
 
 
 def check(data):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kvclient.session import lacking, seen_in
+from kvclient._sessions.session import lacking, seen_in
 from kvnode.core.versions import context as contexts
 from kvnode.core.versions.context import ForgedContext
 from tests.soak.fuzz.inputs import fields, joined

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from kvclient.entry_walk import EntryWalk
+from kvclient._calls.entry_position import EntryPosition
+from kvclient._calls.scan_position import ScanPosition, write_cursor
 from kvclient.errors import InvalidRequest
-from kvclient.listing import Walk, write_cursor
 from kvnode.core.keys import encode_key
 from kvnode.core.scan_messages import ListResult
 from kvnode.runtime.clients import lists
@@ -73,9 +73,9 @@ def _check_node(listing, given):
 def _check_client(listing, text):
     page = kv_pb2.ListResponse(entries=[kv_pb2.ListEntry(collection=b"c", key=b"k")], next=b"n")
     with suppress(InvalidRequest):
-        plain = Walk(kv_pb2.ListRequest(**listing), limit=None, cursor=text)
-        for walk in (plain, EntryWalk(kv_pb2.ListRequest(), cursor=text)):
-            again = Walk(kv_pb2.ListRequest(), limit=None, cursor=walk.cursor)
+        plain = ScanPosition(kv_pb2.ListRequest(**listing), limit=None, cursor=text)
+        for walk in (plain, EntryPosition(kv_pb2.ListRequest(), cursor=text)):
+            again = ScanPosition(kv_pb2.ListRequest(), limit=None, cursor=walk.cursor)
             assert again.cursor == walk.cursor
             if walk.ask() is not None:
                 walk.take(page)

@@ -8,10 +8,10 @@ from __future__ import annotations
 import base64
 import zlib
 
+from kvclient._base.key_names import Entry
+from kvclient._sessions.session import Session, pack_pairs
+from kvclient._sessions.tokens import SeenVersions, TokenContents, encoded
 from kvclient.errors import InvalidRequest
-from kvclient.names import Entry
-from kvclient.session import Session, pack_pairs
-from kvclient.session_tokens import Contents, Seen, encoded
 from kvnode.core.versions.context import seal_context
 from tests.unit.core.builders import CLUSTER_KEY, KEY, context
 
@@ -21,7 +21,11 @@ _CONTEXT = seal_context(CLUSTER_KEY, KEY, context("a1", single=("b3",)))
 def seeds():
     pairs = pack_pairs([(1, 5), (2, 7)])
     tokens = [
-        encoded(Contents(b"c" * 16, 8, [Seen("default", key, _CONTEXT, pairs)], [(3, pairs)]))
+        encoded(
+            TokenContents(
+                b"c" * 16, 8, [SeenVersions("default", key, _CONTEXT, pairs)], [(3, pairs)]
+            )
+        )
         for key in (b"k", Entry(b"cart", b"k"))
     ]
     contents = [zlib.decompress(base64.urlsafe_b64decode(token)) for token in tokens]

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from kvclient import Conflict
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.lost import line_of
 from kvnode.cli.backup.restoring import Restoring, requests_of, wanted, within_limit
@@ -31,12 +31,12 @@ def space(name: str = "carts", *segments: str) -> SavedKeyspace:
 
 class Store:
     def __init__(self) -> None:
-        self.taken: list[list[Saved]] = []
+        self.taken: list[list[SavedRecord]] = []
 
-    def first_owner(self, key: Saved) -> int:
+    def first_owner(self, key: SavedRecord) -> int:
         return 1
 
-    async def restore(self, several: Iterable[Saved]) -> int:
+    async def restore(self, several: Iterable[SavedRecord]) -> int:
         self.taken.append(list(several))
         return sum(one.key == b"old" for one in self.taken[-1])
 
@@ -56,8 +56,8 @@ def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
 
 
 def test_a_request_is_bounded_and_has_the_keys_of_one_owner() -> None:
-    small = [Saved(b"", b"%d" % at, b"v") for at in range(600)]
-    medium = [Saved(b"", b"medium", bytes(200_000))] * 3
+    small = [SavedRecord(b"", b"%d" % at, b"v") for at in range(600)]
+    medium = [SavedRecord(b"", b"medium", bytes(200_000))] * 3
 
     batches = list(requests_of(small, lambda key: int(key.key) % 2))
 
@@ -68,7 +68,7 @@ def test_a_request_is_bounded_and_has_the_keys_of_one_owner() -> None:
 
 def test_large_siblings_are_sent_one_by_one() -> None:
     versions = [SavedVersion(at, bytes(16), 0, False, bytes(200_000)) for at in (5, 6)]
-    (batch,) = requests_of([Saved(b"", b"large", saved.packed(versions))], lambda _: 1)
+    (batch,) = requests_of([SavedRecord(b"", b"large", saved.packed(versions))], lambda _: 1)
 
     sent = [saved.saved_versions(key.versions) for (key,) in within_limit(batch)]
 
@@ -79,7 +79,7 @@ def test_large_siblings_are_sent_one_by_one() -> None:
 
 def record(number, **changed):
     version = SavedVersion(7, bytes(16), 0, False, b"v")._replace(**changed)
-    return Saved(b"", b"%d" % number, saved.packed([version]))
+    return SavedRecord(b"", b"%d" % number, saved.packed([version]))
 
 
 def saved_space(folder, segments):

@@ -8,26 +8,26 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup import segments
 from kvnode.cli.backup.segments import Cutter, DamagedSegment, keys_of, packed
 
-keys = st.builds(Saved, st.binary(), st.binary(min_size=1), st.binary())
+keys = st.builds(SavedRecord, st.binary(), st.binary(min_size=1), st.binary())
 
 
 @given(st.lists(keys))
-def test_keys_come_back_as_they_were(several: list[Saved]) -> None:
+def test_keys_come_back_as_they_were(several: list[SavedRecord]) -> None:
     assert list(keys_of(b"".join(map(packed, several)))) == several
 
 
 @given(keys, st.data())
-def test_what_is_cut_short_is_refused(key: Saved, data: st.DataObject) -> None:
+def test_what_is_cut_short_is_refused(key: SavedRecord, data: st.DataObject) -> None:
     whole = packed(key)
     with pytest.raises(DamagedSegment):
         list(keys_of(whole[: data.draw(st.integers(1, len(whole) - 1))]))
 
 
-def cut(several: list[Saved]) -> list[bytes]:
+def cut(several: list[SavedRecord]) -> list[bytes]:
     cutter = Cutter()
     ended = [cutter.add(key) for key in several]
     return [each.data for each in (*ended, cutter.end()) if each is not None]
@@ -39,7 +39,7 @@ def test_a_change_in_the_middle_leaves_most_segments_as_they_were(
     monkeypatch.setattr(segments, "SEGMENT_LEAST", 10_000)
     monkeypatch.setattr(segments, "SEGMENT_MOST", 160_000)
     chance = random.Random(1)
-    several = [Saved(b"", b"%08d" % at, chance.randbytes(140)) for at in range(10_000)]
+    several = [SavedRecord(b"", b"%08d" % at, chance.randbytes(140)) for at in range(10_000)]
     before = cut(several)
     assert b"".join(before) == b"".join(map(packed, several))
     assert max(map(len, before)) < 170_000

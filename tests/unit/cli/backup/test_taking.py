@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvclient.stored import Saved
+from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.segments import keys_of
 from kvnode.cli.backup.taking import Taking, Written, save_keyspace, verify
@@ -21,9 +21,9 @@ from kvproto import parts
 CARTS = kvclient.KeyspaceSettings(name="carts", n=3, r=2, w=2)
 
 
-async def saved(count: int) -> AsyncIterator[Saved]:
+async def saved(count: int) -> AsyncIterator[SavedRecord]:
     for at in range(count):
-        yield Saved(b"", b"%d" % at, packed([SavedVersion(1, bytes(16), 0, False, b"v")]))
+        yield SavedRecord(b"", b"%d" % at, packed([SavedVersion(1, bytes(16), 0, False, b"v")]))
 
 
 def taken(folder: BackupFolder) -> tuple[SavedKeyspace, Written]:
@@ -78,7 +78,7 @@ class Source:
 
 
 def record(key, value=b"v", expires_ms=0):
-    return Saved(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
+    return SavedRecord(b"", key, packed([SavedVersion(7, bytes(16), expires_ms, False, value)]))
 
 
 def save(folder, source):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvclient.transfers import Transfer, Transfers
+from kvclient._admin.transfers import Transfer, Transfers
 from kvnode.cli.cluster.ring_picture import Ring, drawn, ring_of, show
 from kvproto import kv_pb2
 from tests.unit.cli.conftest import OnTerminal

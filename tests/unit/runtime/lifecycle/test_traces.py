@@ -11,7 +11,8 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient import operation, tracing
+from kvclient._base import tracing
+from kvclient._routing import operation
 from kvproto import kv_pb2
 from kvproto.traces import Trace, of_header
 from tests.unit.runtime.builders import run, turns

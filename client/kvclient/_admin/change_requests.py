@@ -1,0 +1,97 @@
+"""What a cluster is to become: from a caller's arguments to the wire, checked as far as that takes
+no node.
+
+Laws: wrong types are TypeError, wrong values InvalidRequest; what differs in nothing that counts
+(the case of a word, blanks around it) gives the same change; what is not named stays as it is.
+Tests: tests/unit/client/admin/test_change_requests.py.
+Source: docs/client.md.
+Left out: whether this cluster can be changed so, which its nodes say; asking them (`changing`).
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+from kvclient._base.ttl import ttl_seconds
+from kvclient._calls import validation
+from kvclient.bounds import TTL_S
+from kvclient.errors import InvalidRequest
+from kvproto import kv_pb2 as pb
+
+_REPLICAS = 255
+"""More than any cluster takes; nodes say how many this one does."""
+
+
+def keyspace_settings(
+    name: str,
+    *,
+    n: int | None,
+    r: int | None,
+    w: int | None,
+    sloppy: bool | None,
+    resolve: str | None,
+    ttl: float | timedelta | None,
+    durability: str | None,
+) -> pb.KeyspaceSettings:
+    """Return what a keyspace is to be like; None: as it is, or as usual."""
+    if sloppy is not None and not isinstance(sloppy, bool):
+        raise TypeError(f"sloppy must be True or False, got {type(sloppy).__name__}")
+    return pb.KeyspaceSettings(
+        name=validation.keyspace_name(name),
+        n=_replicas("n", n),
+        r=_replicas("r", r),
+        w=_replicas("w", w),
+        sloppy=sloppy,
+        resolve=_word("resolve", resolve),
+        ttl_ms=_ttl_ms(ttl),
+        durability=_word("durability", durability),
+    )
+
+
+def creation(settings: pb.KeyspaceSettings) -> pb.Change:
+    """Return the change that makes a keyspace."""
+    name = settings.name
+    if name != name.strip():
+        # Whoever types it again without them would look for another one.
+        raise InvalidRequest(f"keyspace {name!r} begins or ends with a blank: {name.strip()!r}?")
+    return pb.Change(create_keyspace=settings)
+
+
+def alteration(settings: pb.KeyspaceSettings) -> pb.Change:
+    """Return the change that gives a keyspace other settings."""
+    if len(settings.ListFields()) == 1:
+        raise InvalidRequest(f"keyspace {settings.name}: name a setting that is to change")
+    return pb.Change(alter_keyspace=settings)
+
+
+def removal(name: str) -> pb.Change:
+    """Return the change that gives up a keyspace."""
+    return pb.Change(drop_keyspace=validation.keyspace_name(name))
+
+
+def _replicas(name: str, count: int | None) -> int | None:
+    if count is None:
+        return None
+    if isinstance(count, bool) or not isinstance(count, int):
+        raise TypeError(f"{name} must be an int, got {type(count).__name__}")
+    if not 1 <= count <= _REPLICAS:
+        raise InvalidRequest(f"{name} must be 1 to the number of nodes, got {count:,}")
+    return count
+
+
+def _word(name: str, word: str | None) -> str | None:
+    if word is None:
+        return None
+    if not isinstance(word, str):
+        raise TypeError(f"{name} must be a str, got {type(word).__name__}")
+    return word.strip().lower()
+
+
+def _ttl_ms(ttl: float | timedelta | None) -> int | None:
+    if ttl is None:
+        return None
+    ttl = ttl_seconds(ttl)
+    if not (0 <= ttl <= TTL_S and ttl == int(ttl)):
+        text = f"a keyspace's ttl must be whole seconds, or 0 for none, got {ttl:g}"
+        raise InvalidRequest(text)
+    return 1000 * int(ttl)

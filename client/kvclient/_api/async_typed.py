@@ -1,0 +1,206 @@
+"""Text and JSON views of a keyspace or a collection, for the async client.
+
+A view encodes the values that it is given, calls the object that it wraps, and decodes the result.
+It has no state of its own, so its guarantees are those of the wrapped object. The conversions are
+in `formats`. The subclasses that add listings are next to the classes that they wrap, in `aio`
+and `aiocollection`.
+"""
+
+# ruff: noqa: ASYNC109 -- a timeout on every call is part of the interface
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Generic
+
+from kvclient._api.async_keys import AsyncKeys
+from kvclient._base.ttl import TTL
+from kvclient._calls.formats import Format, T, TypedItems, key_list
+from kvclient._calls.validation import Key
+from kvclient.errors import PartialFailure
+from kvclient.results import WriteResult
+
+
+class AsyncTypedKeys(Generic[T]):
+    """The calls that the views of keyspaces and of collections have in common.
+
+    `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` involve no encoded
+    value, and are the methods of the wrapped object.
+    """
+
+    def __init__(self, raw: AsyncKeys, value_format: Format[T]) -> None:
+        self._raw = raw
+        self._format = value_format
+        self.delete = raw.delete
+        self.delete_many = raw.delete_many
+        self.touch = raw.touch
+        self.ttl = raw.ttl
+        self.incr = raw.incr
+        self.decr = raw.decr
+        self.get_count = raw.get_count
+
+    async def get(
+        self,
+        key: Key,
+        *,
+        default: T | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Read and decode the value of a key.
+
+        Args:
+            key: The key, as str or bytes.
+            default: The result for an absent key. It distinguishes absence from a JSON null.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The decoded value, or `default`.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format.
+            MultipleValues: The key has siblings. The error's `values` are decoded.
+            KVError: The read failed.
+        """
+        with self._format.decoding_siblings(key):
+            stored = await self._raw.get(key, r=r, timeout=timeout)
+        return self._format.decode_found(key, stored, default)
+
+    async def put(
+        self,
+        key: Key,
+        value: T,
+        *,
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        context: bytes | None = None,
+        w: int | None = None,
+        timeout: float | None = None,
+    ) -> WriteResult:
+        """Encode and store a value.
+
+        Args:
+            key: The key, as str or bytes.
+            value: A str in a text view; in a JSON view, anything that `json.dumps` accepts.
+            ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
+                `ExpiresAt`. Defaults to the keyspace's TTL, if any.
+            keep_ttl: Keep the key's current expiry time; `ttl` then applies only if the key is
+                absent. This is a read followed by a write, and is not atomic.
+            context: Replace only the versions that the read with this context returned.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole call, including retries.
+
+        Returns:
+            The write's context and timestamp, and the nodes that acknowledged it.
+
+        Raises:
+            TypeError: The format cannot represent a value of this type.
+            InvalidRequest: The value cannot be encoded (NaN, a lone surrogate) or is too large.
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
+        """
+        stored = self._format.encode(value)
+        return await self._raw.put(
+            key, stored, ttl=ttl, keep_ttl=keep_ttl, context=context, w=w, timeout=timeout
+        )
+
+    async def update(
+        self,
+        key: Key,
+        change: Callable[[T | None], T | None],
+        *,
+        merge: Callable[[Sequence[T]], T],
+        ttl: TTL = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> T | None:
+        """Change a value, and merge the result with concurrent changes so that none is lost.
+
+        Args:
+            key: The key, as str or bytes.
+            change: Called once with the decoded value, or with None if the key is absent or holds
+                a JSON null. Returns the new value, or None to delete the key.
+            merge: Combines concurrent values, given newest first. Every client must compute the
+                same result from the same values.
+            ttl: The TTL of the new value, as for `put`.
+            keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
+                the key is absent. A `touch` between the read and the write is overwritten.
+            timeout: Seconds for the whole call.
+
+        Returns:
+            The decoded value that the key has in the end, or None if it is absent.
+
+        Raises:
+            DecodeError: The stored value is not in the view's format. Nothing was written.
+            TypeError: `change` or `merge` returned a value that the format cannot represent.
+            Uncertain: The change may have been applied, and may still have siblings.
+            KVError: Any other failure. Nothing was written.
+        """
+        stored = await self._raw.update(
+            key,
+            self._format.encode_change(key, change),
+            merge=self._format.encode_merge(key, merge),
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            timeout=timeout,
+        )
+        return self._format.decode_updated(key, stored)
+
+    async def put_many(
+        self,
+        items: TypedItems[T],
+        *,
+        ttl: TTL = None,
+        w: int | None = None,
+        timeout: float | None = None,
+    ) -> list[WriteResult]:
+        """Encode and store many values. Each write succeeds or fails by itself.
+
+        Args:
+            items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
+            ttl: The TTL of the items that have none of their own; see `put`.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout.
+
+        Returns:
+            The result of each write, in the order of `items`.
+
+        Raises:
+            PartialFailure: Some writes failed. `results` has each key's result or error.
+            TypeError: The format cannot represent a value of this type.
+            InvalidRequest: A key or value is invalid. After this error or a TypeError nothing was
+                written, except earlier items of an iterator.
+        """
+        return await self._raw.put_many(
+            self._format.encode_items(items), ttl=ttl, w=w, timeout=timeout
+        )
+
+    async def get_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        default: T | None = None,
+        r: int | None = None,
+        timeout: float | None = None,
+    ) -> list[T | None]:
+        """Read and decode the values of many keys.
+
+        Args:
+            keys: An iterable of keys.
+            default: The result for each absent key.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout.
+
+        Returns:
+            The decoded values, in the order of `keys`.
+
+        Raises:
+            PartialFailure: Some keys could not be read or decoded. `results` has each key's
+                decoded value or error.
+        """
+        keys = key_list(keys)
+        try:
+            stored = await self._raw.get_many(keys, r=r, timeout=timeout)
+        except PartialFailure as failure:
+            raise self._format.decode_failure(failure.results, default) from None
+        return self._format.decode_batch(keys, stored, default)

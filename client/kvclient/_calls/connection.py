@@ -1,0 +1,277 @@
+"""The connection behind a Client and its views: submits operations and waits for them.
+
+Laws: a call returns or raises, whatever becomes of the thread behind it; closing is quiet and
+idempotent, and happens by itself when the client is lost; a program that ends need not close, and
+can use its clients until then; in a forked child the first call connects anew; what is stored in
+parts is whole for the caller (`large`).
+Tests: tests/unit/client/api/test_client.py.
+Source: docs/client.md.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+
+from kvclient._base.forks import ForkAware, leave, survive
+from kvclient._calls import large_values, responses, update_loop, validation
+from kvclient._calls.async_connection import LEAST_S
+from kvclient._calls.batches import Batch, BatchOptions, BatchPart, parts_of, steps
+from kvclient._calls.scan_pages import page_of
+from kvclient._calls.validation import Key
+from kvclient._routing.operation import Operation
+from kvclient._routing.retry import WAS_CLOSED
+from kvclient._sessions.session import Session
+from kvclient._transport import loop_thread
+from kvclient._transport.cluster_connection import ClusterConnection
+from kvclient._transport.connector import connect, too_late
+from kvclient._transport.loop_thread import CLOSED, LoopThread, Waiter
+from kvclient.bounds import Bounds
+from kvclient.errors import Unavailable
+from kvproto import kv_pb2 as pb
+from kvproto.tls import TLS
+
+CLOSE_S = 5.0
+
+
+class Connection(ForkAware):
+    """The connection behind a client and its views."""
+
+    thread: LoopThread
+    cluster: ClusterConnection
+
+    def __init__(
+        self,
+        seeds: tuple[str, ...],
+        *,
+        timeout_s: float,
+        session: Session | None,
+        bounds: Bounds,
+        tls: TLS | None = None,
+    ) -> None:
+        self._tls = tls
+        self.timeout_s = timeout_s
+        self.bounds = bounds
+        self._seeds = seeds
+        self._session = session
+        self._names: responses.AckNames | None = None
+        self._shared = BatchOptions()
+        self._is_inherited = False
+        """Whether the connection is that of a parent process, and must be left alone."""
+        self._connecting = threading.Lock()
+        self._connect(timeout_s)
+        survive(self)
+
+    def close(self) -> None:
+        """Disconnect. Idempotent."""
+        self._is_inherited = False
+        self._closer()
+
+    def renew(self) -> None:
+        """In a forked child: connect anew when that is first needed."""
+        if self._closer.alive:
+            self._is_inherited = True
+            leave(self.thread, self.cluster)
+            self._closer.detach()
+        self._connecting = threading.Lock()
+        self._shared = BatchOptions()
+
+    def require_open(self) -> None:
+        """Raises: RuntimeError if the client is closed."""
+        if not (self._closer.alive or self._is_inherited):
+            raise RuntimeError(CLOSED)
+
+    def opened(self, timeout_s: float) -> float:
+        """Return how much of the time is left once there is a connection of this process.
+
+        Raises: RuntimeError if the client is closed; Unavailable.
+        """
+        if self._is_inherited:
+            timeout_s = self._connect_in_child(timeout_s)
+        self.require_open()
+        return timeout_s
+
+    def _connect_in_child(self, timeout_s: float) -> float:
+        deadline = time.monotonic() + timeout_s
+        if not self._connecting.acquire(timeout=timeout_s):
+            raise too_late(self._seeds, timeout_s)
+        try:
+            if self._is_inherited:  # else another thread was first
+                self._connect(max(LEAST_S, deadline - time.monotonic()))
+        finally:
+            self._connecting.release()
+        return max(LEAST_S, deadline - time.monotonic())
+
+    def _connect(self, timeout_s: float) -> None:
+        thread = loop_thread.acquire()
+        try:
+            cluster = thread.call(
+                connect(
+                    self._seeds,
+                    session=self._session,
+                    bounds=self.bounds,
+                    timeout_s=timeout_s,
+                    tls=self._tls,
+                )
+            )
+        except BaseException:
+            loop_thread.release(thread)
+            raise
+        self.thread, self.cluster = thread, cluster
+        self._closer = weakref.finalize(self, _close, thread, cluster)
+        # A program may save its last in a handler that runs after all others.
+        self._closer.atexit = False
+        self._is_inherited = False
+
+    def wall_ms(self) -> int:
+        """Return the cluster's physical time, ms since 1970."""
+        return self.cluster.engine.clock.wall_ms(self.thread.loop.time())
+
+    @property
+    def names(self) -> responses.AckNames:
+        """Node ids for acknowledgements, by the topology in use."""
+        names = self._names
+        if names is None or names.topology is not self.cluster.topology:
+            names = self._names = responses.AckNames(self.cluster.topology, self.bounds)
+        return names
+
+    def finish(
+        self,
+        operation: Operation,
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> None:
+        """Submit one operation of a session and wait until it is finished.
+
+        `as_stored`: with values as they are stored, large ones in parts.
+        """
+        if not as_stored:
+            large_values.prepare(operation)
+        timeout_s = self.timeout_s
+        if timeout is not None:
+            timeout_s = validation.timeout_seconds(timeout, timeout_s)
+        timeout_s = self.opened(timeout_s)
+        thread, cluster = self.thread, self.cluster
+        operation.session = session
+        operation.waiter = waiter = Waiter()
+        operation.deadline = thread.loop.time() + timeout_s
+        begin, abandon = cluster.submit, cluster.engine.abandon
+        thread.carry_out(
+            waiter, timeout_s, begin=partial(begin, operation), abandon=partial(abandon, operation)
+        )
+        if not as_stored and large_values.is_marked(operation):
+            self.fill([operation], timeout)
+
+    def finish_steps(
+        self,
+        steps: update_loop.Steps[update_loop.ResultT],
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> update_loop.ResultT:
+        """Finish operations one after another, within one time-out; return what comes of them."""
+        until = time.monotonic() + validation.timeout_seconds(timeout, self.timeout_s)
+        while True:
+            try:
+                operation = next(steps)
+            except StopIteration as done:
+                value: update_loop.ResultT = done.value
+                return value
+            left_s = max(LEAST_S, until - time.monotonic())
+            self.finish(operation, left_s, session, as_stored=as_stored)
+
+    def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
+        """Return a page of a listing. Raises: KVError."""
+        timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))
+        return self.thread.call(page_of(self.cluster, asked, timeout_s))
+
+    def finish_all(
+        self,
+        operations: Iterable[tuple[Key, Operation]],
+        timeout: float | None,
+        session: Session | None,
+    ) -> Iterator[BatchPart]:
+        """Carry out the operations of a batch, each with its key; yield finished parts, in order.
+
+        Without a time-out of the caller each operation has the client's from when it begins.
+        """
+        parts = large_values.prepared(parts_of(operations, self.bounds))
+        for part in self._finish_parts(parts, timeout, session):
+            if any(map(large_values.is_marked, part.operations)):
+                self.fill(part.operations, timeout)
+            yield part
+
+    def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
+        """Read the parts of the large values among what was found."""
+        for gets in large_values.fill(operations, self.cluster.topology, self.bounds):
+            left_s = None
+            if timeout is not None:
+                left_s = max(LEAST_S, operations[0].deadline - self.thread.loop.time())
+            self.finish_all_stored(gets, left_s, None)
+
+    def finish_all_stored(
+        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
+    ) -> None:
+        """The same of a few operations."""
+        for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
+            pass
+
+    def _finish_parts(
+        self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
+    ) -> Iterator[BatchPart]:
+        timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))
+        thread, loop = self.thread, self.thread.loop
+        thread.require_other()
+        batch = Batch(
+            self.cluster,
+            loop,
+            session=session,
+            shared=self._shared,
+            bounds=self.bounds,
+            timeout_s=timeout_s,
+            ends_at=None if timeout is None else loop.time() + timeout_s,
+        )
+
+        has_begun = False
+
+        def add(part: BatchPart) -> None:
+            nonlocal has_begun
+            try:
+                thread.post(partial(batch.add, part))
+            except RuntimeError:
+                if not has_begun:
+                    raise
+                for operation in part.operations:  # closed meanwhile
+                    operation.is_done, operation.error = True, Unavailable(WAS_CLOSED)
+                part.left = 0
+            has_begun = True
+
+        try:
+            for step in steps(parts, batch, add=add, bounds=self.bounds):
+                if isinstance(step, BatchPart):
+                    yield step
+                elif not step():
+                    waiter = Waiter()
+                    begin = partial(batch.wake_when, step, waiter)
+                    try:
+                        thread.carry_out(waiter, None, begin=begin, abandon=batch.give_up)
+                    except RuntimeError:
+                        if not step():  # with the loop all has ended
+                            raise
+        except BaseException:
+            with suppress(RuntimeError):  # with the loop all has ended
+                thread.post(batch.give_up)
+            raise
+
+
+def _close(thread: LoopThread, cluster: ClusterConnection) -> None:
+    """Close a client that its user closed or lost."""
+    thread.finish(cluster.close(), timeout_s=CLOSE_S)
+    loop_thread.release(thread)

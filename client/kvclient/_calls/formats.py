@@ -1,0 +1,174 @@
+"""The formats of the text and JSON views: how their values become bytes, and back.
+
+Nothing but the encoded value is stored, so other clients, the CLI and exports see ordinary UTF-8
+text or JSON. Equal objects are encoded to equal bytes, which `update` needs in order to finish when
+several clients merge the same siblings. This module does no I/O; `typed` and `aiotyped` use it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from kvclient._base.ttl import TTL
+from kvclient._calls.update_loop import Change, Merge
+from kvclient._calls.validation import Items, Key, key_bytes, require_several
+from kvclient.errors import DecodeError, InvalidRequest, MultipleValues, PartialFailure, Uncertain
+
+T = TypeVar("T")
+
+TypedItems: TypeAlias = (
+    Mapping[str, T]
+    | Mapping[bytes, T]
+    | Mapping[Key, T]
+    | Iterable[tuple[Key, T] | tuple[Key, T, TTL]]
+)
+"""What a view's `put_many` takes."""
+
+
+@dataclass(frozen=True)
+class Format(Generic[T]):
+    """Converts the arguments and results of a view's calls.
+
+    Attributes:
+        name: What error messages call the format.
+        dump: Encodes a value. Raises TypeError or ValueError if it cannot.
+        load: Decodes a value. Raises ValueError if it cannot.
+    """
+
+    name: str
+    dump: Callable[[T], bytes]
+    load: Callable[[bytes], T]
+
+    def encode(self, value: T) -> bytes:
+        """Return a value as it is stored, or raise TypeError or InvalidRequest."""
+        try:
+            return self.dump(value)
+        except (ValueError, RecursionError) as error:
+            raise InvalidRequest(f"value cannot be stored as {self.name}: {error}") from error
+
+    def encode_items(self, items: TypedItems[T]) -> Items:
+        """Encode the values of a batch: all at once, unless they can be read only once."""
+        require_several(items, "items must be a mapping or pairs")
+        given: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
+        encoded: Iterator[Any] = ((key, self.encode(value), *ttl) for key, value, *ttl in given)
+        return encoded if isinstance(given, Iterator) else list(encoded)
+
+    def encode_change(self, key: Key, change: Callable[[T | None], T | None]) -> Change:
+        """Return a `change` function for bytes. None stays None in both directions."""
+
+        def change_bytes(stored: bytes | None) -> bytes | None:
+            changed = change(self.decode_found(key, stored, None))
+            return None if changed is None else self.encode(changed)
+
+        return change_bytes
+
+    def encode_merge(self, key: Key, merge: Callable[[Sequence[T]], T]) -> Merge:
+        """Return a `merge` function for bytes."""
+        return lambda siblings: self.encode(merge([self.decode(key, each) for each in siblings]))
+
+    def decode(self, key: Key, stored: bytes) -> T:
+        """Return the value that is stored under a key, or raise DecodeError."""
+        try:
+            return self.load(stored)
+        except (ValueError, RecursionError) as error:
+            raise _undecodable(f"the value of {key!r} is not {self.name}: {error}", key) from error
+
+    def decode_found(self, key: Key, stored: bytes | None, default: T | None) -> T | None:
+        """Return the result of a get, or `default` if the key is absent."""
+        return default if stored is None else self.decode(key, stored)
+
+    def decode_updated(self, key: Key, stored: bytes | None) -> T | None:
+        """Return the result of an update, which another client may have overwritten by now."""
+        try:
+            return self.decode_found(key, stored, None)
+        except DecodeError as error:
+            raise Uncertain(f"the key was changed and then overwritten: {error}") from error
+
+    def decode_item(self, item: tuple[bytes, bytes]) -> tuple[str, T]:
+        """Return a row of a listing, or raise DecodeError."""
+        key = decode_key(item[0])
+        return key, self.decode(key, item[1])
+
+    def decode_siblings(self, several: MultipleValues, key: Key | None = None) -> None:
+        """Decode the values of the error in place. An error from a listing names its own key."""
+        key = key or several.key
+        assert key is not None
+        several.values = tuple(self.decode(key, each) for each in several.values)
+
+    @contextmanager
+    def decoding_siblings(self, key: Key) -> Iterator[None]:
+        """Decode the values of a MultipleValues that a get of this key raises."""
+        try:
+            yield
+        except MultipleValues as several:
+            self.decode_siblings(several, key)
+            raise
+
+    def decode_batch(
+        self, keys: Sequence[Key], stored: Sequence[bytes | None], default: T | None
+    ) -> list[T | None]:
+        """Return the results of a `get_many`, or raise PartialFailure if one cannot be decoded."""
+        results = list(zip(keys, stored, strict=True))
+        try:
+            return [self.decode_found(key, value, default) for key, value in results]
+        except DecodeError:
+            raise self.decode_failure(dict(results), default) from None
+
+    def decode_failure(self, results: Mapping[Key, object], default: T | None) -> PartialFailure:
+        """Return the error of a `get_many`, with the values that were read decoded."""
+        decoded = dict(results)
+        for key, result in results.items():
+            try:
+                if isinstance(result, MultipleValues):
+                    self.decode_siblings(result, key)
+                elif result is None or isinstance(result, bytes):
+                    decoded[key] = self.decode_found(key, result, default)
+            except DecodeError as error:
+                decoded[key] = error
+        return PartialFailure(decoded)
+
+
+def decode_key(key: bytes) -> str:
+    """Return a listed key as text, or raise DecodeError."""
+    try:
+        return key.decode()
+    except UnicodeDecodeError as error:
+        raise _undecodable(f"the key {key!r} is not UTF-8 text", key) from error
+
+
+def key_list(keys: Iterable[Key]) -> list[Key]:
+    """Return the keys of a batch as a list. A single key is a TypeError."""
+    require_several(keys, "keys must be an iterable of keys")
+    return list(keys)
+
+
+def _undecodable(message: str, key: Key) -> DecodeError:
+    error = DecodeError(message)
+    error.key = key_bytes(key)
+    return error
+
+
+def _dump_text(value: str) -> bytes:
+    if not isinstance(value, str):
+        raise TypeError(f"value must be str in a text view, got {type(value).__name__}")
+    return value.encode()
+
+
+_ENCODER = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
+)
+
+
+def _dump_json(value: Any) -> bytes:
+    try:
+        return _ENCODER.encode(value).encode()
+    except TypeError:  # Keys of different types can be sorted only once they are strings.
+        return _ENCODER.encode(json.loads(json.dumps(value))).encode()
+
+
+TEXT: Format[str] = Format("UTF-8 text", _dump_text, bytes.decode)
+JSON: Format[Any] = Format("JSON", _dump_json, json.loads)

@@ -1,0 +1,331 @@
+"""Where each attempt of an operation goes, and what its refusal, loss or lateness leads to.
+
+Decides and never acts: fills the lanes' outboxes. Laws: an operation waits for an answer of `lane`
+and of `others`, and takes the first that comes; an attempt that was lost or is owed by a silent
+node is made elsewhere at once, whatever that costs; all other extra attempts keep their budgets.
+Tests: tests/unit/client/routing/test_attempts.py, tests/unit/client/routing/test_engine.py.
+Source: docs/client.md; Brooker, "Exponential Backoff And Jitter" (2015).
+Left out: when operations begin and end (`engine`), who is silent (`silence`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from heapq import heappop, heappush
+from random import Random
+
+from kvclient._routing.direct_reads import DirectReads
+from kvclient._routing.hedging import Hedging
+from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.retry import (
+    EFFECT_POSSIBLE,
+    Code,
+    Refusal,
+    backoff_s,
+    comes_too_late,
+    error_now,
+    is_in_doubt,
+    judged,
+    overloaded,
+)
+from kvclient._routing.retry_budget import RetryBudget
+from kvclient._routing.router import Router
+from kvclient.bounds import Bounds
+from kvclient.errors import KVError
+from kvclient.results import Metrics
+
+TOGETHER = 128
+"""Gets at most of which owners tell as one. Higher: more of them goes by itself where a frame ends
+between them, or where something is unusual of one."""
+
+
+class Attempts:
+    """All attempts of one client.
+
+    Args:
+        router: chooses nodes.
+        metrics: what is counted.
+        rng: for jitter.
+        wake_at: called with an instant at which `begin_due` must be called at the latest.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        metrics: Metrics,
+        *,
+        rng: Random,
+        bounds: Bounds,
+        wake_at: Callable[[float], None],
+    ) -> None:
+        self.hedging = Hedging(bounds)
+        self.budget = RetryBudget(bounds.retry_share, bounds.retry_burst)
+        self.direct = DirectReads(router, metrics, begin=self.begin)
+        self._router = router
+        self._metrics = metrics
+        self._rng = rng
+        self._bounds = bounds
+        self._wake_at = wake_at
+        self._waiting: list[tuple[float, int, Operation]] = []
+
+    # ---- beginning ----
+
+    def earn(self, count: int) -> None:
+        """Operations begin, which may need more attempts than one."""
+        self.budget.earn(count)
+        self.hedging.budget.earn(count)
+
+    def begin_all(self, operations: Sequence[Operation], now: float) -> None:
+        """Send operations of a batch: those with the same owners by the same way."""
+        rows: dict[tuple[NodeConnection, ...], list[Operation]] = {}
+        owners, apart = self._router.owners_of, self._router.avoided | self.direct.resting(now)
+        for operation in operations:
+            if operation.partition in apart:
+                self.begin(operation, now)
+            else:
+                rows.setdefault(owners[operation.partition], []).append(operation)
+        for row in rows.values():
+            for at in range(0, len(row), TOGETHER):
+                self._begin_alike(row[at : at + TOGETHER], now)
+
+    def _begin_alike(self, operations: list[Operation], now: float) -> None:
+        """Send operations with the same owners as the first of them is sent."""
+        first, *others = operations
+        self.begin(first, now)
+        lane = first.lane
+        if lane is None:
+            for operation in others:
+                self.begin(operation, now)
+            return
+        if not others:
+            return
+        for operation in others:
+            operation.lane, operation.sent_at, operation.direct = lane, now, first.direct
+            operation.attempts = operation.tries = 1
+        self._metrics.attempts += len(others)
+        lane.queue_all(others, now)
+        self.direct.join(operations, now)
+
+    def begin(self, operation: Operation, now: float) -> None:
+        """Send an operation to the best node there is, or wait for one."""
+        if comes_too_late(operation, now, self._bounds):
+            return
+        if (lane := self._router.choose(operation, now)) is None:
+            _note_owner(operation, self._router.order(operation.partition)[0], now)
+            self._begin_later(operation, self._bounds.nobody_ms / 1000, now)
+        else:
+            self._send(operation, lane, now)
+
+    def note_time(self, answered: Sequence[Operation], now: float) -> None:
+        """Note how long the answers of a frame took: all about as long as the first."""
+        if not answered or answered[0].size > self._bounds.bulk_bytes:
+            return  # a large value says nothing of others
+        first = answered[0]
+        took_s = now - first.sent_at
+        self.hedging.note(took_s)
+        if first.lane is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
+            first.lane.note_answer(took_s)
+
+    def next_due(self) -> float:
+        """Return the instant of the next `begin_due`."""
+        return self._waiting[0][0] if self._waiting else math.inf
+
+    def begin_due(self, now: float) -> None:
+        """Send what has waited long enough."""
+        while self._waiting and self._waiting[0][0] <= now:
+            _, number, operation = heappop(self._waiting)
+            # One that was redone meanwhile has another id, and is on its way.
+            if not operation.is_done and operation.id == number:
+                self.begin(operation, now)
+
+    def clear(self) -> None:
+        """Begin nothing any more."""
+        self._waiting.clear()
+
+    def _send(self, operation: Operation, lane: NodeConnection, now: float) -> None:
+        operation.lane = lane
+        operation.sent_at = now
+        if operation.direct is not None:
+            self.direct.end(operation)
+        elif not (operation.attempts or operation.is_put):
+            self.direct.begin(operation, lane, now)
+        operation.attempts += 1
+        operation.tries += 1
+        self._metrics.attempts += 1
+        lane.queue(operation, now)
+
+    def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
+        # Jitter on top of what a node asked for: else all that it refused come back together.
+        wait_s = at_least_s * self._rng.uniform(1.0, 1.5)
+        at = now + wait_s + backoff_s(operation.attempts, self._rng, self._bounds)
+        heappush(self._waiting, (at, operation.id, operation))
+        self._wake_at(at)
+
+    # ---- what becomes of them ----
+
+    def on_refusal(
+        self, lane: NodeConnection, operation: Operation, refusal: Refusal, now: float
+    ) -> KVError | None:
+        """A node refused one attempt; return the error if that is the operation's end."""
+        refusal = judged(operation, refusal)
+        _note(operation, lane, refusal, now)
+        if refusal.code is Code.OVERLOADED:
+            self.hedging.rest(now)
+            self._postpone(operation, refusal, now)
+        elif refusal.is_for_want_of_nodes:
+            self._router.avoid(operation.partition, lane, now)
+            self._router.go_across(operation, refusal.reached())
+        if operation.lane is not lane:
+            operation.others = without(operation.others, lane)
+            return None  # another attempt is under way
+        operation.lane = None
+        operation.refused = (*operation.refused, lane)
+        if (earlier := _alive(operation.others)) is not None:
+            operation.lane = earlier
+            operation.others = without(operation.others, earlier)
+            return None  # so is an earlier one
+        nodes = len(self._router.order(operation.partition))
+        if (error := error_now(operation, refusal, nodes=nodes, now=now)) is not None:
+            return error
+        pause_s = self._pause_s(operation, refusal)
+        if pause_s is None:
+            return overloaded(operation, refusal)
+        self._metrics.retries += 1
+        self._begin_later(operation, pause_s, now)
+        return None
+
+    def _postpone(self, operation: Operation, refusal: Refusal, now: float) -> None:
+        """Give one that has its own time more of it: its turn has not come yet."""
+        if operation.patience_s and not is_in_doubt(operation):
+            at = now + refusal.retry_after_ms / 1000 + operation.patience_s
+            latest = operation.began + operation.patience_s * self._bounds.postponed_times
+            operation.deadline = max(operation.deadline, min(at, latest))
+
+    def _pause_s(self, operation: Operation, refusal: Refusal) -> float | None:
+        """Return how long to wait besides the backoff; None: not worth another attempt.
+
+        Past the budget all slow down and none fails, but for what nodes are too busy to begin.
+        """
+        asked_s = refusal.retry_after_ms / 1000
+        if refusal.is_for_want_of_nodes:
+            # While a network is in halves, to ask the next node is the only way.
+            is_free, rounds = self._router.has_another(operation), 1
+        else:
+            is_free, rounds = False, min(operation.attempts, 5)
+        if is_free or self.budget.spend():
+            return asked_s
+        is_refused = refusal.code is Code.OVERLOADED and not is_in_doubt(operation)
+        if is_refused and not operation.patience_s:
+            return None
+        self.budget.owe()
+        return max(asked_s, self._bounds.retry_scarce_ms / 1000 * rounds)
+
+    def on_broken(self, lane: NodeConnection, reason: str, now: float, *, is_unread: bool) -> None:
+        """A stream ended: what it had not answered is asked elsewhere at once."""
+        lane.state, lane.tells_digests = ConnectionState.DOWN, False
+        lane.why_down = reason
+        left, queued = lane.empty()
+        for operation in left:
+            operation.note(lane.node, reason, now)
+            operation.may_have_applied |= operation.is_put and not is_unread
+        for operation in (*left, *queued) if is_unread else queued:
+            operation.tries -= 1  # nobody has read it
+        for operation in (*left, *queued):
+            if operation.lane is lane:
+                operation.lane = None
+                self._reroute(operation, now)
+            else:
+                operation.others = without(operation.others, lane)
+                self.direct.lose(operation, lane)
+
+    def on_silent(self, lane: NodeConnection, now: float) -> None:
+        """A node owes answers and says nothing: all that it owes is asked elsewhere at once."""
+        self._metrics.suspicions += 1
+        lane.state = ConnectionState.SUSPECTED
+        lane.suspected_at = now
+        for operation in lane.take_back():
+            if operation.lane is not lane:
+                self.direct.lose(operation, lane)
+                continue
+            operation.lane = None
+            operation.tries -= 1
+            self._reroute(operation, now)
+        for operation in list(lane.unanswered.values()):
+            if operation.lane is lane:
+                self._ask_too(operation, lane, now)
+
+    def _reroute(self, operation: Operation, now: float) -> None:
+        """Make an attempt anew that was lost, unless another is under way."""
+        if (earlier := _alive(operation.others)) is not None:
+            operation.lane = earlier
+            operation.others = without(operation.others, earlier)
+            return
+        self._metrics.reroutes += 1
+        self.begin(operation, now)
+
+    def _ask_too(self, operation: Operation, silent: NodeConnection, now: float) -> None:
+        """Ask elsewhere too; whoever answers first wins."""
+        earlier = _alive(operation.others)
+        operation.others = (*without(operation.others, earlier), silent)
+        operation.lane = earlier
+        if earlier is not None:
+            return
+        operation.note(silent.node, "pending", now)
+        self._metrics.reroutes += 1
+        self.begin(operation, now)
+
+    def hedge(self, lanes: Sequence[NodeConnection], now: float) -> None:
+        """Ask another node too where one is slower than usual, within the budget."""
+        after_s = self.hedging.after_s(now)
+        for lane in lanes:
+            for operation in lane.take_overdue(after_s, now):
+                self._hedge_one(operation, lane, now)
+
+    def _hedge_one(self, operation: Operation, lane: NodeConnection, now: float) -> None:
+        """Ask for one operation elsewhere too, if somebody is ready and the budget allows it."""
+        if operation.is_done or operation.lane is not lane or operation.others:
+            return
+        operation.others = (lane,)
+        other = self._router.choose(operation, now)
+        if (
+            other is None
+            or other.state is not ConnectionState.READY
+            or not self.hedging.budget.spend()
+        ):
+            operation.others = ()
+            return
+        operation.note(lane.node, "slow", now)
+        self._metrics.hedges += 1
+        self._send(operation, other, now)
+
+
+def without(
+    lanes: tuple[NodeConnection, ...], gone: NodeConnection | None
+) -> tuple[NodeConnection, ...]:
+    """Return all lanes but one."""
+    return tuple(lane for lane in lanes if lane is not gone)
+
+
+def _alive(lanes: tuple[NodeConnection, ...]) -> NodeConnection | None:
+    """Return a lane from which an answer may still be expected."""
+    return next((lane for lane in lanes if lane.state < ConnectionState.SUSPECTED), None)
+
+
+def _note_owner(operation: Operation, lane: NodeConnection, now: float) -> None:
+    """Nobody can be asked: keep why not the first owner, which stands for all."""
+    last = operation.replies[-1] if operation.replies else None
+    if lane.state is ConnectionState.DOWN and (last is None or last.answer != lane.why_down):
+        operation.note(lane.node, lane.why_down, now)
+
+
+def _note(operation: Operation, lane: NodeConnection, refusal: Refusal, now: float) -> None:
+    """Keep what a refusal says about its operation."""
+    for reply in refusal.replies:
+        operation.note(reply.node, reply.answer, now)
+    operation.note(lane.node, f"refused: {refusal.message}", now)
+    if operation.is_put and (refusal.is_uncertain or refusal.code in EFFECT_POSSIBLE):
+        operation.may_have_applied = True
+    else:
+        operation.tries -= 1
+    operation.failure = refusal

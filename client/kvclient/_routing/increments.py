@@ -1,0 +1,162 @@
+"""Increments on their way: which leave, together with which, and who hears of it.
+
+Of one counter one write is under way. What callers add meanwhile leaves together as the next: so a
+thousand increments of one counter cost some ten writes. Callers' increments are operations like
+any, with deadlines of their own, but never leave themselves: a *carrier* does.
+
+Laws: each increment leaves in one carrier at most; one that has left is uncertain until its carrier
+is answered; what nodes may have of it stays in the total, and is certain with the next answer.
+A total belongs to one generation of a keyspace, and nodes refuse it in any other.
+Tests: tests/unit/client/routing/test_increments.py.
+Source: docs/client.md; kvproto.counter_writers for why no increment counts twice.
+Left out: the totals themselves (kvproto.counter_writers), attempts (`attempts`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Protocol
+
+from kvclient._base.clock import HybridClock
+from kvclient._base.ttl import ExpiresAt, Lifetime
+from kvclient._routing.operation import PUT_INCREMENT, Operation
+from kvclient._routing.router import Router
+from kvclient.errors import KVError, UnknownKeyspace
+from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
+
+TALLIES = 16_384
+"""Counters of which a client remembers what it has added; to others it is a new writer."""
+
+
+class Engine(Protocol):
+    """Who carries operations out."""
+
+    def submit(self, operation: Operation, now: float) -> None:
+        """Begin one."""
+
+    def finish(self, operation: Operation, error: KVError | None = None) -> None:
+        """End one."""
+
+
+class IncrementQueue:
+    """The increments of one client."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        router: Router,
+        clock: HybridClock,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self._engine = engine
+        self._router = router
+        self._clock = clock
+        self._random_bytes = random_bytes
+        self._tallies: CounterWriters[Operation] = CounterWriters(most=TALLIES)
+        self._back: list[CounterWriter[Operation]] = []
+        """Those whose carrier is back."""
+        self._refused: deque[Operation] = deque()
+        """Increments to send again, because their keyspace was dropped and created again."""
+
+    def join(self, increment: Operation, now: float) -> None:
+        """Take a caller's increment; it leaves at once if none of its counter is under way."""
+        assert increment.by is not None
+        increment.generation = self._router.generation_of(increment.keyspace)
+        # A keyspace that is not known yet has no generation to check. Its total is used only until
+        # the next topology arrives, which is with the first answer.
+        scope = increment.generation or -self._router.epoch
+        tally = self._tallies.of((increment.keyspace, scope, increment.key))
+        tally.waiting.append((increment.by, increment))
+        self._leave(tally, now)
+
+    def go_on(self, now: float) -> None:
+        """Have what waited for carriers that are back leave."""
+        while self._refused:
+            self.join(self._refused.popleft(), now)
+        while self._back:
+            tally = self._back.pop()
+            if tally.under_way is None:
+                self._leave(tally, now)
+            else:  # nodes know a later write of this writer, which it has never made
+                wall_ms = self._clock.wall_ms(now)
+                self._carry(tally, tally.leave_anew(wall_ms, self._random_bytes), now)
+
+    def _leave(self, tally: CounterWriter[Operation], now: float) -> None:
+        # Whoever has given up before it left has added nothing.
+        tally.waiting = [(by, each) for by, each in tally.waiting if not each.is_done]
+        leaving = tally.leave(self._clock.wall_ms(now), self._random_bytes)
+        if leaving is not None:
+            self._carry(tally, leaving, now)
+
+    def _carry(
+        self, tally: CounterWriter[Operation], leaving: PendingIncrement[Operation], now: float
+    ) -> None:
+        first = leaving.riders[0]
+        carrier = Operation(
+            first.keyspace,
+            first.key,
+            is_put=True,
+            value=leaving.value,
+            flags=PUT_INCREMENT,
+            ttl_ms=_longest((one.ttl_ms for one in leaving.riders), self._clock.wall_ms(now)),
+        )
+        carrier.write_id, carrier.generation = leaving.write_id, first.generation
+        carrier.deadline = max(increment.deadline for increment in leaving.riders)
+        carrier.session = first.session
+        carrier.waiter = _Arrival(partial(self._on_over, tally))
+        for increment in leaving.riders:
+            increment.may_have_applied = True
+        self._engine.submit(carrier, now)
+
+    def _on_over(self, tally: CounterWriter[Operation], carrier: Operation) -> None:
+        error = carrier.error
+        self._back.append(tally)
+        if error is None and carrier.latest:
+            return
+        if isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
+            for increment in tally.end(may_count=False):
+                increment.may_have_applied = False
+                self._refused.append(increment)
+            return
+        for increment in tally.end(may_count=error is None or error.outcome == "uncertain"):
+            if not increment.is_done:
+                increment.seen, increment.shown = carrier.seen, carrier.shown
+                increment.detail, increment.timestamp = carrier.detail, carrier.timestamp
+                self._engine.finish(increment, error)
+
+    def _is_for_dropped_keyspace(self, carrier: Operation) -> bool:
+        """Return whether a newer keyspace has the name of the one that a write was meant for."""
+        return 0 < carrier.generation < self._router.generation_of(carrier.keyspace)
+
+
+def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
+    """Return the TTL for increments that are sent as one write.
+
+    The latest finite expiry wins. Without one, "never" wins over the keyspace's default.
+    """
+
+    def rank(lifetime: Lifetime) -> int:
+        if isinstance(lifetime, ExpiresAt):
+            return lifetime.expires_ms
+        return wall_ms + lifetime if lifetime else -1
+
+    return max(lifetimes, key=rank)
+
+
+class _Arrival:
+    """Stands for all who wait for a carrier."""
+
+    __slots__ = ("_on_over",)
+
+    def __init__(self, on_over: Callable[[Operation], None]) -> None:
+        self._on_over = on_over
+
+    def done(self) -> bool:
+        """It waits until it hears."""
+        return False
+
+    def set_result(self, result: Any, /) -> None:
+        """The carrier is finished."""
+        self._on_over(result)

@@ -1,0 +1,112 @@
+"""What all attempts of an operation share: its partition, what its session has seen of the key, and
+of a write the name and the stamp.
+
+Laws: no two writes have one stamp; what is prepared at one instant gets what it would get one by
+one.
+Tests: tests/unit/client/routing/test_engine.py. Source: docs/client.md.
+Left out: what becomes of an operation then (`engine`, `attempts`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from kvclient._base.clock import HybridClock
+from kvclient._base.ttl import ExpiresAt
+from kvclient._routing.operation import PUT_DELETE, Operation
+from kvclient._routing.router import Router
+from kvclient._sessions.session import Session
+from kvclient._sessions.write_ids import WriteIds
+from kvproto.expiry import requested_expiry
+
+
+class OperationPreparer:
+    """Prepares the operations of one client.
+
+    Args:
+        random_bytes: a source of write ids.
+        session: whose writes are named as those of nobody's are.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        clock: HybridClock,
+        *,
+        session: Session | None,
+        random_bytes: Callable[[int], bytes],
+    ) -> None:
+        self._router = router
+        self._clock = clock
+        self._random_bytes = random_bytes
+        self._write_ids = WriteIds(random_bytes)
+        if session is not None:
+            session.write_ids = self._write_ids
+
+    def prepare(self, operation: Operation, session: Session | None, now: float) -> None:
+        """Fix what all attempts share. `session`: of one that has none of its own, if any."""
+        operation.partition = self._router.partition(operation.keyspace, operation.key)
+        if operation.session is None:
+            operation.session = session
+        if operation.session is not None and not operation.is_explicit:
+            operation.context, operation.watermark = operation.session.recall(
+                operation.keyspace, operation.key, operation.partition
+            )
+        if operation.is_put and not operation.timestamp:  # else it is restored as it was written
+            operation.timestamp = stamp = self._clock.tick(now)
+            operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
+            self.stamp_expiry(operation, now)
+
+    def prepare_all(
+        self, operations: Sequence[Operation], session: Session | None, now: float
+    ) -> None:
+        """The same of gets or puts of one session, without contexts of their own."""
+        partition = self._router.partition
+        for operation in operations:
+            operation.partition = partition(operation.keyspace, operation.key)
+        session = operations[0].session or session
+        if session is not None:
+            seen = session.recall_all([(o.keyspace, o.key, o.partition) for o in operations])
+            for operation, (context, watermark) in zip(operations, seen, strict=True):
+                operation.session = session
+                operation.context, operation.watermark = context, watermark
+        if operations[0].is_put:
+            self._stamp_all([put for put in operations if not put.timestamp], session, now)
+
+    def _stamp_all(self, puts: Sequence[Operation], session: Session | None, now: float) -> None:
+        if not puts:
+            return
+        first = self._clock.tick(now, count=len(puts))
+        names = self.ids_of(session).draw_all(first, len(puts))
+        for stamp, (put, name) in enumerate(zip(puts, names, strict=True), first):
+            put.timestamp, put.write_id = stamp, put.write_id or name
+            if put.ttl_ms:
+                self.stamp_expiry(put, now)
+        if self._usual_ttl_ms(puts[0].keyspace):
+            for put in puts:
+                self.stamp_expiry(put, now)
+
+    def ids_of(self, session: Session | None) -> WriteIds:
+        """Return the names for a session's writes: their order is that of its own writes alone."""
+        if session is None:
+            return self._write_ids
+        if session.write_ids is None:
+            session.write_ids = WriteIds(self._random_bytes)
+        return session.write_ids
+
+    def stamp_expiry(self, operation: Operation, now: float) -> None:
+        """Say when a write ends, by its own time to live or its keyspace's.
+
+        An expiry by the keyspace's TTL is an estimate and is not sent: the node sets it.
+        """
+        if operation.flags & PUT_DELETE:
+            return
+        if isinstance(operation.ttl_ms, ExpiresAt):
+            operation.expires_ms = requested_expiry(operation.ttl_ms.expires_ms)
+        elif ttl_ms := operation.ttl_ms or self._usual_ttl_ms(operation.keyspace):
+            operation.expires_ms = self._clock.wall_ms(now) + ttl_ms
+
+    def _usual_ttl_ms(self, keyspace: str) -> int:
+        topology = self._router.topology
+        settings = topology.keyspaces.get(keyspace) if topology else None
+        return settings.ttl_ms if settings else 0

@@ -1,0 +1,140 @@
+"""The tokens as which sessions travel: what was seen, key by key, and the watermarks.
+
+    head | for each key: lengths, keyspace, key, context, pairs beside it | for each watermark: its
+    partition, length, pairs           all compressed, then in Base64 for URLs
+
+In format 2 a key stands behind the length and name of the collection that it is in. A token without
+collections is of format 1, which older clients read, too.
+
+Laws: `decoded` inverts `encoded`. Tests: tests/unit/client/sessions/test_session.py.
+Left out: what is kept and what is forgotten (`session`).
+"""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Iterator, Sequence
+from struct import Struct
+from typing import NamedTuple
+
+from kvclient._base.key_names import Entry, Name
+
+_PLAIN, _WITH_COLLECTIONS = 1, 2
+_HEAD = Struct("<B16sBII")  # format, cluster, partition bits, keys, watermarks
+_LENGTHS = Struct("<HHII")  # of keyspace, key, context, pairs beside it
+_MARK = Struct("<II")  # partition, length
+_COLLECTION = Struct("<H")  # length
+
+HEAD_BYTES, MARK_BYTES = _HEAD.size, _MARK.size
+
+
+class SeenVersions(NamedTuple):
+    """What was seen of a key."""
+
+    keyspace: str
+    key: Name
+    context: bytes
+    beside: bytes
+
+
+class TokenContents(NamedTuple):
+    """What a token tells."""
+
+    cluster_id: bytes
+    partition_bits: int
+    keys: Sequence[SeenVersions]
+    marks: Sequence[tuple[int, bytes]]
+
+
+def encoded(contents: TokenContents) -> str:
+    """Return the token."""
+    cluster_id, bits, keys, marks = contents
+    is_plain = not any(isinstance(seen.key, Entry) for seen in keys)
+    form = _PLAIN if is_plain else _WITH_COLLECTIONS
+    parts = [_HEAD.pack(form, cluster_id.ljust(16, b"\0"), bits, len(keys), len(marks))]
+    for seen in keys:
+        name = _packed(seen.key)[_COLLECTION.size if is_plain else 0 :]
+        fields = (seen.keyspace.encode(), name, seen.context, seen.beside)
+        parts += (_LENGTHS.pack(*map(len, fields)), *fields)
+    for partition, pairs in marks:
+        parts += (_MARK.pack(partition, len(pairs)), pairs)
+    return base64.urlsafe_b64encode(zlib.compress(b"".join(parts), 6)).decode()
+
+
+def decoded(exported: str, most: int) -> TokenContents:
+    """Return what a token of at most so many bytes tells.
+
+    Raises: ValueError (of which binascii.Error is one), struct.error, zlib.error.
+    """
+    data = _inflated(exported, most)
+    form, cluster, bits, keys, marks = _HEAD.unpack_from(data)
+    if form not in (_PLAIN, _WITH_COLLECTIONS) or bits > 32:
+        raise ValueError(form, bits)
+    fields = _Fields(data, _HEAD.size)
+    contents = TokenContents(
+        b"" if cluster == bytes(16) else cluster,
+        bits,
+        [_seen(fields.take(_LENGTHS), is_plain=form == _PLAIN) for _ in range(keys)],
+        [fields.take_mark() for _ in range(marks)],
+    )
+    fields.end()
+    return contents
+
+
+def size_of(seen: SeenVersions) -> int:
+    """Return how many bytes a key takes at most, before they are compressed."""
+    fields = seen.keyspace.encode(), _packed(seen.key), seen.context, seen.beside
+    return _LENGTHS.size + sum(map(len, fields))
+
+
+def _seen(fields: Iterator[bytes], *, is_plain: bool) -> SeenVersions:
+    keyspace, name, context, beside = fields
+    return SeenVersions(keyspace.decode(), name if is_plain else _unpacked(name), context, beside)
+
+
+def _packed(key: Name) -> bytes:
+    collection, rest = key if isinstance(key, Entry) else (b"", key)
+    return _COLLECTION.pack(len(collection)) + collection + rest
+
+
+def _unpacked(name: bytes) -> Name:
+    (length,) = _COLLECTION.unpack_from(name)
+    end = _COLLECTION.size + length
+    return Entry(name[_COLLECTION.size : end], name[end:]) if length else name[end:]
+
+
+class _Fields:
+    """A cursor over a token's bytes. Raises ValueError where they are cut short."""
+
+    def __init__(self, data: bytes, start: int) -> None:
+        self._data = data
+        self._at = start
+
+    def take(self, lengths: Struct) -> Iterator[bytes]:
+        sizes = lengths.unpack_from(self._data, self._at)
+        self._at += lengths.size
+        return iter([self._bytes(size) for size in sizes])
+
+    def take_mark(self) -> tuple[int, bytes]:
+        partition, size = _MARK.unpack_from(self._data, self._at)
+        self._at += _MARK.size
+        return partition, self._bytes(size)
+
+    def end(self) -> None:
+        if self._at != len(self._data):
+            raise ValueError("bytes left over")
+
+    def _bytes(self, size: int) -> bytes:
+        start, self._at = self._at, self._at + size
+        if self._at > len(self._data):
+            raise ValueError("cut short")
+        return self._data[start : self._at]
+
+
+def _inflated(exported: str, most: int) -> bytes:
+    inflate = zlib.decompressobj()
+    data = inflate.decompress(base64.urlsafe_b64decode(exported.encode("ascii")), most)
+    if not inflate.eof:
+        raise ValueError("cut short, or longer than a session may be")
+    return data

@@ -1,0 +1,396 @@
+"""One client's connection to a cluster: discovery, one stream for each node, one timer.
+
+Carries out what the engine decides, in one event loop. Laws: `connect` answers within its time-out,
+naming what was tried; a newer topology is followed, an older one ignored; `close` leaves nothing
+behind.
+Tests: tests/unit/client/api/test_client.py and test_aio.py.
+Source: docs/client.md.
+Left out: threads (`_thread`) and what users touch (`api`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Any, TypeVar
+
+from kvclient._base.clock import slept_s
+from kvclient._routing.engine import Engine
+from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
+from kvclient._routing.router import Member, Topology
+from kvclient._sessions.session import Session
+from kvclient._transport.auth_check import Rejection
+from kvclient._transport.conflict_merge import merged_conflicts
+from kvclient._transport.node_stream import NodeStream
+from kvclient._transport.page_streams import PageStreams
+from kvclient._transport.topology_codec import status_of, topology_of
+from kvclient._transport.unary import Question, Seat, UnaryCaller, first_answer
+from kvclient.bounds import BOUNDS, Bounds
+from kvclient.errors import Unavailable
+from kvclient.results import Conflict, Status
+from kvproto import kv_pb2 as pb
+from kvproto.status import Code, StreamEnded
+from kvproto.tls import TLS
+
+REDISCOVER_S = 0.5
+HINTS_S = 1.0
+"""How long a node may take to say whether it keeps hints."""
+HINTS_PAUSE_S = 0.05
+"""Between two such questions: reads may be refused for other reasons, and by the thousand."""
+LOSSES_S = 60.0
+"""Losses are told of so often: of many keys at once, as a rule."""
+LEAST_S = 0.001
+"""With less time left nobody is asked."""
+
+log = logging.getLogger("kvclient")
+T = TypeVar("T")
+
+
+class ClusterConnection:
+    """The engine, its streams and its timer, in the running event loop."""
+
+    def __init__(
+        self,
+        seeds: tuple[str, ...],
+        *,
+        session: Session | None,
+        bounds: Bounds = BOUNDS,
+        tls: TLS | None = None,
+    ) -> None:
+        self.seeds = seeds
+        self.bounds = bounds
+        self._loop = asyncio.get_running_loop()
+        self._streams: dict[int, NodeStream] = {}
+        self.tls = tls
+        self.asker, self.pages = UnaryCaller(tls), PageStreams(tls)
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._rediscovery: asyncio.TimerHandle | None = None
+        self._asks_for_hints_at = self._tells_of_loss_at = 0.0
+        self._search: asyncio.Task[None] | None = None
+        """For members that did not answer where they were; shared by all who miss one."""
+        self.is_closed = False
+        self.engine = Engine(
+            session=session,
+            rng=Random(),
+            random_bytes=os.urandom,
+            alarm=self._set_alarm,
+            suspect=self._on_suspected,
+            ask_for_hints=self._on_doubt,
+            on_loss=self._on_loss,
+            slept_s=slept_s,
+            bounds=bounds,
+        )
+        self.stranger = Rejection(self.engine)
+
+    @property
+    def topology(self) -> Topology:
+        """The topology that requests are routed by."""
+        topology = self.engine.router.topology
+        assert topology is not None, "used before it was connected"
+        return topology
+
+    @property
+    def epoch(self) -> int:
+        """The topology's epoch; 0 while there is none."""
+        topology = self.engine.router.topology
+        return topology.epoch if topology else 0
+
+    @property
+    def cluster_id(self) -> bytes:
+        """The cluster whose nodes are meant."""
+        return self.topology.cluster_id
+
+    # ---- connecting ----
+
+    async def connect(self, timeout_s: float) -> None:
+        """Learn the topology and the time from the first seed that answers; they may be starting.
+
+        Raises: Unavailable, saying what was tried; InvalidRequest if the session is another
+        cluster's.
+        """
+        deadline = self._loop.time() + timeout_s
+        topology, status, address = await self._first(
+            self.seeds, self.asker.seat, timeout_s, is_patient=True
+        )
+        if not status.hlc:  # it takes its own clock to be wrong
+            others = [each.address for each in topology.members if each.address != address]
+            left_s = deadline - self._loop.time()
+            status = await self._first(others, self._ask_time, left_s, is_patient=True)
+        number = {each.id: each.number for each in topology.members}.get(status.node, 0)
+        self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
+        self.engine.clock.hear(status.hlc, status.wall_ms, self._loop.time(), number)
+        self._install(topology_of(topology))
+        for stream in self._streams.values():
+            if stream.lane.address == address:
+                stream.dial()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(deadline):
+                        await stream.is_settled.wait()
+
+    async def _first(
+        self,
+        addresses: Iterable[str],
+        question: Question[T],
+        timeout_s: float,
+        *,
+        is_patient: bool = False,
+    ) -> T:
+        """Return the first answer; with patience, also of one that is not there yet."""
+        bounds = self.bounds
+        pauses_s = bounds.reconnect_first_ms / 1000, bounds.reconnect_most_ms / 1000
+        return await first_answer(
+            addresses,
+            question,
+            timeout_s,
+            stagger_s=bounds.seed_stagger_ms / 1000,
+            pauses_s=pauses_s if is_patient else None,
+        )
+
+    async def _ask_own_seed(self, address: str, timeout_s: float) -> Seat:
+        seat = await self.asker.seat(address, timeout_s)
+        if seat[0].cluster_id != self.cluster_id:
+            raise StreamEnded(Code.PERMISSION_DENIED, "of another cluster")
+        return seat
+
+    async def _ask_time(self, address: str, timeout_s: float) -> pb.Status:
+        asked = pb.GetStatusRequest()
+        status = await self.asker.ask(address, "GetStatus", asked, pb.Status, timeout_s)
+        if not status.hlc:
+            raise StreamEnded(Code.UNAVAILABLE, "its clock seems wrong")
+        return status
+
+    def on_topology(self, message: pb.Topology) -> None:
+        """Follow a topology that a node sent, if it is no older and makes sense.
+
+        One of the same epoch may say that members are at other addresses, if nodes were started
+        anew with another cluster.toml.
+        """
+        if message.epoch < self.epoch or self.is_closed:
+            return
+        try:
+            topology = topology_of(message)
+        except ValueError as error:
+            log.warning("topology_refused", extra={"epoch": message.epoch, "reason": str(error)})
+            return
+        if topology.cluster_id != self.topology.cluster_id:
+            log.warning("topology_refused", extra={"reason": "of another cluster"})
+            return
+        if topology != self.topology:
+            self._install(topology)
+
+    def _install(self, topology: Topology) -> None:
+        if (session := self.engine.session) is not None:
+            self.bind(session, topology)
+        self.asker.cluster_id = topology.cluster_id
+        old, self._streams = self._streams, {}
+        for member in topology.members:
+            stream = old.get(member.number)
+            if stream is not None and stream.lane.address == member.address:
+                self._streams[member.number] = old.pop(member.number)
+                continue
+            self._streams[member.number] = NodeStream(
+                self,
+                member.id,
+                number=member.number,
+                address=member.address,
+                bounds=self.bounds,
+            )
+        lanes = {number: stream.lane for number, stream in self._streams.items()}
+        self.engine.lanes = list(lanes.values())
+        self.engine.router.install(topology, lanes)
+        for stream in old.values():
+            self._spawn(self._retire(stream))
+
+    async def _retire(self, stream: NodeStream) -> None:
+        """A node that left, or moved: what it owes is asked elsewhere."""
+        self.engine.on_broken(stream.lane, "left the cluster", self._loop.time())
+        await stream.close()
+
+    # ---- operations ----
+
+    def bind(self, session: Session, topology: Topology | None = None) -> None:
+        """Tie a session to this cluster, by the topology in force or by the one that is to be.
+
+        Raises: InvalidRequest if it came from another cluster.
+        """
+        topology = topology or self.topology
+        session.bind(topology.cluster_id, topology.partition_bits)
+
+    def submit(self, operation: Operation) -> None:
+        """Begin one operation."""
+        self.engine.submit(operation, self._loop.time())
+        self.stranger.look()
+        if self._rediscovery is None:
+            self._plan_rediscovery()
+
+    def submit_all(self, operations: Sequence[Operation]) -> None:
+        """Begin several operations of a batch at one instant."""
+        self.engine.submit_all(operations, self._loop.time())
+        self.stranger.look()
+        if self._rediscovery is None:
+            self._plan_rediscovery()
+
+    def _plan_rediscovery(self) -> None:
+        if not self.is_closed:
+            self._rediscovery = self._loop.call_later(REDISCOVER_S, self._rediscover_if_lost)
+
+    def _rediscover_if_lost(self) -> None:
+        """Every known node is down and somebody waits: they may all have moved."""
+        self._rediscovery = None
+        if not self.engine.pending or self.is_closed:
+            return
+        if all(lane.state is ConnectionState.DOWN for lane in self.engine.lanes):
+            self._spawn(self._rediscover())
+        else:
+            self._plan_rediscovery()
+
+    async def _rediscover(self) -> None:
+        await self._find_members(REDISCOVER_S * 4)  # the operations' own deadlines speak for them
+        if not self.is_closed and self._rediscovery is None:
+            self._plan_rediscovery()
+
+    async def _find_members(self, timeout_s: float) -> None:
+        """Learn where the members are now, if anybody answers: a seed, or where one was."""
+        places = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
+        with suppress(Unavailable):
+            topology, _, _ = await self._first(places, self._ask_own_seed, timeout_s)
+            self.on_topology(topology)
+
+    # ---- questions about the cluster ----
+
+    async def status(self, timeout_s: float) -> dict[str, Status | None]:
+        """Return what each node says about itself; None for one that does not answer."""
+        asked = pb.GetStatusRequest()
+        answers = await self.ask_members("GetStatus", asked, pb.Status, timeout_s)
+        return {node: None if said is None else status_of(said) for node, said in answers.items()}
+
+    async def ask_members(
+        self, method: str, request: Any, answer: type[T], timeout_s: float
+    ) -> dict[str, T | None]:
+        """Ask every member at once; None for one that does not answer."""
+        return await self._everyone(
+            lambda address, left_s: self.asker.said_by(address, method, request, answer, left_s),
+            timeout_s,
+        )
+
+    async def _everyone(
+        self, question: Callable[[str, float], Awaitable[T | None]], timeout_s: float
+    ) -> dict[str, T | None]:
+        """Put a question to every member, wherever it is now."""
+        deadline = self._loop.time() + timeout_s
+        members = self.topology.members
+        asked = (self._ask_where_it_is(each, question, deadline) for each in members)
+        answers = await asyncio.gather(*asked)
+        return {member.id: said for member, said in zip(members, answers, strict=True)}
+
+    async def _ask_where_it_is(
+        self, member: Member, question: Callable[[str, float], Awaitable[T | None]], deadline: float
+    ) -> T | None:
+        said, stream = None, self._streams.get(member.number)
+        if stream is None or not stream.is_foreign:
+            said = await question(member.address, deadline - self._loop.time())
+        left_s = deadline - self._loop.time()
+        if said is not None or left_s < LEAST_S:
+            return said
+        if self._search is None or self._search.done():
+            self._search = self._spawn(self._find_members(left_s))
+        await asyncio.wait((self._search,), timeout=left_s)
+        place = next((m.address for m in self.topology.members if m.number == member.number), None)
+        left_s = deadline - self._loop.time()
+        if place in (None, member.address) or left_s < LEAST_S:
+            return None
+        return await question(place, left_s)
+
+    def _on_doubt(self) -> None:
+        self._spawn(self._ask_for_hints())
+
+    async def _ask_for_hints(self) -> None:
+        """Find out whether any member keeps what others lack, for reads that miss something."""
+        are_kept = True
+        await asyncio.sleep(self._asks_for_hints_at - self._loop.time())
+        self._asks_for_hints_at = self._loop.time() + HINTS_PAUSE_S
+        try:
+            asked = pb.GetStatusRequest()
+            said = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
+            # Of another cluster's node that has taken a member's address they say nothing.
+            own = [each for each in said.values() if each and each.cluster_id == self.cluster_id]
+            keeps = any(each.pending_hints or each.holds_unread for each in own)
+            are_kept = keeps or len(own) < len(said)
+        finally:
+            self.engine.on_hints(self._loop.time(), are_kept=are_kept)
+
+    def _on_loss(self, operation: Operation) -> None:
+        if self._loop.time() >= self._tells_of_loss_at:
+            self._tells_of_loss_at = self._loop.time() + LOSSES_S
+            log.warning("seen_writes_are_gone", extra={"keyspace": operation.keyspace})
+
+    async def refresh(self, timeout_s: float) -> None:
+        """Follow the newest topology that a member knows."""
+        asked = pb.GetTopologyRequest()
+        answers = await self.ask_members("GetTopology", asked, pb.Topology, timeout_s)
+        known = [answer for answer in answers.values() if answer is not None]
+        self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
+
+    async def conflicts(self, keyspace: str, state: str, timeout_s: float) -> list[Conflict]:
+        """Return the conflicts of all nodes that answer: the open ones, then the settled ones.
+
+        Raises: Unavailable if none answers.
+        """
+        most = self.bounds.conflicts
+        listed = partial(self.asker.conflicts_at, keyspace=keyspace, state=state, most=most)
+        answers = (await self._everyone(listed, timeout_s)).values()
+        if all(answer is None for answer in answers):
+            raise Unavailable(f"none of {len(answers)} nodes answered in {timeout_s:g} s")
+        return merged_conflicts(answer or [] for answer in answers)
+
+    # ---- time, tasks, the end ----
+
+    def stop(self) -> None:
+        """Finish what waits, and have all streams and tasks end. Idempotent."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self.engine.close()
+        for timer in (self._timer, self._rediscovery):
+            if timer is not None:
+                timer.cancel()
+        for stream in self._streams.values():
+            stream.stop()
+        self.pages.stop()
+        for task in self._tasks:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Stop, and wait until all has ended. Idempotent."""
+        self.stop()  # before anything is awaited: whoever closes may be cancelled meanwhile
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
+        await asyncio.gather(*closing, return_exceptions=True)
+
+    def _set_alarm(self, when: float) -> None:
+        if self.is_closed:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_at(when, self._on_alarm)
+
+    def _on_alarm(self) -> None:
+        self._timer = None
+        self.engine.on_alarm(self._loop.time())
+
+    def _on_suspected(self, lane: NodeConnection) -> None:
+        stream = self._streams.get(lane.number)
+        if stream is not None and stream.lane is lane:
+            stream.suspect()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task

@@ -1,0 +1,401 @@
+"""Between operations and messages: nothing of protobuf passes this module on the hot path.
+
+Decides how frames are built and read. Laws: a column is empty when every entry is the default, and
+otherwise as long as `id`; an answer to an operation that is no longer waited for changes nothing.
+Tests: tests/unit/client/transport/test_codec.py.
+Source: proto/kvproto/kv.proto.
+Left out: what an answer leads to (`engine`).
+
+Cost: about 2 us for each operation, both ways together, since whole columns are handed to protobuf.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from itertools import repeat
+from struct import Struct
+from typing import Any, TypeVar
+
+from kvclient._base.key_names import Entry
+from kvclient._base.tracing import trace_frame
+from kvclient._routing.operation import (
+    GET_DIRECT,
+    GET_EXPLAIN,
+    IN_COLLECTION,
+    PUT_DELETE,
+    PUT_EXPLICIT,
+    NodeConnection,
+    Operation,
+)
+from kvclient._routing.retry import Code, Refusal
+from kvclient.errors import Reply
+from kvclient.results import (
+    Confidence,
+    Explain,
+    Record,
+    ReplicaReport,
+    Sibling,
+)
+from kvproto import kv_pb2 as pb
+from kvproto.expiry import stored_expiry
+from kvproto.large import LARGE_BYTES, with_values
+
+WIRE_FORMAT = 1
+_CONFIDENCES = tuple(Confidence)
+_NODE = Struct("<H")
+
+assert (GET_EXPLAIN, PUT_DELETE, PUT_EXPLICIT) == (pb.GET_EXPLAIN, pb.PUT_DELETE, pb.PUT_EXPLICIT)
+assert (pb.IN_COLLECTION, pb.GET_DIRECT) == (IN_COLLECTION, GET_DIRECT)
+assert {code.name for code in Code} - {"UNSPECIFIED"} == set(pb.ErrorCode.keys()) - {
+    "ERROR_UNSPECIFIED"
+}
+assert [confidence.name for confidence in Confidence] == pb.Confidence.keys()
+
+T = TypeVar("T")
+
+
+def encode_hello(*, cluster_id: bytes, epoch: int, pair: bytes, is_bulk: bool = False) -> bytes:
+    """Return the first PipelineRequest of a stream, without operations.
+
+    Args:
+        cluster_id: whose nodes are meant; any other's take nothing from this stream.
+        epoch: of the topology that is routed by; 0 to be told it with the first answer.
+        pair: the two streams that it is one of.
+        is_bulk: whether it is the one for large values.
+    """
+    return pb.PipelineRequest(
+        format=WIRE_FORMAT, epoch=epoch, pair=pair, bulk=is_bulk, cluster_id=cluster_id
+    ).SerializeToString()
+
+
+def encode_frame(
+    operations: Sequence[Operation],
+    *,
+    epoch: int,
+    now: float,
+    slept_s: float = 0.0,
+    lane: NodeConnection | None = None,
+) -> bytes:
+    """Return one PipelineRequest with all operations.
+
+    Args:
+        operations: at most as many as a frame may hold.
+        epoch: of the topology that is routed by.
+        now: on the deadlines' clock, seconds.
+        slept_s: for how long that has stood still: a node must not take it for a delay.
+        lane: by which it leaves: reads in one hop ask each node for something else.
+    """
+    table: dict[str, int] = {}
+    for operation in operations:
+        table.setdefault(operation.keyspace, len(table))
+    gets = [operation for operation in operations if not operation.is_put]
+    digests = [o for o in gets if o.direct is not None and lane in o.direct.missing]
+    if digests:
+        gets = [o for o in gets if o.direct is None or lane not in o.direct.missing]
+    puts = [operation for operation in operations if operation.is_put]
+    values = [operation.value or b"" for operation in puts]
+    is_large = len(values) == 1 and len(values[0]) >= LARGE_BYTES
+    request = pb.PipelineRequest(
+        format=WIRE_FORMAT,
+        epoch=epoch,
+        keyspaces=list(table),
+        gets=_gets(gets, table, now, lane) if gets else None,
+        puts=_puts(puts, () if is_large else values, table, now) if puts else None,
+        sent_ms=int((now + slept_s) * 1000),
+        digests=_digests(digests, table) if digests else None,
+    )
+    trace_frame(request, operations)
+    if is_large:
+        return with_values(request, "puts", "value", values)
+    return request.SerializeToString()
+
+
+def _digests(operations: list[Operation], table: dict[str, int]) -> pb.Digests:
+    keys, collections, _ = _names(operations)
+    return pb.Digests(
+        id=[o.id for o in operations],
+        key=keys,
+        keyspace=_places(operations, table),
+        collection=collections,
+    )
+
+
+def _gets(
+    operations: list[Operation], table: dict[str, int], now: float, lane: NodeConnection | None
+) -> pb.Gets:
+    keys, collections, flags = _names(operations)
+    if lane is not None:
+        flags = [
+            flag if o.direct is None or not o.direct.wants_value_of(lane) else flag | GET_DIRECT
+            for flag, o in zip(flags, operations, strict=True)
+        ]
+    return pb.Gets(
+        id=[o.id for o in operations],
+        key=keys,
+        keyspace=_places(operations, table),
+        context=_sparse([o.context for o in operations]),
+        watermark=_sparse([o.watermark for o in operations]),
+        r=_sparse([o.quorum for o in operations]),
+        timeout_ms=_time_left(operations, now),
+        flags=_sparse(flags),
+        collection=collections,
+    )
+
+
+def _puts(
+    operations: list[Operation], values: Sequence[bytes], table: dict[str, int], now: float
+) -> pb.Puts:
+    keys, collections, flags = _names(operations)
+    return pb.Puts(
+        id=[o.id for o in operations],
+        key=keys,
+        keyspace=_places(operations, table),
+        value=_sparse(values),
+        context=_sparse([o.context for o in operations]),
+        write_id=[o.write_id for o in operations],
+        timestamp=[o.timestamp for o in operations],
+        # The node applies the default TTL: the one in the client's topology may be out of date.
+        expires_ms=_sparse([o.expires_ms if o.ttl_ms else 0 for o in operations]),
+        generation=_sparse([o.generation for o in operations]),
+        w=_sparse([o.quorum for o in operations]),
+        timeout_ms=_time_left(operations, now),
+        flags=_sparse(flags),
+        collection=collections,
+    )
+
+
+def _names(operations: list[Operation]) -> tuple[Sequence[Any], Sequence[bytes], list[int]]:
+    """Return the columns of keys, of the collections that these are in, and of flags."""
+    names, flags = [o.key for o in operations], [o.flags for o in operations]
+    if Entry not in set(map(type, names)):
+        return names, (), flags  # nearly always
+    entries = [name if isinstance(name, Entry) else Entry(b"", name) for name in names]
+    flags = [
+        flag | IN_COLLECTION if entry.collection else flag
+        for flag, entry in zip(flags, entries, strict=True)
+    ]
+    return [entry.key for entry in entries], [entry.collection for entry in entries], flags
+
+
+def _sparse(column: Sequence[T]) -> Sequence[T]:
+    return column if any(column) else ()
+
+
+def _places(operations: list[Operation], table: dict[str, int]) -> list[int]:
+    """Indexes into the table of keyspaces; empty with one keyspace, which has index 0."""
+    return [table[o.keyspace] for o in operations] if len(table) > 1 else []
+
+
+def _time_left(operations: list[Operation], now: float) -> list[int]:
+    """What is left of each deadline, less a little, so that the node's own verdict is in time."""
+    deadlines = [o.deadline for o in operations]
+    left_ms = {each: time_left_ms(each - now) for each in set(deadlines)}  # a batch has one
+    return [left_ms[each] for each in deadlines]
+
+
+def time_left_ms(left_s: float) -> int:
+    """Return the time-out for a node: a tenth less, at most 20 ms less; at least 1 ms."""
+    left = left_s * 1000
+    return max(1, int(left - 20 if left > 200 else left * 0.9))
+
+
+def read_gets(results: pb.GetResults, unanswered: dict[int, Operation]) -> list[Operation]:
+    """Fill in what was answered, take it out of `unanswered`, and return it."""
+    ids = list(results.id)
+    columns = (
+        _column(results.value, b"", len(ids)),
+        _column(results.found, 1, len(ids)),
+        _column(results.context, b"", len(ids)),
+        _column(results.timestamp, 0, len(ids)),
+        _column(results.confidence, 0, len(ids)),
+        _column(results.digest, 0, len(ids)),
+    )
+    # All rows first: of a frame that contradicts itself nothing is taken for answered.
+    rows = list(zip(ids, *columns, strict=True))
+    answered = []
+    for number, value, found, context, timestamp, confidence, digest in rows:
+        operation = unanswered.pop(number, None)
+        if operation is None or operation.is_put:
+            continue
+        operation.value = value if found else None
+        operation.seen = operation.shown = context
+        operation.timestamp = timestamp
+        operation.confidence = confidence
+        operation.digest = digest
+        answered.append(operation)
+    if results.details:
+        _attach(results.details, answered)
+    return answered
+
+
+def _attach(details: Iterable[pb.Detail], answered: list[Operation]) -> None:
+    by_id = {operation.id: operation for operation in answered}
+    for detail in details:
+        if (operation := by_id.get(detail.id)) is not None:
+            operation.detail = detail
+            operation.seen = detail.merged or operation.seen
+
+
+def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[Operation]:
+    """The same for puts. `newer` stays 0 unless an owner holds something that is."""
+    ids = list(results.id)
+    columns = (
+        _column(results.context, b"", len(ids)),
+        _column(results.acked, b"", len(ids)),
+        _column(results.newer, 0, len(ids)),
+        _column(results.latest, 0, len(ids)),
+        _column(results.number, b"", len(ids)),
+    )
+    rows = list(zip(ids, *columns, strict=True))
+    answered = []
+    for number, context, acked, newer, latest, counted in rows:
+        operation = unanswered.pop(number, None)
+        if operation is None or not operation.is_put:
+            continue
+        operation.seen = context
+        operation.detail = acked
+        operation.newer = newer
+        operation.latest = latest
+        operation.shown = counted
+        answered.append(operation)
+    return answered
+
+
+def _column(repeated: Sequence[T], default: T, length: int) -> Iterable[T]:
+    return list(repeated) if repeated else repeat(default, length)
+
+
+def acked_numbers(acked: bytes) -> tuple[int, ...]:
+    """Return the node numbers in an acknowledgement."""
+    return tuple(number for (number,) in _NODE.iter_unpack(acked))
+
+
+def refusal_of(failure: pb.Failure, *, is_behind: bool = False) -> Refusal:
+    """Return a failure as the engine judges it. An unknown code counts as internal.
+
+    `is_behind`: the node has yet to hear of the topology that is routed by.
+    """
+    try:
+        code = Code(failure.code)
+    except ValueError:
+        code = Code.INTERNAL
+    if code is Code.UNKNOWN_KEYSPACE and is_behind:
+        code = Code.STALE_EPOCH  # it may have been made meanwhile
+    return Refusal(
+        code,
+        failure.message or code.name.lower().replace("_", " "),
+        is_uncertain=failure.outcome == pb.UNCERTAIN_OUTCOME,
+        retry_after_ms=failure.retry_after_ms,
+        replies=tuple(Reply(reply.node, reply.answer, reply.after_ms) for reply in failure.replies),
+    )
+
+
+def record_of(operation: Operation) -> Record | None:
+    """Return a finished get as a record; None if absent, unless it was to be explained."""
+    detail: pb.Detail | None = operation.detail
+    explained = bool(operation.flags & GET_EXPLAIN)
+    if operation.value is None and not explained:
+        return None
+    confidence = _confidence(operation.confidence)
+    shown = operation.shown
+    if detail is None:
+        return Record(
+            operation.value, shown, operation.timestamp, confidence=confidence, merged=shown
+        )
+    siblings = tuple(map(sibling_of, detail.siblings))
+    return Record(
+        operation.value,
+        shown,
+        operation.timestamp,
+        siblings=siblings,
+        votes=votes_of(detail.votes, siblings),
+        confidence=confidence,
+        explain=_explain(detail.explain) if detail.HasField("explain") else None,
+        repair_failed=detail.repair_failed,
+        # Nobody can have merged what was too large to be told.
+        merged=shown if any(each.left_out for each in detail.siblings) else operation.seen,
+    )
+
+
+def live_values(operation: Operation) -> tuple[bytes, ...]:
+    """Return the values left to the caller to merge, newest first; empty unless they differ."""
+    is_merged = _confidence(operation.confidence) is not Confidence.SIBLINGS
+    if is_merged or operation.detail is None or operation.value is None:
+        return ()
+    live = [sibling for sibling in operation.detail.siblings if not sibling.tombstone]
+    live.sort(key=lambda sibling: sibling.timestamp, reverse=True)
+    values = tuple(dict.fromkeys(sibling.value for sibling in live))
+    return values if len(values) > 1 else ()
+
+
+def answer_bytes(operation: Operation) -> int:
+    """Return how large the values are that a get was answered with, all siblings' included."""
+    size = len(operation.value or b"")
+    if operation.detail is None:
+        return size
+    return size + sum(len(sibling.value) for sibling in operation.detail.siblings)
+
+
+def _confidence(number: int) -> Confidence:
+    return _CONFIDENCES[number] if number < len(_CONFIDENCES) else Confidence.PROVISIONAL
+
+
+def sibling_of(sibling: pb.Sibling) -> Sibling:
+    """Return a version as a value."""
+    return Sibling(
+        f"{sibling.actor:016x}:{sibling.counter}",
+        None if sibling.tombstone or sibling.left_out else sibling.value,
+        sibling.timestamp,
+        sibling.tombstone,
+        stored_expiry(sibling.expires_ms),
+        sibling.won,
+    )
+
+
+def votes_of(votes: Iterable[pb.Vote], siblings: Sequence[Sibling]) -> dict[str, str]:
+    """Return for each owner the dot that its vote counts for."""
+    return newest_votes(
+        (vote.node, siblings[vote.sibling]) for vote in votes if vote.sibling < len(siblings)
+    )
+
+
+def newest_votes(votes: Iterable[tuple[str, Sibling]]) -> dict[str, str]:
+    """Return for each owner, of the versions that it voted for, the newest one's dot.
+
+    An owner that accepted one version after another has voted for both, and counts once, for the
+    newest by hybrid clock, then dot: so do nodes when they decide.
+    """
+    counted: dict[str, Sibling] = {}
+    for node, sibling in votes:
+        if node not in counted or _age(sibling) > _age(counted[node]):
+            counted[node] = sibling
+    return {node: sibling.dot for node, sibling in counted.items()}
+
+
+def _age(sibling: Sibling) -> tuple[int, int, int]:
+    actor, _, counter = sibling.dot.partition(":")
+    return sibling.timestamp, int(actor, 16), int(counter)
+
+
+def _explain(explain: pb.Explain) -> Explain:
+    return Explain(
+        explain.rule, tuple(map(_report, explain.replicas)), repaired=tuple(explain.repaired)
+    )
+
+
+def _report(report: pb.ReplicaReport) -> ReplicaReport:
+    return ReplicaReport(
+        report.node,
+        report.answer,
+        report.latency_ms,
+        tuple(report.versions),
+        report.vote,
+        report.proven,
+        report.primary,
+        report.checksum,
+    )
+
+
+DECODE_ERRORS = (struct.error, ValueError)
+"""What a frame that contradicts itself raises here."""

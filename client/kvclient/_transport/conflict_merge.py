@@ -1,0 +1,131 @@
+"""What several nodes list of conflicts, as one list.
+
+    open      one for each key: its versions by dot, the votes of all
+    settled   one for each key, instant and winner: what lost, by dot
+
+Laws: the order of nodes and pages does not matter; an owner's vote is for the newest that it voted
+for; a version is listed as lost once, as of the first time that it was logged, and not at all while
+another node still lists it as open.
+Each node names who leads by the votes that it knows. Of several that are named, all votes decide.
+Tests: tests/unit/client/transport/test_conflict_merge.py.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from itertools import chain
+
+from kvclient._transport.codec import newest_votes, sibling_of, votes_of
+from kvclient.results import Conflict, Sibling
+from kvproto import kv_pb2 as pb
+
+_Name = tuple[str, bytes, bytes]
+"""Keyspace, collection and key."""
+
+
+def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
+    """Return what nodes list: the open ones by key, then the settled ones by key and time."""
+    opened: dict[_Name, Conflict] = {}
+    lost: dict[tuple[_Name, str], Conflict] = {}
+    for conflict in map(conflict_of, chain.from_iterable(pages)):
+        name = (conflict.keyspace, conflict.collection, conflict.key)
+        if conflict.is_open:
+            before = opened.get(name)
+            opened[name] = conflict if before is None else _union(before, conflict)
+            continue
+        for one in conflict.siblings:
+            alone = _with_siblings(conflict, (one,))
+            known = lost.setdefault((name, one.dot), alone)
+            if alone.settled_ms < known.settled_ms:
+                lost[name, one.dot] = alone
+    settled: dict[tuple[_Name, int, str], Conflict] = {}
+    for (name, dot), alone in lost.items():
+        holder = opened.get(name)
+        if holder is None or all(one.dot != dot for one in holder.siblings):
+            winner = "" if alone.winner is None else alone.winner.dot
+            place = (name, alone.settled_ms, winner)
+            settled[place] = _union(settled[place], alone) if place in settled else alone
+    return [_with_one_leader(opened[name]) for name in sorted(opened)] + [
+        settled[place] for place in sorted(settled)
+    ]
+
+
+def conflict_of(conflict: pb.Conflict) -> Conflict:
+    """Return a conflict as a value."""
+    siblings = tuple(map(sibling_of, conflict.siblings))
+    return Conflict(
+        conflict.keyspace,
+        conflict.key,
+        siblings,
+        votes_of(conflict.votes, siblings),
+        conflict.settled_ms,
+        conflict.rule,
+        sibling_of(conflict.winner) if conflict.HasField("winner") else None,
+        conflict.winner_held,
+        conflict.collection,
+    )
+
+
+def message_of(conflict: Conflict, keyspace: str) -> pb.Conflict:
+    """Return a settled conflict as nodes take it back, under the name of a keyspace."""
+    message = pb.Conflict(
+        keyspace=keyspace,
+        key=conflict.key,
+        collection=conflict.collection,
+        settled_ms=conflict.settled_ms,
+        rule=conflict.rule,
+        siblings=map(_sibling_message, conflict.siblings),
+    )
+    if conflict.winner is not None:
+        message.winner.CopyFrom(_sibling_message(conflict.winner))
+    return message
+
+
+def _sibling_message(one: Sibling) -> pb.Sibling:
+    actor, _, counter = one.dot.partition(":")
+    return pb.Sibling(
+        actor=int(actor, 16),
+        counter=int(counter),
+        timestamp=one.timestamp,
+        value=one.value or b"",
+        tombstone=one.is_tombstone,
+        expires_ms=one.expires_ms,
+    )
+
+
+def _union(one: Conflict, other: Conflict) -> Conflict:
+    siblings: dict[str, Sibling] = {}
+    for sibling in (*one.siblings, *other.siblings):
+        if sibling.dot not in siblings or sibling.has_won:
+            siblings[sibling.dot] = sibling
+    votes = (*one.votes.items(), *other.votes.items())
+    known = one if one.has_value or not other.has_value else other
+    return Conflict(
+        one.keyspace,
+        one.key,
+        tuple(siblings[dot] for dot in sorted(siblings)),
+        newest_votes((node, siblings[dot]) for node, dot in votes if dot in siblings),
+        one.settled_ms,
+        one.rule,
+        known.winner,
+        known.has_value,
+        one.collection,
+    )
+
+
+def _with_one_leader(conflict: Conflict) -> Conflict:
+    leaders = [one for one in conflict.siblings if one.has_won]
+    if len(leaders) < 2:
+        return conflict
+    values = {one.dot: one.value for one in conflict.siblings}
+    votes = Counter(values[dot] for dot in conflict.votes.values())
+    winner = max(leaders, key=lambda one: (votes[one.value], one.timestamp, one.dot))
+    return _with_siblings(
+        conflict, tuple(replace(one, has_won=one is winner) for one in conflict.siblings)
+    )
+
+
+def _with_siblings(conflict: Conflict, siblings: tuple[Sibling, ...]) -> Conflict:
+    return replace(conflict, siblings=siblings)

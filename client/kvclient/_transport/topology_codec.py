@@ -1,0 +1,70 @@
+"""What nodes say of their cluster and of themselves, as values.
+
+Laws: a topology that contradicts itself is refused. Tests: tests/unit/client/transport/test_topology_codec.py.
+Source: proto/kvproto/kv.proto. Left out: asking for it (`asking`, `cluster`).
+"""
+
+from __future__ import annotations
+
+from kvclient._routing.router import KeyspaceSettings, Member, Topology
+from kvclient.results import Status
+from kvproto import kv_pb2 as pb
+
+
+def topology_of(message: pb.Topology) -> Topology:
+    """Return the routing view of a topology. Raises: ValueError if it contradicts itself."""
+    partitions, length = message.partitions, message.walk_length
+    if partitions < 1 or partitions & (partitions - 1):
+        raise ValueError(f"{partitions} partitions are not a power of two")
+    walk = list(message.walk)
+    if len(walk) != partitions * length:
+        raise ValueError(f"{len(walk)} places in walks of {length} for {partitions} partitions")
+    return Topology(
+        cluster_id=message.cluster_id,
+        name=message.name,
+        epoch=message.epoch,
+        partitions=partitions,
+        members=tuple(
+            Member(m.id, m.number, m.address, m.rack, m.weight, m.state) for m in message.members
+        ),
+        keyspaces={keyspace.name: _settings(keyspace) for keyspace in message.keyspaces},
+        generations={keyspace.name: keyspace.life + 1 for keyspace in message.keyspaces},
+        walks=tuple(tuple(walk[start : start + length]) for start in range(0, len(walk), length))
+        if length
+        else (),
+    )
+
+
+def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
+    return KeyspaceSettings(
+        keyspace.name,
+        keyspace.n,
+        keyspace.r,
+        keyspace.w,
+        is_sloppy=keyspace.sloppy,
+        resolve=keyspace.resolve,
+        ttl_ms=keyspace.ttl_ms,
+        durability=keyspace.durability,
+    )
+
+
+def status_of(status: pb.Status) -> Status:
+    """Return a node's status as a value."""
+    return Status(
+        status.node,
+        status.cluster,
+        status.address,
+        status.epoch,
+        status.state,
+        status.incarnation,
+        status.pid,
+        status.version,
+        status.records,
+        status.bytes,
+        status.open_conflicts,
+        {peer.node: peer.state for peer in status.peers},
+        status.hlc,
+        status.wall_ms,
+        status.pending_hints,
+        status.unproven_partitions,
+    )

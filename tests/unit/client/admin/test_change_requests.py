@@ -1,0 +1,82 @@
+"""What is asked for when a cluster is to change: the same for all who mean the same."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvclient import errors
+from kvclient._admin import change_requests
+from kvproto import kv_pb2 as pb
+
+UNNAMED: dict[str, Any] = dict.fromkeys(
+    ("n", "r", "w", "sloppy", "resolve", "ttl", "durability"), None
+)
+
+
+def settings(name: Any = "carts", **named: Any) -> pb.KeyspaceSettings:
+    return change_requests.keyspace_settings(name, **UNNAMED | named)
+
+
+def test_what_is_not_named_is_not_asked_for() -> None:
+    assert settings() == pb.KeyspaceSettings(name="carts")
+    assert settings(sloppy=False, ttl=0) == pb.KeyspaceSettings(
+        name="carts", sloppy=False, ttl_ms=0
+    )
+
+
+@pytest.mark.parametrize(
+    ("given", "clean"),
+    [
+        ({"resolve": " Siblings "}, {"resolve": "siblings"}),
+        ({"durability": "FSYNC"}, {"durability": "fsync"}),
+        ({"ttl": 3600.0}, {"ttl": 3600}),
+    ],
+)
+def test_what_makes_no_difference_is_the_same(given: dict[str, Any], clean: dict[str, Any]) -> None:
+    assert settings(**given) == settings(**clean)
+
+
+@pytest.mark.parametrize(
+    "named",
+    [
+        {"n": "3"}, {"r": 2.0}, {"w": True}, {"sloppy": "no"}, {"sloppy": 0}, {"resolve": 1},
+        {"ttl": "1h"}, {"ttl": True}, {"durability": b"fsync"}, {"name": b"carts"}, {"name": None},
+    ],
+)  # fmt: skip
+def test_a_wrong_type_is_a_type_error(named: dict[str, Any]) -> None:
+    with pytest.raises(TypeError, match="must be"):
+        settings(**named)
+
+
+@pytest.mark.parametrize(
+    ("named", "words"),
+    [
+        ({"n": 0}, "n must be 1 to the number of nodes, got 0"),
+        ({"w": -1}, "w must be"),
+        ({"r": 2**40}, "r must be"),
+        ({"ttl": 1.5}, "whole seconds, or 0 for none, got 1.5"),
+        ({"ttl": -1}, "whole seconds"),
+        ({"ttl": float("nan")}, "got nan"),
+        ({"ttl": float("inf")}, "got inf"),
+        ({"name": ""}, "keyspace must be"),
+    ],
+)
+def test_a_wrong_value_is_told_with_what_would_be_right(named: dict[str, Any], words: str) -> None:
+    with pytest.raises(errors.InvalidRequest, match=words):
+        settings(**named)
+
+
+def test_a_name_with_blanks_around_it_is_asked_about_and_not_made() -> None:
+    with pytest.raises(errors.InvalidRequest, match=r"' carts' begins or ends with a blank"):
+        change_requests.creation(settings(" carts"))
+    assert (
+        change_requests.removal(" carts").drop_keyspace == " carts"
+    )  # cluster.toml may have named it
+
+
+def test_to_alter_nothing_is_refused() -> None:
+    with pytest.raises(errors.InvalidRequest, match="name a setting"):
+        change_requests.alteration(settings())
+    assert change_requests.alteration(settings(ttl=0)).alter_keyspace.HasField("ttl_ms")

@@ -1,0 +1,193 @@
+"""Listings page by page: what is asked for next, what is given, where another takes it up."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterator
+
+import grpc
+import pytest
+
+import kvclient
+from kvclient._calls.scan_position import ScanPosition
+from kvproto import kv_pb2 as pb
+from kvproto.token import token
+from tests.unit.client.fakes import FakeCluster
+
+NAMES = [b"%03d" % number for number in range(10)]
+ROOM = b"room"
+
+
+def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) -> pb.ListResponse:
+    """Answer as nodes do; a cursor is the name from which it goes on."""
+    if asked.collection:
+        ordered = sorted(names, reverse=asked.reverse)
+    else:
+        ordered = sorted(names, key=lambda name: token(asked.keyspace, name))
+    at = ordered.index(asked.cursor) if asked.cursor else 0
+    end = at + min(asked.limit or most, most)
+    rows = [pb.ListEntry(key=name, value=b"v" + name) for name in ordered[at:end]]
+    return pb.ListResponse(entries=rows, count=len(rows), next=b"".join(ordered[end : end + 1]))
+
+
+def walked(walk: ScanPosition, count: int | None = None, most: int = 3) -> Iterator[bytes]:
+    while count != 0:
+        entry = walk.give()
+        if entry is not None:
+            yield entry.key
+            count = None if count is None else count - 1
+        elif (asked := walk.ask()) is not None:
+            walk.take(page_of(asked, most=most))
+        else:
+            return
+
+
+@pytest.mark.parametrize("collection", [b"", ROOM])
+@pytest.mark.parametrize("reverse", [False, True])
+def test_another_goes_on_from_any_row(collection: bytes, reverse: bool) -> None:
+    def begun(cursor: str | None = None) -> ScanPosition:
+        asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
+        return ScanPosition(asked, limit=None, cursor=cursor)
+
+    whole = list(walked(begun()))
+    assert sorted(whole) == NAMES
+    for count in range(len(NAMES) + 1):
+        first = begun()
+        told = list(walked(first, count))
+        assert told + list(walked(begun(first.cursor))) == whole
+    assert list(walked(first)) == []
+    assert first.cursor == ""
+
+
+@pytest.mark.parametrize(("collection", "reverse"), [(b"", False), (ROOM, False), (ROOM, True)])
+def test_a_resumed_listing_repeats_no_row_when_its_pages_are_shorter(collection, reverse):
+    def begun(cursor=None):
+        asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
+        return ScanPosition(asked, limit=None, cursor=cursor)
+
+    whole, first = list(walked(begun())), begun()
+    assert list(walked(first, 7, most=9)) == whole[:7]
+    assert list(walked(begun(first.cursor), most=2)) == whole[7:]
+
+    # The same holds for a cursor that is taken while the earlier rows are being skipped.
+    second = begun(first.cursor)
+    second.take(page_of(second.ask(), most=2))
+    assert list(walked(begun(second.cursor), most=2)) == whole[7:]
+
+
+@pytest.fixture
+def db(cluster: FakeCluster) -> Iterator[kvclient.Client]:
+    for node in cluster.nodes:
+        node.on_list = page_of
+    with kvclient.Client(cluster.seeds, timeout=20) as client:
+        yield client
+
+
+def test_a_range_asks_for_no_more_than_its_limit(db: kvclient.Client, cluster: FakeCluster) -> None:
+    asked: list[tuple[int, bytes]] = []
+
+    def listed(request: pb.ListRequest) -> pb.ListResponse:
+        asked.append((request.limit, request.start))
+        return page_of(request)
+
+    for node in cluster.nodes:
+        node.on_list = listed
+    room = db.collection(ROOM)
+    items = [(name, b"v" + name) for name in NAMES[:4]]
+    assert list(room.range("000", limit=4)) == items
+    assert asked == [(4, b"000"), (1, b"000")]
+    assert list(room.range(limit=0)) == []
+    assert list(itertools.islice(db.keys(), 2))
+    assert db.count() == room.count() == 10
+
+
+def test_who_cannot_list_is_passed_over(db: kvclient.Client, cluster: FakeCluster) -> None:
+    for node in cluster.nodes[:2]:
+        node.on_list = lambda _: (grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+    assert list(db.collection(ROOM).keys()) == NAMES
+    failure = pb.Failure(code=pb.UNAVAILABLE, message="1 of 2 owners")
+    cluster.nodes[2].on_list = lambda _: pb.ListResponse(failure=failure)
+    with pytest.raises(kvclient.Unavailable, match=r"n3: .*1 of 2 owners"):
+        list(db.collection(ROOM).keys(timeout=1.0))
+
+
+def test_what_every_node_would_refuse_is_refused_at_once(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
+    failure = pb.Failure(code=pb.UNKNOWN_KEYSPACE, message="keyspace 'x' does not exist")
+    for node in cluster.nodes:
+        node.on_list = lambda _: pb.ListResponse(failure=failure)
+    with pytest.raises(kvclient.UnknownKeyspace, match="'x'"):
+        db.keyspace("x").count()
+    for wrong in ("nonsense", "é", "////"):
+        with pytest.raises(kvclient.InvalidRequest, match="no cursor"):
+            db.keys(cursor=wrong)
+    with pytest.raises(kvclient.InvalidRequest, match="limit"):
+        db.collection(ROOM).range(limit=-1)
+
+
+def test_event_loops_have_the_same(cluster: FakeCluster) -> None:
+    for node in cluster.nodes:
+        node.on_list = page_of
+
+    async def main() -> None:
+        async with kvclient.AsyncClient(cluster.seeds) as db:
+            room = db.collection(ROOM)
+            assert [key async for key, _ in room.range(reverse=True, limit=4)] == NAMES[:-5:-1]
+            assert await room.count() == 10
+            assert len([item async for item in db.items()]) == 10
+
+    asyncio.run(main())
+
+
+def test_pages_go_on_while_their_node_is_lost_and_comes_back(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
+    room = db.collection(ROOM)
+    assert len(list(room.keys())) == 10
+    for node in cluster.nodes:
+        node.kill()
+        assert len(list(room.keys())) == 10
+        node.start()
+
+
+def test_a_second_loop_over_a_finished_listing_warns_at_that_loop(db):
+    for listing in (db.keys(), db.collection(ROOM).range(limit=4), db.as_text().items()):
+        assert list(listing)
+        with pytest.warns(RuntimeWarning, match="already read") as warned:
+            assert list(listing) == []
+        assert warned[0].filename == __file__
+
+
+def test_a_second_async_loop_over_a_finished_listing_warns(db, cluster):
+    async def main():
+        async with kvclient.AsyncClient(cluster.seeds) as client:
+            listing = client.keys()
+            assert len([key async for key in listing]) == 10
+            with pytest.warns(RuntimeWarning, match="already read"):
+                assert [key async for key in listing] == []
+
+    asyncio.run(main())
+
+
+@pytest.mark.filterwarnings("error")
+def test_continuing_a_listing_or_taking_chunks_of_its_iterator_does_not_warn(db):
+    listing = db.collection(ROOM).keys()
+    assert [next(listing), *itertools.islice(listing, 2), *listing] == NAMES
+    rows, chunks = iter(db.collection(ROOM).keys()), []
+    while chunk := list(itertools.islice(rows, 4)):
+        chunks.append(chunk)
+    assert (list(map(len, chunks)), rows.cursor) == ([4, 4, 2], "")
+    empty = db.collection(ROOM).keys(limit=0)
+    assert list(empty) == list(empty) == []
+
+
+def test_a_view_continues_a_listing_after_a_key_that_is_not_text(db, cluster):
+    for node in cluster.nodes:
+        node.on_list = lambda asked: page_of(asked, [b"a", b"b\xff", b"c"])
+    listing = db.collection(ROOM).as_text().keys()
+    assert next(listing) == "a"
+    with pytest.raises(kvclient.DecodeError) as raised:
+        next(listing)
+    assert (raised.value.key, list(listing)) == (b"b\xff", ["c"])

@@ -1,0 +1,144 @@
+"""Changes of one key by many at once, on a store of plain memory that keeps what is concurrent."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections.abc import Sequence
+
+import pytest
+
+from kvclient._calls import validation
+from kvclient._calls.update_loop import Change, Steps, put_keeping_ttl, updated
+from kvclient._routing.operation import PUT_DELETE, PUT_EXPLICIT, Operation
+from kvclient.errors import InvalidRequest, Timeout, Unavailable, Uncertain
+from kvproto import kv_pb2 as pb
+
+
+class Key:
+    """One key: the versions that nothing has superseded, by number; None is a deletion."""
+
+    def __init__(self) -> None:
+        self.versions: dict[int, bytes | None] = {}
+        self.count = 0
+
+    def finish(self, operation: Operation) -> None:
+        if operation.is_put:
+            assert operation.flags & PUT_EXPLICIT
+            for number in json.loads(operation.context or b"[]"):
+                self.versions.pop(number, None)
+            self.count += 1
+            is_deletion = operation.flags & PUT_DELETE
+            self.versions[self.count] = None if is_deletion else operation.value
+            return
+        live = {number: value for number, value in self.versions.items() if value is not None}
+        operation.value = live[min(live)] if live else None
+        operation.seen = json.dumps([*self.versions]).encode() if self.versions else b""
+        operation.shown = operation.seen
+        if len(self.versions) > 1:
+            operation.detail = pb.Detail(
+                siblings=[
+                    pb.Sibling(counter=number, value=value or b"", tombstone=value is None)
+                    for number, value in self.versions.items()
+                ]
+            )
+
+
+def adding(item: str) -> Change:
+    return lambda value: b",".join(sorted({*(value or b"").split(b","), item.encode()} - {b""}))
+
+
+def union(values: Sequence[bytes]) -> bytes:
+    return b",".join(sorted({item for value in values for item in value.split(b",") if item}))
+
+
+def finished(key: Key, steps: Steps) -> bytes | None:
+    try:
+        while True:
+            key.finish(next(steps))
+    except StopIteration as done:
+        return done.value
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_nothing_that_anybody_adds_is_lost(seed: int) -> None:
+    chance, key = random.Random(seed), Key()
+    waiting = [updated("carts", "k", adding(f"i{i}"), merge=union) for i in range(5)]
+    under_way: list[tuple[Steps, Operation]] = []
+
+    while waiting or under_way:
+        if waiting and chance.random() < 0.5:
+            steps = waiting.pop()
+        else:
+            if not under_way:
+                continue
+            steps, operation = under_way.pop(chance.randrange(len(under_way)))
+            key.finish(operation)
+        operation_after = next(steps, None)
+        if operation_after is not None:
+            under_way.append((steps, operation_after))
+
+    assert list(key.versions.values()) == [b"i0,i1,i2,i3,i4"] * len(key.versions)
+
+
+def test_an_absent_key_is_changed_from_nothing_and_may_be_deleted() -> None:
+    key = Key()
+
+    assert finished(key, updated("d", "k", adding("a"), merge=union)) == b"a"
+    assert finished(key, updated("d", "k", lambda value: None, merge=union)) is None
+    assert list(key.versions.values()) == [None]
+
+
+def test_what_was_added_while_somebody_deleted_stays() -> None:
+    key = Key()
+    key.versions = {1: b"a", 2: None}
+    key.count = 2
+
+    assert finished(key, updated("d", "k", adding("b"), merge=union)) == b"a,b"
+    assert list(key.versions.values()) == [b"a,b"]
+
+
+def test_values_too_large_to_be_told_are_not_merged() -> None:
+    steps = updated("d", "k", adding("b"), merge=union)
+    asked = next(steps)
+    asked.detail = pb.Detail(siblings=[pb.Sibling(left_out=True), pb.Sibling()])
+
+    with pytest.raises(InvalidRequest, match="2 concurrent values are together too large"):
+        next(steps)
+
+
+def test_a_change_that_could_not_be_looked_at_again_is_uncertain() -> None:
+    key, steps = Key(), updated("d", "k", adding("b"), merge=union)
+    key.finish(next(steps))
+    key.finish(next(steps))
+    next(steps).error = Timeout("late")
+
+    with pytest.raises(Uncertain, match=r"it is changed, but .*late"):
+        next(steps)
+
+
+def test_a_refused_merge_after_the_change_is_uncertain_and_not_unapplied():
+    key, steps = Key(), updated("carts", "k", adding("milk"), merge=union)
+    key.finish(next(steps))
+    key.finish(next(steps))
+    key.versions[99] = b"eggs"
+    key.finish(next(steps))
+    next(steps).error = Unavailable("too few replicas")
+    with pytest.raises(Uncertain, match="too few replicas"):
+        next(steps)
+
+
+def test_siblings_too_large_to_merge_after_the_change_are_uncertain_and_not_unapplied():
+    key, steps = Key(), updated("carts", "k", adding("milk"), merge=union)
+    key.finish(next(steps))
+    key.finish(next(steps))
+    next(steps).detail = pb.Detail(siblings=[pb.Sibling(left_out=True), pb.Sibling()])
+    with pytest.raises(Uncertain, match="too large"):
+        next(steps)
+
+
+def test_a_put_that_keeps_the_ttl_writes_nothing_if_its_read_fails():
+    steps = put_keeping_ttl(validation.put("carts", "k", b"v", None))
+    next(steps).error = Timeout("late")
+    with pytest.raises(Timeout):
+        next(steps)

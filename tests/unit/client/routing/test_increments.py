@@ -1,0 +1,146 @@
+"""Which increments leave together, and who hears of them: kvclient._routing.increments, in the engine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kvclient._routing.operation import Operation
+from kvclient._routing.retry import Code, Refusal
+from kvclient.errors import Unavailable, Uncertain
+from tests.unit.client.fakes import Bench
+
+
+def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Operation:
+    operation = Operation("default", key, is_put=True)
+    operation.by = by
+    return bench.submit(operation, timeout_s)
+
+
+def leaving(bench: Bench) -> Operation:
+    (carrier,) = bench.lanes[0].take()
+    return carrier
+
+
+def answer(bench: Bench, carrier: Operation, number: bytes = b"1", latest: int = 0) -> None:
+    carrier.shown = number
+    bench.acknowledge(bench.lanes[0], carrier, latest=latest)
+
+
+def test_increments_that_come_while_one_is_under_way_leave_as_one(bench: Bench) -> None:
+    first = add(bench, 5)
+    carrier = leaving(bench)
+    others = [add(bench, 1), add(bench, 2)]
+    assert bench.lanes[0].outbox == []
+    answer(bench, carrier, b"5")
+    assert (first.is_done, first.shown) == (True, b"5")
+    second = leaving(bench)
+    assert (carrier.value, second.value) == (b"5", b"8")
+    answer(bench, second, b"8")
+    assert [each.shown for each in others] == [b"8", b"8"]
+
+
+def test_other_counters_do_not_wait(bench: Bench) -> None:
+    add(bench, 1, b"k")
+    add(bench, 1, b"l")
+    assert len(bench.lanes[0].take()) == 2
+
+
+def test_all_attempts_of_an_increment_have_one_name(bench: Bench) -> None:
+    add(bench, 5)
+    carrier = leaving(bench)
+    name = carrier.write_id
+    bench.engine.on_broken(bench.lanes[0], "unreached", bench.now)
+    assert bench.lanes[1].take() == [carrier]
+    assert carrier.write_id == name
+
+
+def test_what_may_have_counted_is_uncertain_and_certain_with_the_next(bench: Bench) -> None:
+    lost = add(bench, 5, timeout_s=0.1)
+    leaving(bench)
+    bench.advance(1.0, heard=tuple(bench.lanes))
+    assert isinstance(lost.error, Uncertain)
+    add(bench, 2)
+    assert leaving(bench).value == b"7"
+
+
+def test_what_was_refused_is_not_in_the_next_total(bench: Bench) -> None:
+    refused = add(bench, 5)
+    carrier = leaving(bench)
+    del bench.lanes[0].unanswered[carrier.id]
+    refusal = Refusal(Code.INVALID_REQUEST, "no number")
+    bench.engine.on_refusal(bench.lanes[0], carrier, refusal, bench.now)
+    assert refused.error is not None
+    assert refused.error.outcome == "not applied"
+    add(bench, 2)
+    assert leaving(bench).value == b"2"
+
+
+def test_who_gives_up_before_its_increment_leaves_adds_nothing(bench: Bench) -> None:
+    add(bench, 1)
+    carrier = leaving(bench)
+    late, cancelled, third = add(bench, 10, timeout_s=0.1), add(bench, 100), add(bench, 1_000)
+    bench.engine.abandon(cancelled)
+    bench.advance(0.15, heard=tuple(bench.lanes))
+    assert isinstance(late.error, Unavailable)
+    answer(bench, carrier)
+    assert leaving(bench).value == b"1001"
+    assert not third.is_done
+
+
+def test_a_copy_of_a_process_counts_on_under_another_name(bench: Bench) -> None:
+    increment = add(bench, 5)
+    first = leaving(bench)
+    answer(bench, first, latest=7)
+    assert not increment.is_done
+    second = leaving(bench)
+    assert second.write_id[:8] != first.write_id[:8]
+    assert second.value == b"5"
+    answer(bench, second, b"12")
+    assert increment.shown == b"12"
+
+
+def test_closing_ends_increments_once_each(bench: Bench) -> None:
+    sent, waiting = add(bench, 1), add(bench, 2)
+    leaving(bench)
+    bench.engine.close()
+    assert sent.is_done
+    assert waiting.is_done
+    bench.engine._check()
+
+
+def set_generation(bench: Bench, generation: int) -> None:
+    router = bench.engine.router
+    known = router.topology
+    router.topology = replace(known, epoch=known.epoch + 1, generations={"default": generation})
+
+
+def test_a_total_is_not_carried_into_a_recreated_keyspace(bench: Bench) -> None:
+    set_generation(bench, 1)
+    add(bench, 50)
+    answer(bench, leaving(bench))
+    set_generation(bench, 7)
+    add(bench, 1)
+    carrier = leaving(bench)
+    assert (carrier.value, carrier.generation) == (b"1", 7)
+
+
+def test_increments_refused_for_a_dropped_keyspace_count_once_in_the_new_one(bench: Bench) -> None:
+    set_generation(bench, 1)
+    add(bench, 50)
+    answer(bench, leaving(bench))
+    sent, stale, queued = add(bench, 1), leaving(bench), add(bench, 2)
+    set_generation(bench, 7)  # the topology arrives with the refusal
+    accepted = []
+    carriers = [stale]
+    while carriers:
+        for carrier in carriers:
+            if carrier.generation == 7:
+                accepted.append(carrier.value)
+                answer(bench, carrier)
+            else:
+                del bench.lanes[0].unanswered[carrier.id]
+                refusal = Refusal(Code.UNKNOWN_KEYSPACE, "dropped")
+                bench.engine.on_refusal(bench.lanes[0], carrier, refusal, bench.now)
+        carriers = bench.lanes[0].take()
+    assert accepted == [b"1", b"3"]
+    assert [(each.is_done, each.error) for each in (sent, queued)] == [(True, None)] * 2

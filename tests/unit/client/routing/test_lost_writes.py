@@ -1,0 +1,176 @@
+"""The laws of kvclient._routing.lost_writes: when a session gives up what it has seen, and when it does not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from kvclient._routing.lost_writes import LostWrites
+from kvclient._routing.operation import GET_EXPLAIN, Operation
+from kvclient._routing.retry import Code, Refusal
+from kvclient._sessions.session import Session
+from kvclient.bounds import BOUNDS
+from kvclient.errors import Reply, Timeout
+from kvproto import kv_pb2 as pb
+from tests.unit.client.fakes import FakeWaiter, context_of
+
+OWNERS = ("n1", "n2", "n3")
+SEEN, LEFT = context_of((7, 5)), context_of((7, 3))
+
+REFUSED = Refusal(
+    Code.UNAVAILABLE, "unmet", replies=tuple(Reply(node, "record", 0.0) for node in OWNERS)
+)
+
+
+class Inquiry:
+    """Losses, what they have done for them, and the epoch that a router would know."""
+
+    def __init__(self) -> None:
+        self.questions = 0
+        self.lost: list[Operation] = []
+        self.epoch = 1
+        self.losses = LostWrites(self, BOUNDS, ask_for_hints=self.ask, on_loss=self.lost.append)
+        self.session = Session()
+        self.session.remember("default", b"k", 0, context=SEEN, sent=b"")
+
+    def ask(self) -> None:
+        self.questions += 1
+
+    def refused(self, *answers: str, code: Code = Code.UNAVAILABLE) -> Operation:
+        """A node that has heard this of the owners refuses a get."""
+        get = Operation("default", b"k", is_put=False)
+        get.id = self.questions + 1
+        get.session, get.deadline, get.waiter = self.session, 9.0, FakeWaiter()
+        get.context, get.watermark = self.session.recall("default", b"k", 0)
+        replies = tuple(map(Reply, OWNERS, answers, (0.0,) * 3))
+        self.losses.on_refusal(get, Refusal(code, "unmet", replies=replies), OWNERS)
+        return get
+
+
+def answer(witness: Operation, *replicas: dict[str, Any], context: bytes = LEFT) -> None:
+    """All owners were asked, and these have answered."""
+    usual = {"primary": True, "proven": True, "answer": "record"}
+    told = [pb.ReplicaReport(**{**usual, **each}) for each in replicas]
+    witness.seen, witness.detail = context, pb.Detail(explain=pb.Explain(replicas=told))
+    assert witness.waiter is not None
+    witness.waiter.set_result(witness)
+
+
+def test_what_no_owner_and_no_hint_has_is_given_up() -> None:
+    inquiry = Inquiry()
+    get = inquiry.refused("record", "absent", "record")
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    assert (witness.key, witness.flags, witness.context) == (b"k", GET_EXPLAIN, b"")
+    assert witness.session is not inquiry.session
+    assert witness.deadline == get.deadline
+    assert inquiry.losses.take_found() == []
+    answer(witness, {}, {"answer": "absent"}, {}, {"primary": False, "answer": "keeps nothing"})
+    assert inquiry.losses.take_found() == [get]
+    assert inquiry.losses.take_found() == []
+    assert inquiry.lost == [get]
+    assert inquiry.session.recall("default", b"k", 0) == (LEFT, b"")
+    assert inquiry.session.lost == 1
+
+
+@pytest.mark.parametrize(
+    ("answers", "code"),
+    [
+        (("record", "unreached", "record"), Code.UNAVAILABLE),
+        (("record", "record", "abstained"), Code.UNAVAILABLE),
+        (("record", "record"), Code.UNAVAILABLE),
+        (("record", "record", "record"), Code.OVERLOADED),
+    ],
+)
+def test_while_an_owner_has_not_answered_nobody_is_asked(
+    answers: tuple[str, ...], code: Code
+) -> None:
+    inquiry = Inquiry()
+    inquiry.refused(*answers, code=code)
+    assert inquiry.questions == 0
+
+
+def test_while_hints_are_kept_nothing_is_read_and_the_next_refusal_asks_again() -> None:
+    inquiry = Inquiry()
+    inquiry.refused("record", "record", "record")
+    assert inquiry.losses.on_hints(are_kept=True) == []
+    assert inquiry.questions == 1
+    inquiry.refused("record", "record", "record")
+    assert inquiry.questions == 2
+
+
+def test_what_members_said_of_an_earlier_topology_gives_up_nothing() -> None:
+    inquiry = Inquiry()
+    inquiry.refused("record", "record", "record")
+    inquiry.epoch += 1
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    answer(witness, {}, {}, {})
+    assert (inquiry.lost, inquiry.session.lost) == ([], 0)
+
+
+def test_a_question_is_about_what_was_refused_before_it_began() -> None:
+    inquiry = Inquiry()
+    first = inquiry.refused("record", "record", "record")
+    second = inquiry.refused("record", "record", "record")
+    assert inquiry.questions == 1
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    assert inquiry.questions == 2
+    answer(witness, {}, {}, {})
+    assert inquiry.losses.take_found() == [first]
+    second.is_done = True
+    assert inquiry.losses.on_hints(are_kept=False) == []
+
+
+@pytest.mark.parametrize(
+    "replicas",
+    [
+        ({}, {}, {"proven": False}),
+        ({}, {}, {"answer": "pending"}),
+        ({"primary": False},),
+        (),
+    ],
+)
+def test_an_owner_in_doubt_keeps_everything(replicas: tuple[dict[str, Any], ...]) -> None:
+    inquiry = Inquiry()
+    inquiry.refused("record", "record", "record")
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    answer(witness, *replicas)
+    assert inquiry.losses.take_found() == []
+    assert inquiry.session.recall("default", b"k", 0) == (SEEN, b"")
+
+
+def test_a_read_of_all_owners_that_fails_keeps_everything() -> None:
+    inquiry = Inquiry()
+    inquiry.refused("record", "record", "record")
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    witness.error = Timeout("late")
+    answer(witness, {}, {}, {})
+    assert inquiry.losses.take_found() == []
+
+
+def test_what_was_seen_meanwhile_stays_and_the_read_begins_anew_by_that() -> None:
+    inquiry = Inquiry()
+    get = inquiry.refused("record", "record", "record")
+    (witness,) = inquiry.losses.on_hints(are_kept=False)
+    newer = context_of((7, 5), (9, 1))
+    inquiry.session.remember("default", b"k", 0, context=newer, sent=SEEN)
+    answer(witness, {}, {}, {})
+    assert inquiry.losses.take_found() == [get]
+    assert inquiry.session.recall("default", b"k", 0) == (newer, b"")
+    assert inquiry.lost == []
+
+
+def test_a_read_that_was_begun_anew_is_not_looked_into_again() -> None:
+    inquiry = Inquiry()
+    get = inquiry.refused("record", "record", "record")
+    (first,) = inquiry.losses.on_hints(are_kept=False)
+    for _ in range(2):  # it is refused again, before that is known
+        inquiry.losses.on_refusal(get, REFUSED, OWNERS)
+    (second,) = inquiry.losses.on_hints(are_kept=False)
+    answer(first, {}, {}, {})
+    assert inquiry.losses.take_found() == [get]
+    inquiry.losses.on_refusal(get, REFUSED, OWNERS)
+    get.id = 99  # as of one that is begun anew
+    assert second.waiter is not None
+    assert second.waiter.done()
+    assert inquiry.losses.on_hints(are_kept=False) == []

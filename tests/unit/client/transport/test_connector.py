@@ -1,0 +1,199 @@
+"""The laws of kvclient._transport.connector: who shares an attempt to connect, and how long each waits."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvclient import errors
+from kvclient._transport import connector
+from kvclient._transport.cluster_connection import ClusterConnection
+from kvclient._transport.connector import Connector
+from kvclient.bounds import BOUNDS
+
+
+class FakeCluster(ClusterConnection):
+    """A connection, of which only the end matters."""
+
+    def __init__(self) -> None:
+        self.is_closed = False
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Attempts:
+    """Attempts to connect: each ends as the test says."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.made: list[asyncio.Future[Any]] = []
+        self.is_begun = asyncio.Event()
+        monkeypatch.setattr(connector, "connect", self._connect)
+
+    async def _connect(self, *_: Any, timeout_s: float, **__: Any) -> Any:
+        attempt = asyncio.get_running_loop().create_future()
+        self.made.append(attempt)
+        self.is_begun.set()
+        async with asyncio.timeout(timeout_s):
+            return await attempt
+
+
+def new(*, usual_s: float = 60.0) -> Connector:
+    return Connector(("seed:1", "seed:2"), session=None, bounds=BOUNDS, usual_s=usual_s)
+
+
+def after(seconds: float) -> float:
+    return asyncio.get_running_loop().time() + seconds
+
+
+def test_all_share_one_attempt_and_leave_it_when_their_own_time_is_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new()
+        patient = asyncio.create_task(calls.until(after(60)))
+        hasty = [asyncio.create_task(calls.until(after(0.01))) for _ in range(5)]
+        for each in hasty:
+            with pytest.raises(errors.Unavailable, match="seed:1: pending; seed:2: pending"):
+                await each
+        cluster = FakeCluster()
+        attempts.made[0].set_result(cluster)
+        assert await patient is cluster
+        assert await calls.until(after(0)) is cluster
+        assert len(attempts.made) == 1
+
+    asyncio.run(test())
+
+
+def test_an_attempt_that_nobody_waits_for_is_given_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new()
+        with pytest.raises(errors.Unavailable):
+            await calls.until(after(0.01))
+        assert attempts.made[0].cancelled()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    asyncio.run(test())
+
+
+def test_what_an_attempt_met_is_told_to_all_and_the_next_call_makes_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new()
+        waiting = [asyncio.create_task(calls.until(after(60))) for _ in range(3)]
+        await attempts.is_begun.wait()
+        attempts.made[0].set_exception(errors.Unavailable("refused"))
+        met = await asyncio.gather(*waiting, return_exceptions=True)
+        assert [str(error) for error in met] == ["refused"] * 3
+        again = asyncio.create_task(calls.until(after(60)))
+        attempts.is_begun.clear()
+        await attempts.is_begun.wait()
+        attempts.made[1].set_result(FakeCluster())
+        assert await again is calls.cluster
+
+    asyncio.run(test())
+
+
+def test_who_has_time_left_when_an_attempt_has_none_makes_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new(usual_s=0.01)
+        first = asyncio.create_task(calls.until(after(0.01)))
+        await attempts.is_begun.wait()
+        attempts.is_begun.clear()
+        second = asyncio.create_task(calls.until(after(60)))
+        with pytest.raises((errors.Unavailable, TimeoutError)):
+            await first
+        await attempts.is_begun.wait()
+        attempts.made[1].set_result(FakeCluster())
+        assert await second is calls.cluster
+
+    asyncio.run(test())
+
+
+def test_the_loop_of_the_first_attempt_is_the_only_one_unless_that_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def foreign(calls: Connector) -> None:
+        with pytest.raises(RuntimeError, match="another event loop"):
+            await calls.until(after(1))
+
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new()
+        first = asyncio.create_task(calls.until(after(60)))
+        await attempts.is_begun.wait()
+        await asyncio.to_thread(asyncio.run, foreign(calls))
+        attempts.made[0].set_exception(errors.Unavailable("refused"))
+        with pytest.raises(errors.Unavailable):
+            await first
+
+        async def second() -> None:
+            attempts.is_begun = asyncio.Event()
+            waiting = asyncio.create_task(calls.until(after(60)))
+            await attempts.is_begun.wait()
+            attempts.made[1].set_result(FakeCluster())
+            assert await waiting is calls.cluster
+
+        await asyncio.to_thread(asyncio.run, second())
+        await foreign(calls)
+
+    asyncio.run(test())
+
+
+def test_it_is_closed_in_its_own_loop_or_when_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def connected() -> Connector:
+        attempts, calls = Attempts(monkeypatch), new()
+        waiting = asyncio.create_task(calls.until(after(60)))
+        await attempts.is_begun.wait()
+        attempts.made[0].set_result(FakeCluster())
+        await waiting
+        return calls
+
+    with asyncio.Runner() as own:
+        calls = own.run(connected())
+        with pytest.raises(RuntimeError, match="another event loop"):
+            asyncio.run(calls.close())
+        assert own.run(calls.until(0)) is calls.cluster
+    asyncio.run(calls.close())
+    with pytest.raises(errors.Unavailable, match="closed"):
+        asyncio.run(calls.until(0))
+
+
+def test_after_close_nobody_waits_and_no_connection_comes_into_being(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls = Attempts(monkeypatch), new()
+        waiting = asyncio.create_task(calls.until(after(60)))
+        await attempts.is_begun.wait()
+        await calls.close()
+        await calls.close()
+        with pytest.raises(errors.Unavailable, match="closed"):
+            await waiting
+        assert attempts.made[0].cancelled()
+        assert calls.cluster is None
+
+    asyncio.run(test())
+
+
+def test_a_connection_that_was_made_is_closed_and_no_longer_given_to_anybody(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        attempts, calls, cluster = Attempts(monkeypatch), new(), FakeCluster()
+        waiting = asyncio.create_task(calls.until(after(60)))
+        await attempts.is_begun.wait()
+        attempts.made[0].set_result(cluster)
+        assert await waiting is cluster
+        await calls.close()
+        assert cluster.is_closed
+        with pytest.raises(errors.Unavailable, match="closed"):
+            await calls.until(after(60))
+
+    asyncio.run(test())

@@ -1,0 +1,121 @@
+"""The laws of kvclient._transport.progress, and whom a stream asks whether he is there."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from kvclient._routing.operation import Operation
+from kvclient._transport.node_stream import NodeStream
+from kvclient._transport.progress import TransferProgress
+from kvclient.bounds import BOUNDS
+
+LARGE = bytes(100_000)
+
+
+class FakeConnection:
+    """Keeps what is written until the test has it taken."""
+
+    def __init__(self) -> None:
+        self.heard_at = 0.0
+        self.kept = 0
+        self.nudges = 0
+
+    def untaken(self) -> int:
+        return self.kept
+
+    async def write(self, message: bytes, /) -> None:
+        self.kept += len(message)
+
+    def nudge(self) -> None:
+        self.nudges += 1
+
+
+def written(connection: FakeConnection, *messages: bytes) -> TransferProgress:
+    signs = TransferProgress(connection, large_bytes=1_000)
+
+    async def write() -> None:
+        for message in messages:
+            await signs.write(message)
+
+    asyncio.run(write())
+    return signs
+
+
+def test_a_large_message_gives_signs_as_long_as_it_is_being_taken() -> None:
+    connection = FakeConnection()
+    signs = written(connection, LARGE)
+    assert signs.last_at(1.0) == 0.0
+    for now, left in ((2.0, 60_000), (3.0, 59_999), (4.0, 0)):
+        connection.kept = left
+        assert signs.last_at(now) == now
+    assert signs.last_at(5.0) == 4.0
+
+
+def test_whoever_takes_nothing_more_gives_no_sign() -> None:
+    connection = FakeConnection()
+    signs = written(connection, LARGE)
+    connection.kept = 60_000
+    assert [signs.last_at(float(now)) for now in range(1, 4)] == [1.0, 1.0, 1.0]
+
+
+def test_that_small_messages_are_taken_is_no_sign() -> None:
+    connection = FakeConnection()
+    signs = written(connection, b"small", b"small")
+    connection.kept = 0
+    assert signs.last_at(1.0) == 0.0
+    signs = written(connection, LARGE, b"small")
+    connection.kept = len(b"small")
+    assert signs.last_at(2.0) == 2.0
+    connection.kept = 0
+    assert signs.last_at(3.0) == 2.0
+
+
+def test_whatever_comes_is_a_sign() -> None:
+    connection = FakeConnection()
+    signs = written(connection)
+    connection.heard_at = 7.0
+    assert signs.last_at(9.0) == 7.0
+
+
+def test_a_node_that_need_not_speak_by_itself_is_asked_whether_it_is_there() -> None:
+    async def test() -> None:
+        owner: Any = SimpleNamespace(engine=None)
+        stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
+        lane, first, beside = stream.lane, FakeConnection(), FakeConnection()
+        assert lane.listen(1.0) == (0.0, 0.0)
+        stream._stream, stream._signs = first, TransferProgress(first, large_bytes=1_000)  # type: ignore[assignment]
+        stream._bulk = SimpleNamespace(last_sign_at=lambda _: beside.heard_at)  # type: ignore[assignment]
+        lane.queue(Operation("default", b"k", is_put=False), 1.0)
+        lane.listen(1.15)
+        assert first.nudges == 0  # it owes an answer, and says by itself that it lives
+        beside.heard_at = 1.2
+        assert lane.listen(1.21) == (0.0, 1.2)
+        lane.listen(1.25)
+        assert first.nudges == 1
+        lane.listen(1.32)
+        assert first.nudges == 2
+        first.heard_at = 1.33
+        lane.listen(1.43)
+        assert first.nudges == 2
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("comes", [True, False])
+def test_an_answer_to_an_earlier_question_counts_too(comes: bool) -> None:
+    class Slow(FakeConnection):
+        async def ping(self) -> None:
+            self.heard_at += comes
+            await asyncio.Event().wait()
+
+    async def test() -> None:
+        owner: Any = SimpleNamespace(engine=None)
+        stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
+        stream._stream = Slow()  # type: ignore[assignment]
+        assert await stream._answers(0.01) is comes
+
+    asyncio.run(test())
