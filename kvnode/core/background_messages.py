@@ -3,8 +3,8 @@ conflict. Asks, and what is told in answer.
 
 The asker keeps all state; who is asked answers from what it holds. Partitions are of the epoch that
 the frame names. Hashes and roots are of the view that both see
-(kvnode.core.antientropy.exchange.SharedRanges). Test: tests/unit/core/test_background_messages.py. Left
-out: columns of the wire (kvnode.runtime).
+(kvnode.core.antientropy.exchange.SharedRanges). Test: tests/unit/core/test_background_messages.py.
+Left out: columns of the wire (kvnode.runtime).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Every bound of a node that nobody may set, in one place: each is part of a format, or of what the
 store means.
 
-Those that an operator may set are in kvnode.core.settings. A queue, map or buffer that takes its size
-from anywhere else is a bug (docs/testing.md, invariant 9). Test: tests/unit/core/test_constants.py.
+Those that an operator may set are in kvnode.core.settings. A queue, map or buffer that takes its
+size from anywhere else is a bug (docs/testing.md, invariant 9). Test:
+tests/unit/core/test_constants.py.
 """
 
 from __future__ import annotations

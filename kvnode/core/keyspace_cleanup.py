@@ -10,14 +10,14 @@ those that have fewer copies than before, where this node owns none of them any 
                               | u8 which family, and 128 if some was left | where in it
 
 Nobody can read any of this, and nothing is added to it (kvnode.core.replica.changes,
-kvnode.core.turns.misrouted_writes): it only takes room, and sets owners apart of whom one is further than
-another. While clients are served it rests after each slice in proportion to the time that it took
-(kvnode.core.pacing).
+kvnode.core.turns.misrouted_writes): it only takes room, and sets owners apart of whom one is
+further than another. While clients are served it rests after each slice in proportion to the time
+that it took (kvnode.core.pacing).
 
 Laws: nothing goes that is owned here, or that others may lack: of partitions that are others' as a
-whole (kvnode.core.antientropy.former_replica), before a new n is settled, or while copies move: who owns it
-now may have lost it, and that is looked at again; a record goes in one batch with all that speaks
-of it; after a restart the walk goes on where it was, and begins anew where the
+whole (kvnode.core.antientropy.former_replica), before a new n is settled, or while copies move: who
+owns it now may have lost it, and that is looked at again; a record goes in one batch with all that
+speaks of it; after a restart the walk goes on where it was, and begins anew where the
 store may have lost something, which may have brought back what had gone; nothing is read where
 there is nothing to remove. Tests: tests/unit/core/test_keyspace_cleanup.py; as whole clusters:
 tests/sim/test_dropped_keyspaces.py. Left out: hints, which go to an owner that drops them

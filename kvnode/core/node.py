@@ -87,7 +87,8 @@ from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import Encoded
 
 _News = (
-    PeerUp | PeerDown | PeerSuspect | PeerResponsive | PeerClock | BackgroundRequests | BackgroundResponses | Scanned
+    PeerUp | PeerDown | PeerSuspect | PeerResponsive | PeerClock
+    | BackgroundRequests | BackgroundResponses | Scanned
     | PeerBallots | PeerStatus | TopologyChanged | ConflictsRestored
 )  # fmt: skip
 _Request = TypeVar("_Request", ReplicaWrite, ReplicaRead)

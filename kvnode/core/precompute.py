@@ -7,7 +7,8 @@ between, it calls the function itself.
 
 Laws: what is given is what the function would return; it is given once; what is kept is bounded,
 and gone after a few turns, since all others have to look whether something is there for them.
-Tests: tests/unit/core/test_precompute.py. Left out: what is worked out (kvnode.core.turns.precompute).
+Tests: tests/unit/core/test_precompute.py. Left out: what is worked out
+(kvnode.core.turns.precompute).
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Having a store give back the room of what was deleted or replaced: the calls for it.
 
 Looked at every few seconds, also while nobody writes. When it is worth what it costs is decided in
-kvnode.storage.compaction_policy. Laws: nothing here waits for the disk; nothing of what is stored changes.
+kvnode.storage.compaction_policy. Laws: nothing here waits for the disk; nothing of what is stored
+changes.
 Tests: tests/unit/storage/test_compaction.py. Left out: RocksDB itself (kvnode.storage.rocks).
 """
 

@@ -6,7 +6,8 @@ written. Where nothing more comes, or the disk is short, it is asked for, and th
 
 Laws: whoever deletes all has all room back, on an idle node too; a merge never needs more than half
 of what is free; a few deletes now and then cost no merges of their own.
-Tests: tests/unit/storage/test_compaction_policy.py; on small disks: tests/unit/storage/test_rocks.py.
+Tests: tests/unit/storage/test_compaction_policy.py; on small disks:
+tests/unit/storage/test_rocks.py.
 Left out: the calls (kvnode.storage.rocks), when a disk counts as full (kvnode.storage.engine).
 """
 

@@ -85,7 +85,8 @@ class DataDirectory:
         The lock is not inherited by child processes, and ends with this one however it ends.
 
         Raises:
-            DataDirectoryError: it is in use, not writable, not a folder, somebody else's, or too new.
+            DataDirectoryError: it is in use, not writable, not a folder, somebody else's, or too
+            new.
         """
         wanted = DirectoryIdentity(
             cluster_id=cluster_id, cluster_name=cluster_name, node_id=node_id
@@ -183,8 +184,8 @@ class DataDirectory:
         remove_file(self.path / _REBUILD)
 
     def check_there(self) -> None:
-        """Raise DataDirectoryError once the folder is no longer at its path: what is acknowledged from
-        then on would be nowhere. Costs one look at a file."""
+        """Raise DataDirectoryError once the folder is no longer at its path: what is acknowledged
+        from then on would be nowhere. Costs one look at a file."""
         assert self._lock is not None
         try:
             is_ours = os.path.samestat((self.path / _LOCK).stat(), os.fstat(self._lock))

@@ -7,8 +7,8 @@ and drops it without a word, as it does what follows a length that leads past th
 like a write that a crash cut. So both are looked for before any opening: a log gets a header there
 that no checksum bears, which RocksDB does tell of; a manifest that is damaged is as good as none.
 
-Laws (tests/unit/storage/test_wal_format.py): whatever header a log or the manifest has that none can
-have, an opening comes back, and tells of it.
+Laws (tests/unit/storage/test_wal_format.py): whatever header a log or the manifest has that none
+can have, an opening comes back, and tells of it.
 Source: RocksDB's `log_format.h` and `log_reader.cc`, 9.8.4.
 Left out: all other checksums, which RocksDB verifies.
 """

@@ -7,8 +7,8 @@ a hole. The store would open around it, and what was written later claims to kno
 before a store is opened it is decided here whether its logs hold all writes up to the last one that
 they hold: each batch says which number its first change has, and how many changes there are.
 
-Laws (tests/unit/storage/test_wal_tail.py): an end is torn if and only if the last record is not whole;
-changes are missing if and only if some are, and later ones are there.
+Laws (tests/unit/storage/test_wal_tail.py): an end is torn if and only if the last record is not
+whole; changes are missing if and only if some are, and later ones are there.
 Source: RocksDB's wiki, "Write Ahead Log File Format"; `DBImpl::RecoverLogFiles` in 9.8.4. The
 format is in kvnode.storage.wal_format.
 Left out: checksums and whatever else no log has: RocksDB tells of that. Records of logs that are

@@ -6,7 +6,8 @@ why, and tells this side nothing; nor can it begin with bytes that have come alr
 
 Laws: what is written before both sides have met leaves once they have; what was refused is told on
 both sides, by name; nothing is kept here: how fast may be written is for what is below to say.
-Tests: tests/unit/test_tls_transport.py. Source: RFC 8446 (TLS 1.3); Python's ssl, "Memory BIO Support".
+Tests: tests/unit/test_tls_transport.py. Source: RFC 8446 (TLS 1.3); Python's ssl, "Memory BIO
+Support".
 Left out: whose certificates are believed (kvproto.tls).
 """
 

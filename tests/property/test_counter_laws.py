@@ -1,4 +1,5 @@
-"""The laws of kvnode.core.versions.counter_state: states merge in any order, and nothing is lost."""
+"""The laws of kvnode.core.versions.counter_state: states merge in any order, and nothing is
+lost."""
 
 from __future__ import annotations
 

@@ -78,7 +78,8 @@ class Client:
         self.seen: dict[StorageKey, Context] = {}
         """What the session has been told, to hold its reads to it."""
         self.answered: Operation | None = None
-        """The get that succeeded last, as kvclient._calls.responses makes of it what callers are given."""
+        """The get that succeeded last, as kvclient._calls.responses makes of it what callers are
+        given."""
         self.told: dict[int, dict[NodeNumber, int]] = {}
         """Digests of what nodes hold, by the operation for which they were asked."""
         self.lost_us: dict[StorageKey, int] = {}

@@ -1,4 +1,5 @@
-"""One client's connection to one node of the simulated cluster, as kvclient._transport.node_stream has it.
+"""One client's connection to one node of the simulated cluster, as kvclient._transport.node_stream
+has it.
 
 What it decides: nothing of its own: connections are opened, break and stall, frames are written and
 read as they would be there. Law: of one direction no frame overtakes another.

@@ -8,8 +8,8 @@ the digits of its number, base four, tell how often each one counts.
                         increments that were acknowledged before it began
 
 Laws: nothing here is known to the rules for ordinary keys: a counter's versions
-are superseded by what they say (kvnode.core.versions.counter_read), not by dots and stamps. Its tests
-are tests/sim/test_counters.py.
+are superseded by what they say (kvnode.core.versions.counter_read), not by dots and stamps. Its
+tests are tests/sim/test_counters.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,8 @@ opening, what the log says is in the tables. Power takes pages of what was not s
 and tears the last one that it leaves: what counts then is what precedes the first gap, and if
 something follows the gap, that is damage, as an opening of the real store would tell. It takes them
 of each log for itself: where a new one had been begun, that can be whole though the older has lost
-its end. The store then opens around the hole, and kvnode.storage.wal_tail says whether there is one.
+its end. The store then opens around the hole, and kvnode.storage.wal_tail says whether there is
+one.
 A bit that flips in the log's synced part is found at the next opening, which keeps what precedes
 it; one in the tables makes a block of keys unreadable; one behind the checksums of blocks (in
 memory, say) gives a record other bytes.

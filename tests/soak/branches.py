@@ -36,7 +36,8 @@ PARTS: dict[str, tuple[str, ...]] = {
         "core/handoff/hints", "core/handoff/delivery", "core/handoff/fallback",
     ),
     "exchange": (
-        "core/antientropy/exchange", "core/antientropy/exchange_runner", "core/antientropy/schedule",
+        "core/antientropy/exchange", "core/antientropy/exchange_runner",
+        "core/antientropy/schedule",
         "core/replica/hash_trees", "core/background_messages", "core/antientropy/responder",
         "core/antientropy/key_repair", "core/replica/node_clock", "core/antientropy/progress",
     ),

@@ -150,8 +150,8 @@ def test_branches_are_summed_part_by_part() -> None:
     lines, is_good = branches.judge({"files": told})
     (line,) = [line for line in lines if "of write:" in line]
     assert (
-        line
-        == "branches of write: 198 of 200, 99.0 %; not taken: core/quorum/put_coordinator 7->9 8->-1"
+        line == "branches of write: 198 of 200, 99.0 %; "
+        "not taken: core/quorum/put_coordinator 7->9 8->-1"
     )
     assert not is_good  # nothing was told of the other parts
 

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Administration: topology changes, users, and convergence."""

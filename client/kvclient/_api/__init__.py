@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""The classes that applications use: clients, keyspaces, collections and typed views."""

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""The steps of each call that the sync and the async API share: validation, batches, scans."""

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Routing and retries: decides where each attempt goes and what its outcome means. No I/O."""

@@ -3,9 +3,9 @@
 Decides which context and which watermark travel with an operation. Laws: a context is forgotten
 only into a watermark that covers it, or is counted in `forgotten`; what is remembered of a key
 never shrinks; an export and its resumption send the same bytes. Tests:
-tests/unit/client/sessions/test_session.py. Source: Terry et al., "Session Guarantees for Weakly Consistent
-Replicated Data" (1994); docs/client.md. Left out: checking a context's MAC (nodes do), and judging
-whether an answer covers what was sent (nodes keep asking until it does).
+tests/unit/client/sessions/test_session.py. Source: Terry et al., "Session Guarantees for Weakly
+Consistent Replicated Data" (1994); docs/client.md. Left out: checking a context's MAC (nodes do),
+and judging whether an answer covers what was sent (nodes keep asking until it does).
 
 A context is opaque but for its shape: a format byte (1), how many of the pairs are single dots (2
 bytes), pairs of actor and counter (16 bytes, little endian, single dots last), a MAC of 16 bytes.

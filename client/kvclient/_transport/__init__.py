@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Connections to the nodes: streams, unary calls, discovery and the wire format."""

@@ -2,7 +2,8 @@
 
 Laws: once none will, its operations fail at once, and say so, rather than wait for nodes that
 answer; what may have had an effect stays in doubt.
-Tests: tests/unit/client/transport/test_auth_check.py, tests/cluster/test_users.py. Source: docs/security.md.
+Tests: tests/unit/client/transport/test_auth_check.py, tests/cluster/test_users.py. Source:
+docs/security.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """What nodes say of their cluster and of themselves, as values.
 
-Laws: a topology that contradicts itself is refused. Tests: tests/unit/client/transport/test_topology_codec.py.
+Laws: a topology that contradicts itself is refused. Tests:
+tests/unit/client/transport/test_topology_codec.py.
 Source: proto/kvproto/kv.proto. Left out: asking for it (`asking`, `cluster`).
 """
 

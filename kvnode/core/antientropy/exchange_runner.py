@@ -11,8 +11,8 @@ long as they are small: what each takes is the way there and back, and the chang
 
 Laws: what one asks for at a time is bounded; an ask that is not answered breaks its exchange off,
 as do a peer that is lost, other owners, and a doubt that is newer than the exchange. Tests:
-tests/unit/core/antientropy/test_exchange_runner.py; tests/property/test_exchange_laws.py. Left out: the
-conversation (kvnode.core.antientropy.exchange), what is compared when
+tests/unit/core/antientropy/test_exchange_runner.py; tests/property/test_exchange_laws.py. Left out:
+the conversation (kvnode.core.antientropy.exchange), what is compared when
 (kvnode.core.antientropy.schedule).
 """
 

@@ -9,7 +9,8 @@ enough of them have all of it, it goes, in one batch.
 
 Laws: a copy goes only after comparisons that began when others had become the owners; until then
 its node says that it keeps something for them, as of hints.
-Tests: tests/unit/core/antientropy/test_former_replica.py; as whole clusters: tests/sim/test_moving.py.
+Tests: tests/unit/core/antientropy/test_former_replica.py; as whole clusters:
+tests/sim/test_moving.py.
 Left out: the comparison (kvnode.core.antientropy.exchange), how a copy goes
 (kvnode.core.keyspace_cleanup).
 """

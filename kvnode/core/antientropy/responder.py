@@ -1,7 +1,8 @@
 """Answering the asks of exchanges: what this node tells of a partition.
 
     RootsRequest  -> RootsResponse, at once         HashesRequest -> HashesResponse, at once
-    KeysRequest   -> a Scan of the store, then KeysResponse: fingerprints, or whole records; or at once the
+    KeysRequest   -> a Scan of the store, then KeysResponse: fingerprints, or whole records; or at
+    once the
                  sums of a collection
     TakeOver  -> floors rise
 
@@ -92,7 +93,8 @@ class Holdings(NamedTuple):
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
-        """A complete exchange allows to take over what the peer had seen. Raises: BadClockReport."""
+        """A complete exchange allows to take over what the peer had seen. Raises:
+        BadClockReport."""
         if view.may_take:
             own = self.last_own(view.partition)
             self.floors.raise_to(view.partition, ClockReport.decode(report), own=own)

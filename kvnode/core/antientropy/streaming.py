@@ -6,7 +6,8 @@ from the owner whose place it takes, if that answers: votes are kept where they 
 else go with its copy.
 Tests: tests/unit/core/antientropy/test_streaming.py. Left out: who lacks so much that it pays
 (kvnode.core.antientropy.exchange), when the next slice is asked for
-(kvnode.core.antientropy.exchange_runner), what becomes of a record (kvnode.core.replica.streamed_records).
+(kvnode.core.antientropy.exchange_runner), what becomes of a record
+(kvnode.core.replica.streamed_records).
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class Integrity:
     def _take_up(self, key: StorageKey) -> None:
         rule = self._rule_of(key)
         if rule is not None and not rule.others:
-            return  # nobody could bring it back: a put replaces it (kvnode.core.quorum.put_coordinator)
+            return  # No other replica has it. The next put replaces it.
         if self.recovery.on_damage(key, self._now):
             self._replica.note_lost(key)
 

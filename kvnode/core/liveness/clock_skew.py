@@ -1,10 +1,10 @@
 """Whose clock is wrong: what is news of a peer's clock, and what all of them say of this node's.
 
-`PeerClockReport` stands beside each link: every heartbeat's answer brings a time, and few are worth a
-turn. `ClockSkews` is the node's: a clock that differs by more than `max_skew_ms` from most of the peers
-that are up is taken to be wrong, and such a node coordinates nothing. A clock that nobody says
-anything against serves clients, but what can be taken back by nobody waits until a majority of all
-members has the same time: a node that is cut off cannot know whether its clock has jumped.
+`PeerClockReport` stands beside each link: every heartbeat's answer brings a time, and few are worth
+a turn. `ClockSkews` is the node's: a clock that differs by more than `max_skew_ms` from most of the
+peers that are up is taken to be wrong, and such a node coordinates nothing. A clock that nobody
+says anything against serves clients, but what can be taken back by nobody waits until a majority of
+all members has the same time: a node that is cut off cannot know whether its clock has jumped.
 
 All clocks are held against this node's monotonic time. So a node sees in the very turn that its own
 clock has jumped, and not when peers speak again.

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Reaping: removes tombstones and expired records once no replica can bring back older data."""

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Rebalancing: moves partition replicas between nodes, one agreed step at a time."""

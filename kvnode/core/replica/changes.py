@@ -280,7 +280,8 @@ class Changes(Fetched):
 
     def _store(self, key: StorageKey, record: Record, *, was_open: bool) -> Encoded:
         """Store a record in place of one that was an open conflict (`is_open`), or was none;
-        returns its bytes, also of one without versions, which is removed. Raises: RecordLimitExceeded."""
+        returns its bytes, also of one without versions, which is removed. Raises:
+        RecordLimitExceeded."""
         if not fits(record):
             raise RecordLimitExceeded(measure(record))
         encoded = encode(key, record)

@@ -196,7 +196,8 @@ class NodeClock:
         return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
 
     def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
-        """Return what keeps this from covering a context, as `ClockReport.lacks`. Costs O(context)."""
+        """Return what keeps this from covering a context, as `ClockReport.lacks`. Costs
+        O(context)."""
         return _lacks(context, lambda actor: self.floor(partition, actor))
 
     def highest(self, partition: Partition, actor: int) -> int:

@@ -2,9 +2,9 @@
 
 Laws: the result is of the next epoch, and names the change; changes made together are one: what is
 left is judged once all are made; copies go from node to node, or a keyspace gets another n, r or w
-(kvnode.core.ring.keyspaces.replication_change), never both at a time. Whatever cannot be is refused in words
-for who asked. Tests: tests/unit/core/ring/test_changes.py. Left out: who decides that it is
-made (kvnode.core.paxos), changes of members (kvnode.core.ring.membership).
+(kvnode.core.ring.keyspaces.replication_change), never both at a time. Whatever cannot be is refused
+in words for who asked. Tests: tests/unit/core/ring/test_changes.py. Left out: who decides that it
+is made (kvnode.core.paxos), changes of members (kvnode.core.ring.membership).
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Laws: a term begins with the epoch that makes a member a holder of a partition, and ends once it is
 one no more; nobody moves forward in a row to a keyspace of which it has no copy, since whoever was
-a holder before is believed there. Tests: tests/unit/core/ring/test_preference_lists.py. Left out: which rows
-are wanted (kvnode.core.ring.targets), when a stage ends (kvnode.core.rebalance.steps).
+a holder before is believed there. Tests: tests/unit/core/ring/test_preference_lists.py. Left out:
+which rows are wanted (kvnode.core.ring.targets), when a stage ends (kvnode.core.rebalance.steps).
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""TO DESCRIBE."""
+"""Users and their rights, as stored in the topology."""

@@ -1,10 +1,11 @@
 """A record that is a counter: what its versions come to together.
 
 Each increment is one more version, under a dot of its coordinator, whose value is all that this one
-knew of the counter (kvnode.core.versions.counter_state) with the new total. Such versions are superseded
-by content alone: kvnode.core.versions.dvvset keeps each that says something which no other does,
-whatever contexts, stamps, votes or verdicts have it. So none of these can lose an increment, and
-concurrent ones are no conflict: a reader gets their join. Their write id is their dot.
+knew of the counter (kvnode.core.versions.counter_state) with the new total. Such versions are
+superseded by content alone: kvnode.core.versions.dvvset keeps each that says something which no
+other does, whatever contexts, stamps, votes or verdicts have it. So none of these can lose an
+increment, and concurrent ones are no conflict: a reader gets their join. Their write id is their
+dot.
 
 A put that had not heard of the counter stands beside, as an ordinary version: it is a base, too.
 Tests: tests/unit/core/versions/test_counter_read.py, tests/property/test_counter_histories.py.

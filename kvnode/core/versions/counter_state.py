@@ -19,8 +19,8 @@ greatest number counts, whatever the stamps. Of two puts the newer is the base. 
 tried at several coordinators the cut of who had asked r owners counts; of several such only what
 all of them had seen: a late one may have seen increments that were made after the first was
 acknowledged.
-Tests: tests/unit/core/versions/test_counter_state.py, tests/property/test_counter_laws.py; with cuts,
-lost disks and retries: tests/property/test_counter_histories.py.
+Tests: tests/unit/core/versions/test_counter_state.py, tests/property/test_counter_laws.py; with
+cuts, lost disks and retries: tests/property/test_counter_histories.py.
 Left out: which versions a record keeps of it (kvnode.core.versions.counter_read).
 """
 

@@ -12,9 +12,9 @@ holder forgets the same ones, so repairs end. What a forgotten entry covered is 
 (kvnode.core.replica.node_clock); a reader may see it again from a node that was away for all those
 lives.
 
-Versions of a counter (kvnode.core.versions.counter_state) go by what they say and by nothing else: one is
-superseded once another says all of it. What a touch makes (kvnode.core.versions.touch_note) lives and
-dies with what it renewed.
+Versions of a counter (kvnode.core.versions.counter_state) go by what they say and by nothing else:
+one is superseded once another says all of it. What a touch makes (kvnode.core.versions.touch_note)
+lives and dies with what it renewed.
 
 Laws: `sync` is commutative, associative and idempotent; what is covered never shrinks; a dot
 that both cover and one of them no longer holds does not come back; the survivors of a put are

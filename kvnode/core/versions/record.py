@@ -15,7 +15,8 @@ can forge records, though. Equal cores mean equal states: a reader leaves votes 
 
 Laws: decode inverts encode; encoding is canonical; any single flipped byte is refused.
 Tests: tests/unit/core/versions/test_record.py, tests/property/test_record_laws.py.
-Left out: compression (0 so far); type 1 (kvnode.core.versions.counter_state); extensions (.duplicates).
+Left out: compression (0 so far); type 1 (kvnode.core.versions.counter_state); extensions
+(.duplicates).
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ HAS_EXTENSION = _fast_record is not None
 
 
 def compiled(name: str) -> Any:
-    """Return what _fast_record.c has by this name; without it what leaves all to the Python text."""
+    """Return what _fast_record.c has by this name; without it what leaves all to the Python
+    text."""
     return getattr(_fast_record, name, lambda *_: None)
 
 

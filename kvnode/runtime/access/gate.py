@@ -4,9 +4,9 @@
     else a certificate -------------------------------> a node, or a user
     neither ------------------------------------------> unknown: may ask whether the node is up
 
-Laws: nobody is served whose call does not stand in kvnode.runtime.access.route_permissions; what was refused is
-told by name, to them and here, and counted. Tests: tests/unit/runtime/access/test_gate.py,
-tests/cluster/test_secured.py. Source: docs/security.md.
+Laws: nobody is served whose call does not stand in kvnode.runtime.access.route_permissions; what
+was refused is told by name, to them and here, and counted. Tests:
+tests/unit/runtime/access/test_gate.py, tests/cluster/test_secured.py. Source: docs/security.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Unary increments: here the node is the writer, for callers that know of none (kvproto.counter_writers).
+"""Unary increments: here the node is the writer, for callers that know of none
+(kvproto.counter_writers).
 
 Calls that come for one counter while an increment of it is under way leave together, as the next.
 

@@ -1,7 +1,8 @@
 """A node as a client of its own: gets, puts and deletes for work that goes on in the background.
 
 They take their turn with those of clients, as one client among them, and are refused like theirs.
-Laws: what is returned was answered; everything else is `LocalRequestFailed`, and may be tried again later.
+Laws: what is returned was answered; everything else is `LocalRequestFailed`, and may be tried again
+later.
 Tests: tests/unit/runtime/clients/test_orphaned_parts.py.
 """
 

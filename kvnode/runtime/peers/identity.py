@@ -5,9 +5,9 @@ of its own that this store knows nothing of stands on a restored or wiped folder
 in in its place while it was down: it is unproven. So is one whose empty store first hears of a
 topology in which it has a vote: its earlier life may be known to nobody who is left. Numbers alone
 do not tell: an older folder that is started often enough before it meets anybody has the higher
-one. One that is told that another life holds its identity (kvnode.runtime.peers.incarnations) gives its
-start number back and ends the node, so that a copy that is started again and again never outnumbers
-the life that it was copied from.
+one. One that is told that another life holds its identity (kvnode.runtime.peers.incarnations) gives
+its start number back and ends the node, so that a copy that is started again and again never
+outnumbers the life that it was copied from.
 Tests: tests/unit/runtime/peers/test_identity.py. Source: docs/cli.md; failures 7 and 9.
 """
 
@@ -66,8 +66,8 @@ class NodeIdentity(TopologyFollower):
         wall_ms: Callable[[], int] = this_wall_ms,
         later: Later = on_loop,
     ) -> None:
-        """Make it known; `begin_life` makes it durable. `place` is as kvnode.runtime.peers.incarnations
-        says, `meant` as kvnode.core.ring.bootstrap.
+        """Make it known; `begin_life` makes it durable. `place` is as
+        kvnode.runtime.peers.incarnations says, `meant` as kvnode.core.ring.bootstrap.
 
         With `is_restored` its operator vouches that the life known at another place is over.
         """

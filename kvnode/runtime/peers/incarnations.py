@@ -9,8 +9,9 @@ its operator can know that the life before it is over (`--restored`).
 Laws: a life is remembered durably before the next link of its peer, with its place and the moment
 when it began; whoever is refused for good is told who holds the identity, and what to do; of two
 lives that go on beside one another the one that answers at the node's address stays, or none.
-Tests: tests/unit/runtime/peers/test_incarnations.py, tests/cluster/test_identity.py. Source: failures 7
-and 9. Left out: proof against copies on machines that share an id and a path (cloned images).
+Tests: tests/unit/runtime/peers/test_incarnations.py, tests/cluster/test_identity.py. Source:
+failures 7 and 9. Left out: proof against copies on machines that share an id and a path (cloned
+images).
 There, a second life is noticed only while the first one answers.
 """
 

@@ -1,9 +1,9 @@
 """The accepting side of the links: other nodes' requests come in, replies go out.
 
 Laws: the first frame is a hello; a foreign cluster is refused, and so is a second living
-incarnation of one node, and a copy of a folder that lives elsewhere (kvnode.runtime.peers.incarnations);
-a request under an older topology is refused with the newer one attached. Tests:
-tests/unit/runtime/peers/test_service.py, tests/cluster/.
+incarnation of one node, and a copy of a folder that lives elsewhere
+(kvnode.runtime.peers.incarnations); a request under an older topology is refused with the newer one
+attached. Tests: tests/unit/runtime/peers/test_service.py, tests/cluster/.
 """
 
 from __future__ import annotations

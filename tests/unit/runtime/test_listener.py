@@ -71,7 +71,7 @@ class House:
         try:
             while (data := await stream.read()) is not None:
                 if data == b"fill":
-                    while not cast("Served", stream)._transport.get_write_buffer_size():
+                    while not cast("ServerEnd", stream)._transport.get_write_buffer_size():
                         await stream.write(bytes(10_000))
                     return
                 if data == b"refuse":

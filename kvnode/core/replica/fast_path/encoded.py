@@ -5,7 +5,8 @@ with their votes (`taken`). No objects are made of what lies in it: that was mos
 Whatever is not so simple is None here, and goes the general way (kvnode.core.replica.replica):
 siblings, counters, single dots, an earlier attempt, what is damaged.
 
-Where there was a compiler, what is commonest is told by _fast_record.c, and the rest by the text here.
+Where there was a compiler, what is commonest is told by _fast_record.c, and the rest by the text
+here.
 
 Laws: each gives what the general way would, byte for byte, or None; what is compiled gives the same
 as the text; nothing is taken whose checksums differ.

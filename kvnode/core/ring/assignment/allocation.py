@@ -1,9 +1,9 @@
 """Dealing copies evenly: a table of rows and columns, filled cell by cell under both sums.
 
-A row is a partition, a column a rack or a node that may hold one copy of it. `AllocationTable.fill` keeps the
-old cells that the sums allow, releases the others, deals the gaps by turns, and where the deal is
-stuck makes room along a shortest augmenting path (as in Ford and Fulkerson's maximum flow): so it
-meets every demand that can be met.
+A row is a partition, a column a rack or a node that may hold one copy of it. `AllocationTable.fill`
+keeps the old cells that the sums allow, releases the others, deals the gaps by turns, and where the
+deal is stuck makes room along a shortest augmenting path (as in Ford and Fulkerson's maximum flow):
+so it meets every demand that can be met.
 
 Laws: a row never holds a column twice, nor one that is not among its options; after `fill`, no row
 holds more columns than its demand and no column more rows than its quota; the same arguments give

@@ -1,8 +1,9 @@
 """What this node has compared since a keyspace began to get other numbers.
 
 It counts where it did before. But reads go by the new numbers only once whoever has to has told
-that it has all that was acknowledged by the old ones (kvnode.core.ring.keyspaces.replication_change): by the
-rule that ends a doubt, too (kvnode.core.replica.proofs), from exchanges that began in this stage.
+that it has all that was acknowledged by the old ones
+(kvnode.core.ring.keyspaces.replication_change): by the rule that ends a doubt, too
+(kvnode.core.replica.proofs), from exchanges that began in this stage.
 
 Law: after a restart it compares anew. Tests: tests/unit/core/ring/keyspaces/test_comparisons.py.
 """

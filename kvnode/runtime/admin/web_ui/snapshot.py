@@ -1,6 +1,7 @@
 """The cluster as one node sees it at one instant: what each member said, or why it did not.
 
-Tests: tests/unit/runtime/admin/web_ui/test_snapshot.py. Left out: asking (overview), judging (findings).
+Tests: tests/unit/runtime/admin/web_ui/test_snapshot.py. Left out: asking (overview), judging
+(findings).
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Stored and replicated records. Each function of _fast_record.c must agree with its Python version.
+"""Stored and replicated records. Each function of _fast_record.c must agree with its Python
+version.
 
 Input: the storage key, the record that a replica holds, a record that it receives, and the fields
 of a client's put. Records are tried as they are, and again with their checksums corrected, because

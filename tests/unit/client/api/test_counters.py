@@ -1,4 +1,5 @@
-"""incr, decr and get_count, as programs call them: kvclient._api.counters, over a port of the test's."""
+"""incr, decr and get_count, as programs call them: kvclient._api.counters, over a port of the
+test's."""
 
 # ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
 from __future__ import annotations

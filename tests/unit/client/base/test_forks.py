@@ -1,4 +1,5 @@
-"""The laws of kvclient._base.forks, as the system would call it. With real forks: test_api, test_aio."""
+"""The laws of kvclient._base.forks, as the system would call it. With real forks: test_api,
+test_aio."""
 
 from __future__ import annotations
 

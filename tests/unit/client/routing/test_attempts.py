@@ -1,4 +1,5 @@
-"""The laws of kvclient._routing.attempts: first answers win, budgets hold, silence is answered at once."""
+"""The laws of kvclient._routing.attempts: first answers win, budgets hold, silence is answered at
+once."""
 
 from __future__ import annotations
 

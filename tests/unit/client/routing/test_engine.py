@@ -1,4 +1,5 @@
-"""The laws of kvclient._routing.engine, without sockets: the test plays the nodes and is the clock."""
+"""The laws of kvclient._routing.engine, without sockets: the test plays the nodes and is the
+clock."""
 
 from __future__ import annotations
 

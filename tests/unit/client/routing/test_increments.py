@@ -1,4 +1,5 @@
-"""Which increments leave together, and who hears of them: kvclient._routing.increments, in the engine."""
+"""Which increments leave together, and who hears of them: kvclient._routing.increments, in the
+engine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The laws of kvclient._routing.lost_writes: when a session gives up what it has seen, and when it does not."""
+"""The laws of kvclient._routing.lost_writes: when a session gives up what it has seen, and when it
+does not."""
 
 from __future__ import annotations
 

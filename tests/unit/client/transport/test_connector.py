@@ -1,4 +1,5 @@
-"""The laws of kvclient._transport.connector: who shares an attempt to connect, and how long each waits."""
+"""The laws of kvclient._transport.connector: who shares an attempt to connect, and how long each
+waits."""
 
 from __future__ import annotations
 

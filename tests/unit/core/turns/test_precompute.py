@@ -122,7 +122,8 @@ REPAIR = replica_write(record(version("c1", LARGE, ms=5)))
             lambda it: it.decoded(KEY, REPAIR.record), 1,
         ),
         (
-            BackgroundResponses(2, [KeysResponse(1, True, (OTHER,), (), True, b"", (COPIED,))]), OTHER, None,
+            BackgroundResponses(2, [KeysResponse(1, True, (OTHER,), (), True, b"", (COPIED,))]),
+            OTHER, None,
             lambda it: take_copy(it, OTHER, COPIED), 1,
         ),
     ],
