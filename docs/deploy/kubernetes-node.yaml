@@ -1,4 +1,4 @@
-# The node n1 and its disk. For another node, replace every "n1" with its id: docs/running.md.
+# The node n1 and its disk. For another node, replace every "n1" with its id: docs/deployment.md.
 # Each node has a StatefulSet of its own because all pods of one StatefulSet mount the same secrets,
 # and a pod must not have the private key of another node.
 apiVersion: apps/v1

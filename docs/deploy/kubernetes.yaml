@@ -1,4 +1,4 @@
-# What the nodes of a cluster share. Each node is a copy of kubernetes-node.yaml: docs/running.md.
+# What the nodes of a cluster share. Each node is a copy of kubernetes-node.yaml: docs/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -2,7 +2,7 @@
 store means.
 
 Those that an operator may set are in kvnode.core.settings. A queue, map or buffer that takes its
-size from anywhere else is a bug (docs/testing.md, invariant 9). Test:
+size from anywhere else is a bug (docs/internals/testing.md, invariant 9). Test:
 tests/unit/core/test_constants.py.
 """
 

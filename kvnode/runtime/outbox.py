@@ -15,7 +15,7 @@ Laws: order is kept; one frame is written at a time; a frame holds at most the o
 that the limits allow, a larger message travels alone. What is queued is bounded by its owner, who
 says less in the place of what there is no room for, and gives up a stream that `is_overfull`. What
 many streams share is held until it is written.
-Tests: tests/unit/runtime/test_outbox.py. Source: docs/architecture.md.
+Tests: tests/unit/runtime/test_outbox.py. Source: docs/internals/architecture.md.
 """
 
 from __future__ import annotations

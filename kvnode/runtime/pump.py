@@ -11,7 +11,8 @@ from the disk; a batch that finds the store stalled or the disk's reserve used u
 turns behind it, and after `failover_ms` nobody is left to wait with it; any other storage failure
 stops the node, and so does a record whose block is bad: once, abstaining, its turn goes on
 (kvnode.runtime.lifecycle.serve has the store rebuilt).
-Tests: tests/unit/runtime/test_pump.py, test_pump_storage.py. Source: docs/architecture.md.
+Tests: tests/unit/runtime/test_pump.py, test_pump_storage.py. Source:
+docs/internals/architecture.md.
 Left out: when turns run (kvnode.runtime.turns).
 """
 

@@ -4,7 +4,8 @@ A process that was stopped for a while (SIGSTOP, a starved or suspended machine)
 full of frames of unknown age. Deadlines travel as what is left of them, so such frames would pass
 for fresh ones. Laws: an absence longer than `away_s` is reported before anything is read that came
 meanwhile; a loop that was merely busy is not called away.
-Tests: tests/unit/runtime/test_watchdog.py. Source: docs/architecture.md; failures 25 and 33.
+Tests: tests/unit/runtime/test_watchdog.py. Source: docs/internals/architecture.md; failures 25 and
+33.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """A typed shim over rocksdict: how RocksDB is opened and called, and what its errors mean.
 
 The only importer of rocksdict. It decides three things: the options (below, with their reasons),
-the calls that are safe (docs/storage-engine.md lists the traps, each with its test), and which of
-the port's errors a text stands for, since rocksdict raises bare exceptions. What a failure means
-for later writes is decided in `kvnode.storage.engine`.
+the calls that are safe (docs/internals/storage-engine.md lists the traps, each with its test), and
+which of the port's errors a text stands for, since rocksdict raises bare exceptions. What a failure
+means for later writes is decided in `kvnode.storage.engine`.
 
 Laws (tests/unit/storage/test_rocks.py):
   1. The write-ahead log is never disabled, block checksums are never switched off, the store is

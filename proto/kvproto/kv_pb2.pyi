@@ -1285,7 +1285,7 @@ class PutResults(_message.Message):
 
     @_builtins.property
     def newer(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """see "restamping" in docs/write-path.md; empty column: none"""
+        """see "restamping" in docs/internals/write-path.md; empty column: none"""
 
     @_builtins.property
     def latest(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:

@@ -122,13 +122,13 @@ def deployment(tmp_path_factory):
     home.mkdir()
     for file in DOCS.glob("deploy/kubernetes*.yaml"):
         shutil.copy(file, home)
-    text = block("running.md", "Kubernetes", "toml")
+    text = block("deployment.md", "Kubernetes", "toml")
     nodes, ports = tomllib.loads(text)["node"], {}
     for port, node in enumerate(nodes, free_base(len(nodes))):
         ports[node["id"]] = port
         text = text.replace(node["address"], f"127.0.0.1:{port}")
     (home / "cluster.toml").write_text(text + PATIENT)
-    run_script(block("running.md", "Kubernetes", "sh"), home)
+    run_script(block("deployment.md", "Kubernetes", "sh"), home)
     objects = [*yaml.safe_load_all((home / "created/objects.yaml").read_text())]
     made = Deployment(home, objects, ports)
     with ExitStack() as stack:
@@ -184,7 +184,7 @@ def test_the_addresses_in_the_manual_are_the_names_of_the_pods(deployment):
         assert budget["spec"]["selector"]["matchLabels"].items() <= labels
         selectors.add(json.dumps(spec["selector"]))
         addresses[node_of(stateful_set)] = f"{name}-0.{spec['serviceName']}.default.svc:7001"
-    nodes = tomllib.loads(block("running.md", "Kubernetes", "toml"))["node"]
+    nodes = tomllib.loads(block("deployment.md", "Kubernetes", "toml"))["node"]
     assert addresses == {node["id"]: node["address"] for node in nodes}
     assert len(selectors) == len(nodes)
 

@@ -1,6 +1,6 @@
 """A collection that is large enough to be compared by chunk digests survives the loss of a node.
 
-docs/thresholds.md lists all size thresholds, and the test that crosses each one.
+docs/internals/thresholds.md lists all size thresholds, and the test that crosses each one.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """More keys than any slice, page, frame or window holds survive the loss of a node.
 
-docs/thresholds.md lists the thresholds that each test crosses.
+docs/internals/thresholds.md lists the thresholds that each test crosses.
 """
 
 from __future__ import annotations

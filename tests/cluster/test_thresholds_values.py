@@ -1,4 +1,5 @@
-"""Values on both sides of every byte threshold survive the loss of a node (docs/thresholds.md)."""
+"""Values on both sides of every byte threshold survive the loss of a node
+(docs/internals/thresholds.md)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Records at their limits of siblings, writers and actors survive the loss of a node.
 
-docs/thresholds.md lists the thresholds that each test crosses.
+docs/internals/thresholds.md lists the thresholds that each test crosses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/web-programs.md: its programs and their tests run as they stand on the page."""
+"""docs/patterns.md: its programs and their tests run as they stand on the page."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.nodes import environment
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs" / "web-programs.md"
+PAGE = Path(__file__).parents[2] / "docs" / "patterns.md"
 _BLOCK = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _FILE = re.compile(r"`(\w+\.py)`:$", re.MULTILINE)
 

@@ -1,4 +1,4 @@
-"""Settling in a model: the comparison of docs/settling.md, with losers that leave.
+"""Settling in a model: the comparison of docs/internals/conflicts.md, with losers that leave.
 
 Random histories of one key at three owners, as in test_vote_rules.py, while settlers (two of them,
 who do not know of each other) ask, log and prune in small steps between all else. Their frames come

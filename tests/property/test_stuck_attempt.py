@@ -1,4 +1,4 @@
-"""The stuck first attempt of docs/write-path.md, in every interleaving.
+"""The stuck first attempt of docs/internals/write-path.md, in every interleaving.
 
 A put k=1 is held up at a coordinator, retried elsewhere under the same write id and acknowledged;
 then k=2 is put and acknowledged; the first attempt arrives whenever it likes: before, between or

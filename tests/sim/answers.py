@@ -18,7 +18,7 @@ Every deviation needs one of the excuses in tests/sim/excuses.py, whose conditio
 tests/sim/checks.py.
 
 Laws: a judgement never changes later, since it needs nothing that comes later.
-Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
+Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ What it decides: whose copies move at the end of a plan, and whether a transfer 
 
     7-a-transfer-decides-nothing  a full read of each key answers the same before and after
 
-Law: nothing is written while copies move. Source: docs/testing.md. Its tests are
+Law: nothing is written while copies move. Source: docs/internals/testing.md. Its tests are
 tests/sim/test_broken_moves.py. Left out: settling, which may leave fewer siblings; keys of which
 something is yet to expire, which changes answers by itself.
 """

@@ -10,7 +10,7 @@ What it decides: which state is a violation.
 
 That a second full read of each key answers the same and mends nothing (7, 8) is asked by reading,
 which changes things: tests/sim/run.py does that, and then `check_full`.
-Laws: nothing here changes what happens. Source: docs/testing.md.
+Laws: nothing here changes what happens. Source: docs/internals/testing.md.
 Its tests are tests/sim/test_checks.py.
 """
 

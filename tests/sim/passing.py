@@ -8,8 +8,8 @@ tell them alone, as clients do: each has one session over all lives, whose conte
     10-dropped-is-gone      who knows that a keyspace was dropped stores nothing of it
 
 Until a generation of the keyspace is dropped, all other rules apply to it as well: this module
-records its callers' writes in the checker's history. Source: docs/anti-entropy.md, "Dropped
-keyspaces". Its tests are tests/sim/test_dropped_keyspaces.py.
+records its callers' writes in the checker's history. Source: docs/internals/anti-entropy.md,
+"Dropped keyspaces". Its tests are tests/sim/test_dropped_keyspaces.py.
 """
 
 from __future__ import annotations

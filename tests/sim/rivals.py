@@ -4,7 +4,7 @@ have told and the prune, which by chance alone hardly ever happens.
 What it decides: which settlements meet a write, and by whom. What it writes has seen the winner and
 not the losers, so that these must stay where it came first.
 Laws: the same plan gives the same writes; there are `_MOST`, and none once all is to heal.
-Its tests are tests/sim/test_rivals.py. Source: docs/settling.md.
+Its tests are tests/sim/test_rivals.py. Source: docs/internals/conflicts.md.
 """
 
 from __future__ import annotations

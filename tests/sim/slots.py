@@ -10,7 +10,7 @@ a retry at the same coordinator, which runs beside it.
 
 Laws: what is not known counts for the store: whose slot a coordinator fills that owns nothing of
 the key, and which attempt, of all that may have been, an answer is of.
-Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
+Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ What it decides: which change of a record or a hint is a violation.
     6-not-applied-unseen    what was called not applied is nowhere
 
 Laws: nothing here changes what happens; what is not known for certain (damage) is let pass.
-Source: docs/testing.md. Its tests are tests/sim/test_checks.py.
+Source: docs/internals/testing.md. Its tests are tests/sim/test_checks.py.
 """
 
 from __future__ import annotations
@@ -241,7 +241,7 @@ class Steps:
 
     def _note_unknown(self, node: NodeNumber) -> None:
         """A node has dropped floors. If no owner is left whose floors know what was reaped, nobody
-        can say that any more: docs/anti-entropy.md, "What stays"."""
+        can say that any more: docs/internals/anti-entropy.md, "What stays"."""
         for key, context in self.reaped.items():
             owners = self._cluster.owners(key)
             if node in owners and not any(self._knows(owner, key, context) for owner in owners):

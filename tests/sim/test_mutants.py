@@ -18,7 +18,7 @@ from tests.sim.planted import Mutant, Place, everywhere, noted, planted
 from tests.support import figures
 from tests.support.seeds import run_seed
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/testing.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/internals/testing.md"
 IN_CI = 2
 """How many mutants a run of CI looks for."""
 ALL = "KVNODE_MUTANTS"

@@ -7,7 +7,7 @@ What it decides: the bounds of a turn, by what it was told, what waits at its no
     9-within-bounds         what a node holds after each turn, for clients, others and itself
 
 Laws: nothing here changes what happens; nothing here grows with the number of records.
-Source: docs/testing.md. Its tests are tests/sim/test_turns.py.
+Source: docs/internals/testing.md. Its tests are tests/sim/test_turns.py.
 Left out: time; a node that works on nothing is 9-timers-rest (tests/sim/driver.py).
 """
 

@@ -7,10 +7,10 @@
                              proposes
 
 Laws: judged is what leaves a node, by the life of the store that it goes by; what leaves for
-several nodes at once has no order but that of its rounds. Source: docs/testing.md. Its tests are
-tests/sim/test_votes.py and tests/sim/test_broken_moves.py. Left out: recoveries; that no two
-topologies have one number (tests/sim/cluster.py); who takes the place of a lost owner is read at
-once, and doubts itself.
+several nodes at once has no order but that of its rounds. Source: docs/internals/testing.md. Its
+tests are tests/sim/test_votes.py and tests/sim/test_broken_moves.py. Left out: recoveries; that no
+two topologies have one number (tests/sim/cluster.py); who takes the place of a lost owner is read
+at once, and doubts itself.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ def test_whose_the_data_is_is_said_alike():
 
 
 def test_the_image_has_the_same_name_and_this_version_as_its_tag_everywhere():
-    manual = (DEPLOY.parent / "running.md").read_text()
+    manual = (DEPLOY.parent / "deployment.md").read_text()
     named = re.findall(r"(?:--tag|image:) ([\w./:-]+)", IMAGE + PODS + manual)
     named += re.findall(r"^ +(\S*kvnode\S*) serve ", manual, re.MULTILINE)
     assert named == [f"localhost/kvnode:{kvnode.__version__}"] * 4

@@ -1,5 +1,5 @@
-"""docs/testing.md: every failure that the project is held to has a test, and the test exists; what
-it says that the simulator checks is what the simulator checks."""
+"""docs/internals/testing.md: every failure that the project is held to has a test, and the test
+exists; what it says that the simulator checks is what the simulator checks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def missing(cell: str) -> list[str]:
     return found
 
 
-PAGE = (ROOT / "docs/testing.md").read_text()
+PAGE = (ROOT / "docs/internals/testing.md").read_text()
 ROWS_TOLD = table(PAGE)
 
 

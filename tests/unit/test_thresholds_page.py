@@ -1,4 +1,4 @@
-"""docs/thresholds.md is true, and it has every size constant that changes behaviour.
+"""docs/internals/thresholds.md is true, and it has every size constant that changes behaviour.
 
 When a test here fails for a new constant, add a row to that page and a test that crosses the
 threshold. If the constant is no threshold, add it to tests/unit/not_thresholds.toml instead.
@@ -18,7 +18,7 @@ from kvclient.bounds import Bounds
 from kvnode.core.settings import Limits
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "thresholds.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals/thresholds.md").read_text(encoding="utf-8")
 SETTINGS = {"Limits": Limits(), "Bounds": Bounds()}
 SOURCES = {ROOT: "kvnode", ROOT / "client": "kvclient", ROOT / "proto": "kvproto"}
 NOT_SEARCHED = re.compile(r"kvclient\.testing|kvnode\.bench|.*_pb2")

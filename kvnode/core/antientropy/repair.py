@@ -13,7 +13,7 @@ peer that is away would have to be compared with waits for it.
 
 Laws: a pair counts as done only by a comparison that was completed after the start; one repair at
 a time; cancelling breaks off what is under way and loses nothing, since sweeps go on in their time.
-Tests: tests/unit/core/antientropy/test_repair.py. Source: docs/anti-entropy.md.
+Tests: tests/unit/core/antientropy/test_repair.py. Source: docs/internals/anti-entropy.md.
 Left out: showing it (kvnode.cli).
 """
 

@@ -20,7 +20,8 @@ class PutResult(NamedTuple):
     context: bytes
     acked: tuple[NodeNumber, ...]
     newer: int
-    """0, or the timestamp of a survivor that this put did not supersede: see docs/write-path.md."""
+    """0, or the timestamp of a survivor that this put did not supersede: see
+    docs/internals/write-path.md."""
     latest: int = 0
     """0, or what the id of its client's last plain put ends in, which had replaced this one."""
     number: bytes = b""  # of an increment: the counter with it; of a touch: "0" if nothing is there

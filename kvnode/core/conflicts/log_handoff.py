@@ -10,7 +10,8 @@ are replaced one by one must not end without them.
 Laws: until its walk has ended a member says that it keeps something; whoever hands on takes nothing
 itself; an entry that is in a log already counts once there; a log that is full holds nobody up.
 Tests: tests/unit/core/conflicts/test_log_handoff.py; as whole clusters: tests/sim/test_settling.py.
-Source: docs/settling.md. Left out: members that are lost; a walk that a crash ends begins anew.
+Source: docs/internals/conflicts.md. Left out: members that are lost; a walk that a crash ends
+begins anew.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ told is durable; nothing is kept for who asks; a prune leaves at least one versi
 as it is; siblings that this node is to keep are pruned for nobody, whatever others take for the
 rule.
 Tests: tests/unit/core/conflicts/test_pruning.py; as whole clusters: tests/sim/test_settling.py.
-Source: docs/settling.md. Left out: who asks what when, and why that is safe
+Source: docs/internals/conflicts.md. Left out: who asks what when, and why that is safe
 (kvnode.core.conflicts.settler).
 """
 

@@ -3,7 +3,8 @@
 Laws: only what this node owns is kept, all of it or nothing; whoever asks is told once that is
 durable; what is in the log already is there once.
 Tests: tests/unit/core/conflicts/test_restoring.py, tests/sim/test_settling.py. Source:
-docs/settling.md. Left out: what makes an entry of what a client sends (kvnode.runtime.admin).
+docs/internals/conflicts.md. Left out: what makes an entry of what a client sends
+(kvnode.runtime.admin).
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ where a loser would have had more votes than it. They are in the logs.
 Laws: never more than the window under way, nor more than the rate begun; what is remembered of keys
 that wait is bounded; whatever is given up is found again by a later walk. Tests:
 tests/unit/core/conflicts/test_settler.py, tests/property/test_settling_laws.py; as whole clusters:
-tests/sim/test_settling.py. Source: docs/settling.md. Left out: the steps of one conflict
+tests/sim/test_settling.py. Source: docs/internals/conflicts.md. Left out: the steps of one conflict
 (kvnode.core.conflicts.settlement), the owner's part (kvnode.core.conflicts.pruning), the log's
 format (kvnode.core.replica.conflict_log).
 """

@@ -14,7 +14,7 @@ time is under way to an owner, fewer go in a second, and each is followed by a r
 Laws: an entry is deleted only after every addressee acknowledged it durably; a lost acknowledgement
 costs a second delivery and nothing else; never more than the window under way to one owner.
 Tests: tests/unit/core/handoff/test_delivery.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/hints.md.
+Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ write itself, under a dot of its own. It casts no vote and notes no floor: both 
 Laws: nothing is acknowledged or shown before it is durable; damage is an abstention; that nothing
 is kept is never said to be an absence of the key.
 Tests: tests/unit/core/handoff/test_fallback.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/hints.md.
+Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md.
 """
 
 from __future__ import annotations

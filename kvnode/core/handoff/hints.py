@@ -18,7 +18,7 @@ Laws: an entry leaves only when its owner has it durably, or (too old) when w ow
 own bytes are damaged; nothing is taken beyond `hint_bytes`, and what does not fit is refused; the
 ledger's figures are those of a fresh count, and a newer write for an entry under delivery keeps the
 entry. Tests: tests/unit/core/handoff/test_hints.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/hints.md. Left out: delivering them
+Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md. Left out: delivering them
 (kvnode.core.handoff.delivery), choosing stand-ins (kvnode.core.quorum.coordinator).
 """
 

@@ -12,7 +12,7 @@ superseded.
 Laws: a key is replaced only by what all other owners answered, or enough proven ones; nothing
 anywhere replaces it by nothing only if enough proven ones say so; never more than the window at a
 time; a key is recovered once, however often it is found.
-Tests: tests/unit/core/integrity/test_recovery.py. Source: docs/damage.md.
+Tests: tests/unit/core/integrity/test_recovery.py. Source: docs/disk-failures.md.
 Left out: who finds damage, and what becomes of the floors (kvnode.core.integrity.damaged).
 """
 

@@ -4,7 +4,7 @@ then stand-ins.
 Laws: nobody is asked twice, nor anybody that has failed; stand-ins are thought of once, and only
 where owners are too few; of a key whose copies move the other row is asked only by a read that must
 see more than r owners show.
-Tests: tests/unit/core/quorum/test_asking.py, test_read.py. Source: docs/read-path.md.
+Tests: tests/unit/core/quorum/test_asking.py, test_read.py. Source: docs/internals/read-path.md.
 Left out: when anybody is to be asked (kvnode.core.quorum.read).
 """
 

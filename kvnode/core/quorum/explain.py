@@ -4,7 +4,7 @@ The context that goes with a value covers what its reader was shown: the value, 
 what is superseded. Siblings that lost, which no reader of the value knows of, stay when it is put
 back. Who has merged them says so by the other context, which covers all.
 
-Tests: tests/unit/core/quorum/test_explain.py. Source: docs/read-path.md.
+Tests: tests/unit/core/quorum/test_explain.py. Source: docs/internals/read-path.md.
 """
 
 from __future__ import annotations

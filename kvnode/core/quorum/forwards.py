@@ -6,8 +6,8 @@ what was right here, and is of an older version; who answers that it goes by ano
 not applied it, and by then this node follows that one: the write is begun anew, and its client
 hears nothing of it.
 Tests: tests/unit/core/quorum/test_forwards.py; as whole clusters: tests/sim/.
-Source: docs/write-path.md. Left out: how one such write ends (kvnode.core.quorum.put_op), to whom
-it is sent (kvnode.core.quorum.put_coordinator).
+Source: docs/internals/write-path.md. Left out: how one such write ends (kvnode.core.quorum.put_op),
+to whom it is sent (kvnode.core.quorum.put_coordinator).
 """
 
 from __future__ import annotations

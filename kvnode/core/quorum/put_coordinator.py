@@ -9,7 +9,7 @@ move, those of both rows.
 Laws: every write taken is answered exactly once; `not applied` is said only of a write that had no
 effect anywhere; with `sloppy` off nobody stands in, and too few owners are a refusal at once.
 Tests: tests/unit/core/quorum/test_coordinator.py, test_writing.py; as whole clusters: tests/sim/.
-Source: Dynamo (SOSP 2007), sections 4.5 and 4.6; docs/write-path.md.
+Source: Dynamo (SOSP 2007), sections 4.5 and 4.6; docs/internals/write-path.md.
 """
 
 from __future__ import annotations

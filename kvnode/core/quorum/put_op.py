@@ -14,7 +14,7 @@ an acknowledgement is worth no more than the term in which its node held the key
 has had any effect it is never called `not applied`. Context and rivals of those who acknowledge
 come back with the result.
 Tests: tests/unit/core/quorum/test_put_op.py; as whole clusters: tests/sim/.
-Source: Dynamo (SOSP 2007), section 4.5; docs/write-path.md.
+Source: Dynamo (SOSP 2007), section 4.5; docs/internals/write-path.md.
 """
 
 from __future__ import annotations

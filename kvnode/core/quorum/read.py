@@ -16,8 +16,8 @@ decided only after all n owners were asked; stale repliers are mended before the
 quorum reads are monotonic (a bounded wait, and the answer says if it ran out). A replica that
 abstains has not said "absent".
 Tests: tests/unit/core/quorum/test_read.py; as whole clusters: tests/sim/.
-Source: Dynamo (SOSP 2007), sections 4.5 and 5; docs/read-path.md. Left out: who is asked next
-(kvnode.core.quorum.asking), what was heard (kvnode.core.quorum.replies).
+Source: Dynamo (SOSP 2007), sections 4.5 and 5; docs/internals/read-path.md. Left out: who is asked
+next (kvnode.core.quorum.asking), what was heard (kvnode.core.quorum.replies).
 """
 
 from __future__ import annotations

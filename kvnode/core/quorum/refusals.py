@@ -2,7 +2,7 @@
 
 Laws: a refusal is typed and says what would have to be otherwise; a refused write is `not
 applied`, and certainly so.
-Tests: tests/unit/core/quorum/test_refusals.py. Source: docs/write-path.md.
+Tests: tests/unit/core/quorum/test_refusals.py. Source: docs/internals/write-path.md.
 Left out: what only an owner can know (its records, its space): kvnode.core.replica.replica.
 """
 

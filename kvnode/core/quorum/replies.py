@@ -3,7 +3,7 @@
 Laws: an owner that abstains, or whose reply is damaged, has not said "absent"; a stand-in that
 keeps nothing has said nothing at all; only owners are ever stale. While a key's copies move, what
 those of its other row hold is used, and does not count towards r.
-Tests: tests/unit/core/quorum/test_read.py. Source: docs/read-path.md.
+Tests: tests/unit/core/quorum/test_read.py. Source: docs/internals/read-path.md.
 """
 
 from __future__ import annotations

@@ -26,9 +26,9 @@ each turn reaps about as much as a turn can write.
 Laws: what a floor does not cover stays; a report counts as long as the partition's owners are the
 same. Tests:
 tests/unit/core/reaping/test_reaper.py; as whole clusters: tests/sim/test_anti_entropy.py.
-Source: docs/anti-entropy.md; DottedDB (SRDS 2017), section 4.4, strips contexts likewise. Left out:
-what else is heard of floors (kvnode.core.antientropy.schedule, kvnode.core.antientropy.responder),
-the queues (kvnode.core.replica.tombstones).
+Source: docs/internals/anti-entropy.md; DottedDB (SRDS 2017), section 4.4, strips contexts likewise.
+Left out: what else is heard of floors (kvnode.core.antientropy.schedule,
+kvnode.core.antientropy.responder), the queues (kvnode.core.replica.tombstones).
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ pruned, so a conflict that a crash kept from being pruned may have entries too.
 Laws: decode inverts encode; the counts are those of a fresh count of both families, but for an
 entry that was crowded out of memory before it was logged again; bytes never exceed
 `conflict_log_bytes`.
-Tests: tests/unit/core/replica/test_conflict_log.py. Source: docs/settling.md.
+Tests: tests/unit/core/replica/test_conflict_log.py. Source: docs/internals/conflicts.md.
 Left out: when an entry is made (settling), and listing them (kvnode.runtime).
 """
 

@@ -2,7 +2,7 @@
 
 Laws: counters of a partition are contiguous from 1 in each life: a dot is spent only once its write
 is stored; no dot names two writes. Test: tests/unit/core/replica/test_dots.py. Source:
-docs/write-path.md.
+docs/internals/write-path.md.
 """
 
 from __future__ import annotations

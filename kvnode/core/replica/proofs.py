@@ -15,7 +15,7 @@ one that reads go by. What a write with a smaller w than its keyspace's was prom
 as with reads.
 
 Laws: doubt is durable with the loss of the floors; nothing but complete exchanges ends it.
-Tests: tests/unit/core/replica/test_proofs.py. Source: docs/anti-entropy.md.
+Tests: tests/unit/core/replica/test_proofs.py. Source: docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations

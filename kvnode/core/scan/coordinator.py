@@ -11,7 +11,8 @@ Laws: each page is answered once, before its deadline; what a write was acknowle
 page began is in it, or behind its place; while clients are served, one that runs for long is at
 work at a time, in short steps with rests between.
 Tests: tests/unit/core/scan/test_coordinator.py; as whole clusters: tests/sim/test_listing.py.
-Source: docs/read-path.md. Left out: what owners tell (slices), and what that comes to (merging).
+Source: docs/internals/read-path.md. Left out: what owners tell (slices), and what that comes to
+(merging).
 """
 
 from __future__ import annotations

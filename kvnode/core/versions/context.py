@@ -7,8 +7,8 @@ and the rest: a context says nothing about another key, nor in another cluster. 
 session remembers of keys that it no longer tracks) is bare pairs without a MAC: it can only make a
 read ask for more.
 
-Tests: tests/unit/core/versions/test_context.py. Source: docs/read-path.md; RFC 7693 for the keyed
-hash.
+Tests: tests/unit/core/versions/test_context.py. Source: docs/internals/read-path.md; RFC 7693 for
+the keyed hash.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ what is buried stays covered; among the plain puts of one client only the last s
 sends all attempts of a write with the context of the first, which cannot cover them: so no
 duplicate covers another. One that gave way to a touch (kvnode.core.versions.touch_note) was not
 superseded. Tests: tests/unit/core/versions/test_duplicates.py,
-tests/sim/test_duplicates.py. Source: docs/write-path.md;
+tests/sim/test_duplicates.py. Source: docs/internals/write-path.md;
 docs/decisions/0011-puts-of-one-client-are-in-order.md. Left out: a duplicate that comes when more
 clients, or more explicit puts, have been here than are remembered.
 """

@@ -2,7 +2,7 @@
 
 Only concurrent versions come here; causal order has been applied before. Those of a counter do not
 compete: they are one value (kvnode.core.versions.counter_read). Of others the rules are, in order
-(docs/read-path.md):
+(docs/internals/read-path.md):
 
 1. Equal bytes are one value; tombstones and expired versions together are absence. One value
    left: no conflict.

@@ -35,7 +35,8 @@ def renew(record: Record, touch: Touch, first: Dot, now_ms: int) -> tuple[Record
     """Return a record after a touch, and its newest value; None: nothing is there to be touched.
 
     What is newer than the touch, or was touched later, stays as it is: this may be a late attempt.
-    Its client hears of that, and if it is none touches again, above that (docs/write-path.md).
+    Its client hears of that, and if it is none touches again, above that
+    (docs/internals/write-path.md).
 
     Args:
         record: what is held.

@@ -10,7 +10,7 @@ keyspace. The plaintext tokens of earlier versions are accepted too.
 Laws: a page looks at a bounded number of records, and at `explain_bytes` of values unless its first
 record has more; `next` is the last that it looked at; an entry whose version still lives is listed
 as open alone (a crash came between the log and the prune).
-Tests: tests/unit/runtime/admin/test_conflicts.py. Source: docs/settling.md.
+Tests: tests/unit/runtime/admin/test_conflicts.py. Source: docs/internals/conflicts.md.
 """
 
 from __future__ import annotations

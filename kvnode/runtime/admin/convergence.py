@@ -3,7 +3,8 @@
 Laws: what is told is this node's own view at one instant, and reading it costs no turn; what an
 operator asks for begins in the next turn.
 Tests: tests/unit/runtime/admin/test_convergence.py, tests/cluster/test_hints.py.
-Source: docs/hints.md to 2.8. Left out: what is done about it, which is the core's.
+Source: docs/internals/hinted-handoff.md to 2.8. Left out: what is done about it, which is the
+core's.
 """
 
 from __future__ import annotations

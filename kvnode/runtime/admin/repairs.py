@@ -4,7 +4,8 @@ repairs, and why a deleted key's marker is kept.
 Laws: what is told is this node's own view at one instant, and reading it changes nothing; what is
 asked for begins in the next turn, and is no faster than the limits on upkeep allow.
 Tests: tests/unit/runtime/admin/test_repairs.py, tests/cluster/test_hints.py.
-Source: docs/anti-entropy.md. Left out: what is done, which is the core's (sweeps, reaping).
+Source: docs/internals/anti-entropy.md. Left out: what is done, which is the core's (sweeps,
+reaping).
 """
 
 from __future__ import annotations

@@ -310,7 +310,8 @@ class UnaryCalls:
         result, and the stamp.
 
         A plain put that meets a newer rival is done anew, once: above all that was acknowledged
-        before it began (docs/write-path.md, restamping). Then it is no more without effect.
+        before it began (docs/internals/write-path.md, restamping). Then it is no more without
+        effect.
         """
         stamp, write_id = request.timestamp, request.write_id or os.urandom(16)
         # A ttl counts from now, and stamps of ours may be ahead of that. A caller's stamp is the

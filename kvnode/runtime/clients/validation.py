@@ -2,7 +2,8 @@
 
 Every refusal is a typed failure with the offending figure and the allowed range; nothing that is
 refused here has had any effect. Further in, the core asserts.
-Tests: tests/unit/runtime/clients/test_validation.py. Source: the bad inputs of docs/testing.md.
+Tests: tests/unit/runtime/clients/test_validation.py. Source: the bad inputs of
+docs/internals/testing.md.
 """
 
 from __future__ import annotations

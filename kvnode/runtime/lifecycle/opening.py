@@ -3,7 +3,7 @@
 Laws: a damaged store is rebuilt beside (kvnode.storage.rebuild) before anything is served from it,
 and the new one is not proven; a store that is not as its clean stop left it is not proven either.
 Tests: tests/unit/runtime/lifecycle/test_opening.py, tests/unit/runtime/lifecycle/test_server.py.
-Source: docs/damage.md.
+Source: docs/disk-failures.md.
 """
 
 from __future__ import annotations

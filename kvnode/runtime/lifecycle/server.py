@@ -1,7 +1,7 @@
 """A node put together: store, core, pump, links, services, and how they start and stop.
 
 Tests: tests/unit/runtime/lifecycle/test_server.py, tests/cluster/test_serve.py. Source:
-docs/architecture.md.
+docs/internals/architecture.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ later clean stop takes it away, only exchanges with the other owners do
 told no more. What was acknowledged must also be at one of the owners that a read asks. That it may
 not be since cluster.toml was changed (fewer are asked, or only newer writes went to more) is a
 doubt, too: the owners bring each other up before any of them counts. Tests:
-tests/unit/runtime/lifecycle/test_store_completeness.py. Source: docs/damage.md.
+tests/unit/runtime/lifecycle/test_store_completeness.py. Source: docs/disk-failures.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Protobuf objects stop here. Deadlines travel as what is left of them: no two clocks are compared.
 Law: what is decoded is what was encoded, but for the time that passed. Tests:
-tests/unit/runtime/peers/test_codec.py. Source: docs/storage-format.md.
+tests/unit/runtime/peers/test_codec.py. Source: docs/internals/storage-format.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each kind of message has rows of its own, which protobuf lists in order; columns stand within a row.
 Columns that do not fit one another, and what exceeds what one may ask, are no message of a peer.
-Tests: tests/unit/runtime/peers/test_exchange_codec.py. Source: docs/storage-format.md.
+Tests: tests/unit/runtime/peers/test_exchange_codec.py. Source: docs/internals/storage-format.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each kind of message has rows of its own, which protobuf lists in order.
 Law: what is decoded is what was encoded. Tests: tests/unit/runtime/peers/test_settling_codec.py.
-Source: docs/storage-format.md.
+Source: docs/internals/storage-format.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 An ask for a slice is one for keys with more to say: a node that knows of no slices answers the ask
 that it understands, which tells whoever asked that it is an older one.
 Law: what is decoded is what was encoded. Tests: tests/unit/runtime/peers/test_slice_codec.py.
-Source: docs/storage-format.md.
+Source: docs/internals/storage-format.md.
 """
 
 from __future__ import annotations

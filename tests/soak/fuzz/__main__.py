@@ -1,8 +1,8 @@
 """`python -m tests.soak.fuzz [TARGET ...]`: runs the fuzzers one after another.
 
-Needs atheris, and clang for the C extension (docs/testing.md). A crash, a broken invariant, an
-input that takes too long and too much memory are all findings: the input is saved, and the exit
-status is 1. Inputs that reach new code are kept, and the next run continues from them.
+Needs atheris, and clang for the C extension (docs/internals/testing.md). A crash, a broken
+invariant, an input that takes too long and too much memory are all findings: the input is saved,
+and the exit status is 1. Inputs that reach new code are kept, and the next run continues from them.
 """
 
 from __future__ import annotations

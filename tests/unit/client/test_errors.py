@@ -1,4 +1,4 @@
-"""The table of errors in docs/write-path.md."""
+"""The table of errors in docs/internals/write-path.md."""
 
 from __future__ import annotations
 

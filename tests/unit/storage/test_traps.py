@@ -3,7 +3,7 @@
 Damaged, failing and full disks are in test_damage.py.
 
 The first half of each test pins the trap. If one fails after an upgrade of rocksdict, the trap has
-changed: decide anew what we do (docs/storage-engine.md) before changing the test.
+changed: decide anew what we do (docs/internals/storage-engine.md) before changing the test.
 """
 
 from __future__ import annotations
