@@ -25,7 +25,8 @@ needs_compiler = pytest.mark.skipif(
 SAFE_NAMES = """
     PyBool_FromLong PyBytes_AsString PyBytes_AsStringAndSize PyBytes_FromStringAndSize PyCFunction
     PyDict_Check PyDict_New PyDict_Next PyDict_SetItem PyDict_Size PyErr_Occurred PyErr_SetString
-    PyEval_RestoreThread PyEval_SaveThread PyExc_TypeError PyInit__fast_record PyList_Append PyList_AsTuple
+    PyEval_RestoreThread PyEval_SaveThread PyExc_TypeError PyInit__fast_record
+    PyList_Append PyList_AsTuple
     PyList_Check PyList_GetItem PyList_New PyList_Size PyLong_AsSize_t PyLong_AsUnsignedLong
     PyLong_AsUnsignedLongLong PyLong_FromUnsignedLongLong PyMODINIT_FUNC PyMethodDef PyModuleDef
     PyModuleDef_HEAD_INIT PyModule_Create PyObject PyObject_IsTrue PyThreadState PyTuple_GetItem
@@ -48,7 +49,8 @@ import _fast_record
 
 def decline():
     for _ in range(1000):
-        _fast_record.told(b"k", b"", 8), _fast_record.digest(b"k", b"", 8), _fast_record.sliced(0, b"", 0)
+        _fast_record.told(b"k", b"", 8), _fast_record.digest(b"k", b"", 8),
+        _fast_record.sliced(0, b"", 0)
         _fast_record.taken(b"k", None, b"", 1, 8), _fast_record.sealed(b"", b"k", b"")
         _fast_record.opened(b"", b"k", b"", 8), _fast_record.is_sound(b"k", b"", 8)
         _fast_record.renewed(b"k", None, {}, b"", 1, 0, False, b"v", 1, 1, 1, 8)
