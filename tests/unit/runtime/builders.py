@@ -7,6 +7,7 @@ Instants are those of tests.unit.core.builders: offsets from NOW. What it leaves
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Self
@@ -195,5 +196,11 @@ class Talk:
         return data
 
     async def end(self) -> tuple[grpc.StatusCode, str]:
-        """Read until the node ends the stream; return how."""
+        """Read until the node ends the stream, and return the status.
+
+        gRPC withholds the status behind unread frames, and a slow node sends heartbeat frames.
+        """
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            while await self.call.read() is not grpc.aio.EOF:
+                pass
         return await self.call.code(), await self.call.details() or ""

@@ -221,6 +221,8 @@ def test_who_says_his_last_word_before_a_large_answer_left_on_bulk_hears_the_end
             await small.call.done_writing()
             while stream.outgoing._drained is None:
                 await turns()
+            stream.beat()  # As on a slow machine.
+            await turns()
             stream.push([large(7)])
             assert (await small.end())[0] is grpc.StatusCode.OK
             assert list((await heard(bulk)).gets.id) == [7]

@@ -65,7 +65,8 @@ def test_a_page_of_a_listing_is_a_step_of_its_callers_trace(
             spans = node.server._pump.tracing.begin_span = Spans()
             async with asyncio.timeout(10):
                 await list_(node, monkeypatch)
-            assert spans.ended == [("list", of_header(HEADER), "")]
+            # A page ends on a time limit, so a slow machine needs several.
+            assert set(spans.ended) == {("list", of_header(HEADER), "")}
 
     run(test)
 
