@@ -6,6 +6,7 @@ string, and then libFuzzer's own arguments.
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import importlib.util
 import os
@@ -28,10 +29,16 @@ def main() -> None:
         target = importlib.import_module(f"tests.soak.fuzz.targets.{name}")
     for number, seed in enumerate(target.seeds()):
         (Path(seed_folder) / str(number)).write_bytes(seed)
+    prefix = dict(flag.partition("=")[::2] for flag in flags)["-artifact_prefix"]
     end = time.process_time() + float(seconds)
 
     def run(data: bytes) -> None:
-        target.check(data)
+        try:
+            target.check(data)
+        except Exception:
+            # libFuzzer saves the input in an exit handler, which does not run in every target.
+            Path(f"{prefix}crash-{hashlib.sha1(data).hexdigest()}").write_bytes(data)
+            raise
         # libFuzzer's own limit is wall time, which says little on a busy machine.
         if time.process_time() > end:
             os.kill(os.getpid(), signal.SIGUSR1)  # libFuzzer prints its totals and exits with 0
