@@ -39,6 +39,7 @@ CHECKS = (
     ("format", "ruff", "format", "--check", "."),
     ("imports", "lint-imports"),
     ("generated code", "python", "proto/generate.py", "--check"),
+    ("generated sync client", "python", "client/generate.py", "--check"),
     ("types", "mypy"),
 )
 """What runs before pytest, quickest first."""
@@ -220,6 +221,12 @@ def proto(args: list[str]) -> None:
     become("python", str(ROOT / "proto/generate.py"), *args)
 
 
+def generate(args: list[str]) -> None:
+    """Regenerate the sync client from the async client."""
+    setup("dev")
+    become("python", str(ROOT / "client/generate.py"), *args)
+
+
 def soak(args: list[str]) -> None:
     """Run the long randomised tests: python -m tests.soak ARGS."""
     setup("dev")
@@ -245,6 +252,7 @@ VERBS = {
     "setup": prepare,
     "format": tidy,
     "proto": proto,
+    "generate": generate,
     "soak": soak,
     "lock": lock,
 }
@@ -252,7 +260,7 @@ VERBS = {
 
 def usage() -> str:
     """Return one line per verb."""
-    lines = [f"  {name:<7} {action.__doc__}" for name, action in VERBS.items()]
+    lines = [f"  {name:<8} {action.__doc__}" for name, action in VERBS.items()]
     return "\n".join(["usage: python3 dev.py VERB [ARGS]", *lines])
 
 

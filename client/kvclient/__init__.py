@@ -12,15 +12,16 @@ from kvclient._admin.convergence import Convergence, Difference, HintLedger
 from kvclient._admin.plans import NodePlan, Plan
 from kvclient._admin.transfers import Transfer, Transfers
 from kvclient._admin.users import Right, User
-from kvclient._api.async_client import (
-    AsyncClient,
+from kvclient._api.async_client import AsyncClient
+from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
+from kvclient._api.async_keyspace import (
     AsyncKeyspace,
     AsyncSessionClient,
     AsyncTypedKeyspace,
 )
-from kvclient._api.async_collection import AsyncCollection, AsyncTypedCollection
-from kvclient._api.client import Client, Keyspace, SessionClient, TypedKeyspace
+from kvclient._api.client import Client
 from kvclient._api.collection import Collection, TypedCollection
+from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
 from kvclient._base.ttl import ExpiresAt
 from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvclient._sessions.session import Session

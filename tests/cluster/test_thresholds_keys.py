@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvclient._api import collection
+from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient.bounds import BOUNDS
 from kvnode.core import constants, keyspace_cleanup
 from kvnode.core.antientropy import exchange, exchange_runner, range_cursor, streaming, tree_rebuild
@@ -76,7 +76,7 @@ def test_thousands_of_puts_deletes_and_a_dropped_keyspace_reach_a_restarted_node
 ) -> None:
     spread = max(constants.PAGE_KEYS, LIMITS.frame_operations, BOUNDS.batch_in_flight) + 100
     crowded = max(streaming.SLICE, exchange._SUSPECTS, 2 * leaves._SPARSE_BELOW) + 100
-    deleted = max(collection.AT_ONCE, reaper._SLICE) + 100
+    deleted = max(RANGE_DELETE_KEYS, reaper._SLICE) + 100
     dropped = keyspace_cleanup._SLICE + 100
     with rig_for(tmp_path, recovery, limits=QUICK_REAPING) as rig:
         [room] = rig.names("room ", 1)

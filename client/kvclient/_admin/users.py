@@ -5,25 +5,20 @@ Tests: tests/unit/client/admin/test_users.py, tests/cluster/test_users.py.
 Source: docs/security.md.
 """
 
-# ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, TypeAlias, get_args
+from typing import Literal, TypeAlias, get_args
 
 from kvclient._calls import validation
 from kvclient._calls.validation import Key
-from kvclient._transport.topology_change import PAUSES_S, SILENT_S, make, places
+from kvclient._transport.cluster_connection import ClusterConnection
+from kvclient._transport.topology_change import PAUSES_S, SILENT_S, places
 from kvclient._transport.unary import first_answer
 from kvclient.errors import InvalidRequest, KVError
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, StreamEnded
-
-if TYPE_CHECKING:
-    from kvclient._calls.async_connection import AsyncConnection
-    from kvclient._calls.connection import Connection
-    from kvclient._transport.cluster_connection import ClusterConnection
 
 Role: TypeAlias = Literal["read", "write", "admin"]
 
@@ -55,100 +50,7 @@ class User:
 Rights: TypeAlias = Iterable[Right | Role]
 
 
-class Users:
-    """The calls of Client about users."""
-
-    _port: Connection
-
-    def users(self, *, timeout: float | None = None) -> list[User]:
-        """Return all users, by name. Raises: PermissionDenied, but for administrators."""
-        port = self._port
-        timeout_s = port.opened(validation.timeout_seconds(timeout, port.timeout_s))
-        return port.thread.call(_users(port.cluster, timeout_s))
-
-    def create_user(
-        self,
-        name: str,
-        *,
-        password: str | None = None,
-        rights: Rights = (),
-        timeout: float | None = None,
-    ) -> None:
-        """Make a user, who is known by a certificate and, if there is one, by a password.
-
-        Raises: InvalidRequest, also if there is one of that name; PermissionDenied; Unavailable;
-        Uncertain.
-        """
-        self._change(pb.Change(create_user=_settings(name, password, rights)), timeout)
-
-    def alter_user(
-        self,
-        name: str,
-        *,
-        password: str | None = None,
-        rights: Rights | None = None,
-        timeout: float | None = None,
-    ) -> None:
-        """Give a user another password ("" takes it away), or other rights in place of all."""
-        self._change(pb.Change(alter_user=_settings(name, password, rights)), timeout)
-
-    def remove_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Have nobody of that name any more: also connections that stand are refused."""
-        self._change(pb.Change(remove_user=name), timeout)
-
-    def _change(self, wanted: pb.Change, timeout: float | None) -> None:
-        port = self._port
-        timeout_s = port.opened(validation.timeout_seconds(timeout, port.timeout_s))
-        port.thread.call(make(port.cluster, (wanted,), timeout_s))
-
-
-class AsyncUsers:
-    """The calls of AsyncClient about users."""
-
-    _port: AsyncConnection
-
-    async def users(self, *, timeout: float | None = None) -> list[User]:
-        """Return all users, by name. Raises: PermissionDenied, but for administrators."""
-        timeout_s = validation.timeout_seconds(timeout, self._port.timeout_s)
-        return await _users(*await self._port.connected(timeout_s))
-
-    async def create_user(
-        self,
-        name: str,
-        *,
-        password: str | None = None,
-        rights: Rights = (),
-        timeout: float | None = None,
-    ) -> None:
-        """Make a user, who is known by a certificate and, if there is one, by a password.
-
-        Raises: InvalidRequest, also if there is one of that name; PermissionDenied; Unavailable;
-        Uncertain.
-        """
-        await self._change(pb.Change(create_user=_settings(name, password, rights)), timeout)
-
-    async def alter_user(
-        self,
-        name: str,
-        *,
-        password: str | None = None,
-        rights: Rights | None = None,
-        timeout: float | None = None,
-    ) -> None:
-        """Give a user another password ("" takes it away), or other rights in place of all."""
-        await self._change(pb.Change(alter_user=_settings(name, password, rights)), timeout)
-
-    async def remove_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Have nobody of that name any more: also connections that stand are refused."""
-        await self._change(pb.Change(remove_user=name), timeout)
-
-    async def _change(self, wanted: pb.Change, timeout: float | None) -> None:
-        timeout_s = validation.timeout_seconds(timeout, self._port.timeout_s)
-        cluster, left_s = await self._port.connected(timeout_s)
-        await make(cluster, (wanted,), left_s)
-
-
-def _settings(name: str, password: str | None, rights: Rights | None) -> pb.UserSettings:
+def user_settings(name: str, password: str | None, rights: Rights | None) -> pb.UserSettings:
     if not isinstance(name, str):
         raise TypeError(f"a user's name must be a str, got {type(name).__name__}")
     told = [_right(each) for each in rights or ()]
@@ -165,7 +67,7 @@ def _right(given: Right | Role) -> pb.Right:
     return pb.Right(role=right.role, keyspace=right.keyspace or "", prefix=prefix)
 
 
-async def _users(cluster: ClusterConnection, timeout_s: float) -> list[User]:
+async def fetch_users(cluster: ClusterConnection, timeout_s: float) -> list[User]:
     async def question(address: str, left_s: float) -> pb.Users | KVError:
         asked = pb.ListUsersRequest()
         try:

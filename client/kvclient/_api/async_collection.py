@@ -4,7 +4,7 @@ Laws: those of `collection`. Tests: tests/unit/client/api/test_collection.py.
 Source: docs/client.md. Left out: item access, which cannot be awaited.
 """
 
-# ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
@@ -12,11 +12,11 @@ from typing import Any
 
 from kvclient._api.async_keys import AsyncKeys
 from kvclient._api.async_typed import AsyncTypedKeys
-from kvclient._api.collection import AT_ONCE
 from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.async_scan_iterators import AsyncListing
+from kvclient._calls.batches import RANGE_DELETE_KEYS
 from kvclient._calls.formats import JSON, TEXT, Format, T, decode_key
-from kvclient._calls.scan_iterators import AsyncListing
 from kvclient._calls.scan_position import Watch
 from kvclient._calls.validation import Key
 from kvclient._sessions.session import Session
@@ -26,8 +26,10 @@ from kvproto import kv_pb2 as pb
 class AsyncCollection(AsyncKeys):
     """The keys that lie together, and in order, under one key of a keyspace."""
 
-    def __init__(self, port: AsyncConnection, name: str, session: Session | None, key: Key) -> None:
-        super().__init__(port, name, session)
+    def __init__(
+        self, connection: AsyncConnection, name: str, session: Session | None, key: Key
+    ) -> None:
+        super().__init__(connection, name, session)
         self._collection = validation.key_bytes(key)
 
     @property
@@ -133,7 +135,7 @@ class AsyncCollection(AsyncKeys):
         """
         deleted = 0
         listed = self.keys(start, end, prefix=prefix, timeout=timeout)
-        while keys := [key async for key in _some(listed)]:
+        while keys := await _next_batch(listed):
             deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
@@ -278,9 +280,9 @@ class AsyncTypedCollection(AsyncTypedKeys[T]):
         return self.range(prefix=prefix)
 
 
-async def _some(keys: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Yield the next keys: so many as are deleted together."""
-    for _ in range(AT_ONCE):
-        if (key := await anext(keys, None)) is None:
-            return
-        yield key
+async def _next_batch(keys: AsyncIterator[bytes]) -> list[bytes]:
+    """Return the next keys that `delete_range` deletes in one batch."""
+    batch: list[bytes] = []
+    while len(batch) < RANGE_DELETE_KEYS and (key := await anext(keys, None)) is not None:
+        batch.append(key)
+    return batch

@@ -5,17 +5,18 @@ Tests: tests/unit/client/api/test_async_client.py, test_collection.py.
 Source: docs/client.md. Left out: item access, which cannot be awaited.
 """
 
-# ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
-from kvclient._api.counters import AsyncCounters
-from kvclient._api.expiry import AsyncExpiry
+from kvclient._api.async_counters import AsyncCounters
+from kvclient._api.async_expiry import AsyncExpiry
+from kvclient._api.mixins import AsyncItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls import large_values, responses, validation
+from kvclient._calls.async_scan_iterators import AsyncListing, is_whole
 from kvclient._calls.batches import BatchResults
-from kvclient._calls.scan_iterators import AsyncListing, is_whole
 from kvclient._calls.scan_position import ScanPosition, Watch
 from kvclient._calls.update_loop import Change, Merge, put_keeping_ttl, updated
 from kvclient._calls.validation import Items, Key, Value
@@ -25,7 +26,7 @@ from kvproto import kv_pb2 as pb
 from kvproto.expiry import stored_expiry
 
 
-class AsyncKeys(AsyncCounters, AsyncExpiry):
+class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
     """Gets and puts of the keys in one place: a keyspace, or a collection in it."""
 
     async def get(
@@ -36,7 +37,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         Raises: MultipleValues where the keyspace keeps concurrent values; KVError.
         """
         operation = validation.get(self._name, key, r, collection=self._collection)
-        await self._port.finish(operation, timeout, self._session)
+        await self._connection.finish(operation, timeout, self._session)
         return responses.value_of(operation)
 
     async def get_record(
@@ -49,7 +50,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
     ) -> Record | None:
         """Return a key's value with its context; None if absent, unless it is to be explained."""
         operation = validation.get(self._name, key, r, explain=explain, collection=self._collection)
-        await self._port.finish(operation, timeout, self._session)
+        await self._connection.finish(operation, timeout, self._session)
         return responses.record_of(operation)
 
     async def get_pieces(
@@ -60,11 +61,11 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         Each piece has the time-out for itself. Raises: as get, also on the way.
         """
         operation = validation.get(self._name, key, r, collection=self._collection)
-        await self._port.finish(operation, timeout, self._session, as_stored=True)
+        await self._connection.finish(operation, timeout, self._session, as_stored=True)
         try:
-            steps = large_values.pieces_of(operation, self._port.topology)
+            steps = large_values.pieces_of(operation, self._connection.topology)
         except MultipleValues:
-            await self._port.fill([operation], timeout)
+            await self._connection.fill([operation], timeout)
             responses.value_of(operation)  # the same, with whole values
             raise
         return None if steps is None else self._taken(steps, timeout)
@@ -76,7 +77,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             if isinstance(step, bytes):
                 yield step
             else:
-                await self._port.finish_all_stored(step, timeout, None)
+                await self._connection.finish_all_stored(step, timeout, None)
 
     async def put(
         self,
@@ -118,10 +119,10 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         )
         if keep_ttl:
             steps = put_keeping_ttl(operation)
-            await self._port.finish_steps(steps, timeout, self._session, as_stored=True)
+            await self._connection.finish_steps(steps, timeout, self._session, as_stored=True)
         else:
-            await self._port.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._port.names)
+            await self._connection.finish(operation, timeout, self._session)
+        return responses.write_of(operation, self._connection.names)
 
     async def delete(
         self,
@@ -135,8 +136,8 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         operation = validation.delete(
             self._name, key, w, context=context, collection=self._collection
         )
-        await self._port.finish(operation, timeout, self._session)
-        return responses.write_of(operation, self._port.names)
+        await self._connection.finish(operation, timeout, self._session)
+        return responses.write_of(operation, self._connection.names)
 
     async def update(
         self,
@@ -172,7 +173,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             keep_ttl=keep_ttl,
             collection=self._collection,
         )
-        return await self._port.finish_steps(steps, timeout, self._session)
+        return await self._connection.finish_steps(steps, timeout, self._session)
 
     async def put_many(
         self,
@@ -198,8 +199,8 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             PartialFailure: Some writes failed. `results` has each key's result or error.
         """
         puts = validation.puts(self._name, items, w, ttl=ttl, collection=self._collection)
-        results = BatchResults(lambda put: responses.write_of(put, self._port.names))
-        async for part in self._port.finish_all(puts, timeout, self._session):
+        results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
+        async for part in self._connection.finish_all(puts, timeout, self._session):
             results.take(part)
         return results.all()
 
@@ -224,8 +225,8 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
                 or a TypeError nothing was deleted, except earlier keys of an iterator.
         """
         deletes = validation.deletes(self._name, keys, w, collection=self._collection)
-        results = BatchResults(lambda delete: responses.write_of(delete, self._port.names))
-        async for part in self._port.finish_all(deletes, timeout, self._session):
+        results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
+        async for part in self._connection.finish_all(deletes, timeout, self._session):
             results.take(part)
         return results.all()
 
@@ -235,7 +236,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         """Return the values of many keys, in their order; time-out and errors as of `put_many`."""
         gets = validation.gets(self._name, keys, r, collection=self._collection)
         results = BatchResults(responses.value_of)
-        async for part in self._port.finish_all(gets, timeout, self._session):
+        async for part in self._connection.finish_all(gets, timeout, self._session):
             results.take(part)
         return results.all()
 
@@ -257,7 +258,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection
         )
         walk = ScanPosition(asked, limit=None, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._port.page(page, timeout), row)
+        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), row)
 
     def _keys_of(
         self, asked: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
@@ -268,7 +269,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             return entry.key
 
         walk = ScanPosition(asked, limit=limit, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._port.page(page, timeout), name)
+        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), name)
 
     def _items_of(
         self, asked: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
@@ -280,7 +281,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
             return None if value is None else (entry.key, value)
 
         walk = ScanPosition(asked, limit=limit, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._port.page(page, timeout), item)
+        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), item)
 
     async def _value_of(self, entry: pb.ListEntry, timeout: float | None) -> bytes | None:
         if is_whole(entry):
@@ -297,7 +298,7 @@ class AsyncKeys(AsyncCounters, AsyncExpiry):
         """Count keys, page by page."""
         walk, counted = ScanPosition(asked, limit=None, cursor=None), 0
         while (page := walk.ask()) is not None:
-            counted += walk.take(await self._port.page(page, timeout))
+            counted += walk.take(await self._connection.page(page, timeout))
             if watch is not None:
                 watch(counted)
         return counted

@@ -6,13 +6,13 @@ in `formats`. The subclasses that add listings are next to the classes that they
 and `aiocollection`.
 """
 
-# ruff: noqa: ASYNC109 -- a timeout on every call is part of the interface
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic
 
 from kvclient._api.async_keys import AsyncKeys
+from kvclient._api.mixins import AsyncTypedItemAccess
 from kvclient._base.ttl import TTL
 from kvclient._calls.formats import Format, T, TypedItems, key_list
 from kvclient._calls.validation import Key
@@ -20,12 +20,14 @@ from kvclient.errors import PartialFailure
 from kvclient.results import WriteResult
 
 
-class AsyncTypedKeys(Generic[T]):
+class AsyncTypedKeys(AsyncTypedItemAccess[T]):
     """The calls that the views of keyspaces and of collections have in common.
 
     `delete`, `delete_many`, `touch`, `ttl`, `incr`, `decr` and `get_count` involve no encoded
     value, and are the methods of the wrapped object.
     """
+
+    _raw: AsyncKeys
 
     def __init__(self, raw: AsyncKeys, value_format: Format[T]) -> None:
         self._raw = raw

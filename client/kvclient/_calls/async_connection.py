@@ -7,18 +7,18 @@ Tests: tests/unit/client/api/test_async_client.py.
 Source: docs/client.md.
 """
 
-# ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable
 
-from kvclient._base.forks import ForkAware, leave, survive
-from kvclient._calls import large_values, responses, update_loop, validation
-from kvclient._calls.batches import Batch, BatchOptions, BatchPart, parts_of, steps
-from kvclient._calls.scan_pages import page_of
-from kvclient._calls.validation import Key
+from kvclient._base.forks import leave, survive
+from kvclient._calls import large_values, responses, validation
+from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
+from kvclient._calls.batches import Batch, BatchOptions, BatchPart, steps
+from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
@@ -26,14 +26,11 @@ from kvclient._transport.cluster_connection import ClusterConnection
 from kvclient._transport.connector import Connector
 from kvclient._transport.loop_thread import CLOSED
 from kvclient.bounds import Bounds
-from kvproto import kv_pb2 as pb
+from kvclient.results import Metrics
 from kvproto.tls import TLS
 
-LEAST_S = 0.001
-"""For a question that is asked at all."""
 
-
-class AsyncConnection(ForkAware):
+class AsyncConnection(AsyncConnectionBase):
     """The connection behind a client and its views, made when it is first needed."""
 
     def __init__(
@@ -87,6 +84,24 @@ class AsyncConnection(ForkAware):
         if self.cluster is None:
             raise RuntimeError("this client is not connected yet")
         return self.cluster.topology
+
+    @property
+    def metrics(self) -> Metrics:
+        """The client's counters, which are all zero until it has connected."""
+        return self.cluster.engine.metrics if self.cluster else Metrics()
+
+    def new_session(self, token: str | None) -> Session:
+        """Return a new or resumed session. Its first call binds it to the cluster."""
+        return Session(token, bounds=self.bounds)
+
+    async def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
+        return await work(*await self.connected(timeout_s))
+
+    def _now(self) -> float:
+        return self._loop_time()
+
+    def _loop_time(self) -> float:
+        return asyncio.get_running_loop().time()
 
     def wall_ms(self) -> int:
         """Return the cluster's physical time, ms since 1970, once there is a connection."""
@@ -144,64 +159,6 @@ class AsyncConnection(ForkAware):
             operation.waiter = None  # they hold each other, and with them perhaps a large value
         if not as_stored and large_values.is_marked(operation):
             await self.fill([operation], timeout)
-
-    async def finish_steps(
-        self,
-        steps: update_loop.Steps[update_loop.ResultT],
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
-    ) -> update_loop.ResultT:
-        """Finish operations one after another, within one time-out; return what comes of them."""
-        loop = asyncio.get_running_loop()
-        until = loop.time() + validation.timeout_seconds(timeout, self.timeout_s)
-        while True:
-            try:
-                operation = next(steps)
-            except StopIteration as done:
-                value: update_loop.ResultT = done.value
-                return value
-            left_s = max(LEAST_S, until - loop.time())
-            await self.finish(operation, left_s, session, as_stored=as_stored)
-
-    async def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
-        """Return a page of a listing. Raises: KVError."""
-        timeout_s = validation.timeout_seconds(timeout, self.timeout_s)
-        cluster, left_s = await self.connected(timeout_s)
-        return await page_of(cluster, asked, left_s)
-
-    async def finish_all(
-        self,
-        operations: Iterable[tuple[Key, Operation]],
-        timeout: float | None,
-        session: Session | None,
-    ) -> AsyncIterator[BatchPart]:
-        """Carry out the operations of a batch, each with its key; yield finished parts, in order.
-
-        Without a time-out of the caller each operation has the client's from when it begins.
-        """
-        parts = large_values.prepared(parts_of(operations, self.bounds))
-        async for part in self._finish_parts(parts, timeout, session):
-            if any(map(large_values.is_marked, part.operations)):
-                await self.fill(part.operations, timeout)
-            yield part
-
-    async def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
-        """Read the parts of the large values among what was found."""
-        for gets in large_values.fill(operations, self.topology, self.bounds):
-            left_s = None
-            if timeout is not None:
-                left_s = operations[0].deadline - asyncio.get_running_loop().time()
-                left_s = max(LEAST_S, left_s)
-            await self.finish_all_stored(gets, left_s, None)
-
-    async def finish_all_stored(
-        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
-    ) -> None:
-        """The same of a few operations."""
-        async for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
-            pass
 
     async def _finish_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+RANGE_DELETE_KEYS = 1_000
+"""The number of keys that `delete_range` deletes in one batch."""
 _FRESH = 8
 """How many answers' sizes the average forgets after."""
 _LEAST = 32

@@ -13,18 +13,18 @@ from __future__ import annotations
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from kvclient._base.forks import ForkAware, leave, survive
-from kvclient._calls import large_values, responses, update_loop, validation
-from kvclient._calls.async_connection import LEAST_S
-from kvclient._calls.batches import Batch, BatchOptions, BatchPart, parts_of, steps
-from kvclient._calls.scan_pages import page_of
-from kvclient._calls.validation import Key
+from kvclient._base.forks import leave, survive
+from kvclient._calls import large_values, responses, validation
+from kvclient._calls.batches import Batch, BatchOptions, BatchPart, steps
+from kvclient._calls.connection_base import LEAST_S, ConnectionBase, Work
+from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
 from kvclient._routing.retry import WAS_CLOSED
+from kvclient._routing.router import Topology
 from kvclient._sessions.session import Session
 from kvclient._transport import loop_thread
 from kvclient._transport.cluster_connection import ClusterConnection
@@ -32,13 +32,13 @@ from kvclient._transport.connector import connect, too_late
 from kvclient._transport.loop_thread import CLOSED, LoopThread, Waiter
 from kvclient.bounds import Bounds
 from kvclient.errors import Unavailable
-from kvproto import kv_pb2 as pb
+from kvclient.results import Metrics
 from kvproto.tls import TLS
 
 CLOSE_S = 5.0
 
 
-class Connection(ForkAware):
+class Connection(ConnectionBase):
     """The connection behind a client and its views."""
 
     thread: LoopThread
@@ -127,6 +127,33 @@ class Connection(ForkAware):
         self._closer.atexit = False
         self._is_inherited = False
 
+    @property
+    def topology(self) -> Topology:
+        """The current topology."""
+        return self.cluster.topology
+
+    @property
+    def metrics(self) -> Metrics:
+        """The client's counters."""
+        return self.cluster.engine.metrics
+
+    def new_session(self, token: str | None) -> Session:
+        """Return a new or resumed session that is bound to this cluster."""
+        self.require_open()
+        session = Session(token, bounds=self.bounds)
+        self.cluster.bind(session)
+        return session
+
+    def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
+        left_s = self.opened(timeout_s)
+        return self.thread.call(work(self.cluster, left_s))
+
+    def _now(self) -> float:
+        return time.monotonic()
+
+    def _loop_time(self) -> float:
+        return self.thread.loop.time()
+
     def wall_ms(self) -> int:
         """Return the cluster's physical time, ms since 1970."""
         return self.cluster.engine.clock.wall_ms(self.thread.loop.time())
@@ -167,61 +194,6 @@ class Connection(ForkAware):
         )
         if not as_stored and large_values.is_marked(operation):
             self.fill([operation], timeout)
-
-    def finish_steps(
-        self,
-        steps: update_loop.Steps[update_loop.ResultT],
-        timeout: float | None,
-        session: Session | None,
-        *,
-        as_stored: bool = False,
-    ) -> update_loop.ResultT:
-        """Finish operations one after another, within one time-out; return what comes of them."""
-        until = time.monotonic() + validation.timeout_seconds(timeout, self.timeout_s)
-        while True:
-            try:
-                operation = next(steps)
-            except StopIteration as done:
-                value: update_loop.ResultT = done.value
-                return value
-            left_s = max(LEAST_S, until - time.monotonic())
-            self.finish(operation, left_s, session, as_stored=as_stored)
-
-    def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
-        """Return a page of a listing. Raises: KVError."""
-        timeout_s = self.opened(validation.timeout_seconds(timeout, self.timeout_s))
-        return self.thread.call(page_of(self.cluster, asked, timeout_s))
-
-    def finish_all(
-        self,
-        operations: Iterable[tuple[Key, Operation]],
-        timeout: float | None,
-        session: Session | None,
-    ) -> Iterator[BatchPart]:
-        """Carry out the operations of a batch, each with its key; yield finished parts, in order.
-
-        Without a time-out of the caller each operation has the client's from when it begins.
-        """
-        parts = large_values.prepared(parts_of(operations, self.bounds))
-        for part in self._finish_parts(parts, timeout, session):
-            if any(map(large_values.is_marked, part.operations)):
-                self.fill(part.operations, timeout)
-            yield part
-
-    def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
-        """Read the parts of the large values among what was found."""
-        for gets in large_values.fill(operations, self.cluster.topology, self.bounds):
-            left_s = None
-            if timeout is not None:
-                left_s = max(LEAST_S, operations[0].deadline - self.thread.loop.time())
-            self.finish_all_stored(gets, left_s, None)
-
-    def finish_all_stored(
-        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
-    ) -> None:
-        """The same of a few operations."""
-        for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
-            pass
 
     def _finish_parts(
         self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None

@@ -19,17 +19,17 @@ NO_SESSION = "this client keeps no session (session=False)"
 SessionOption = str | Literal[False] | None
 """None: a new session. A token: resume that one. False: none at all."""
 
-Port = TypeVar("Port")
+ConnectionT = TypeVar("ConnectionT")
 
 
-class KeyspaceView(Generic[Port]):
+class KeyspaceView(Generic[ConnectionT]):
     """One keyspace behind one connection."""
 
     _collection = b""
     """Which one its keys are in; empty: they are in none."""
 
-    def __init__(self, port: Port, name: str, session: Session | None) -> None:
-        self._port = port
+    def __init__(self, connection: ConnectionT, name: str, session: Session | None) -> None:
+        self._connection = connection
         self._session = session
         self._name = validation.keyspace_name(name)
 

@@ -43,48 +43,48 @@ class RawKeyspace:
     of its data.
     """
 
-    def __init__(self, port: AsyncConnection, name: str) -> None:
-        self._port = port
+    def __init__(self, connection: AsyncConnection, name: str) -> None:
+        self._connection = connection
         self._name = name
         self._pinned = 0
 
     async def _generation(self) -> int:
         """Return the generation that the keyspace had at the first write; 0 while it is unknown."""
         if not self._pinned:
-            cluster, _ = await self._port.connected(self._port.timeout_s)
+            cluster, _ = await self._connection.connected(self._connection.timeout_s)
             self._pinned = cluster.topology.generations.get(self._name, 0)
         return self._pinned
 
     async def settings(self) -> KeyspaceSettings | None:
         """Ask the nodes for the keyspace's current settings; return None if it does not exist."""
-        cluster, left_s = await self._port.connected(self._port.timeout_s)
+        cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         await cluster.refresh(min(left_s, _REFRESH_S))
         return cluster.topology.keyspaces.get(self._name)
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return what is stored, or None."""
         operation = validation.get(self._name, key, None)
-        await self._port.finish(operation, None, None, as_stored=True)
+        await self._connection.finish(operation, None, None, as_stored=True)
         return answers.value_of(operation)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
         """Store a value as it is."""
         operation = validation.put(self._name, key, value, None, ttl=ttl)
         operation.generation = await self._generation()
-        await self._port.finish(operation, None, None, as_stored=True)
-        answers.write_of(operation, self._port.names)
+        await self._connection.finish(operation, None, None, as_stored=True)
+        answers.write_of(operation, self._connection.names)
 
     async def saved(self) -> AsyncGenerator[SavedRecord, None]:
         """Yield all that is stored, deleted keys included, as r owners tell it, in an order that is
         the same each time. The next page is on its way meanwhile. Raises: KVError."""
         asked = validation.listing(self._name, pb.LIST_RECORDS, None)
-        coming = asyncio.create_task(self._port.page(asked, None))
+        coming = asyncio.create_task(self._connection.page(asked, None))
         try:
             while True:
                 page = await coming
                 if page.next:
                     asked.cursor = page.next
-                    coming = asyncio.create_task(self._port.page(asked, None))
+                    coming = asyncio.create_task(self._connection.page(asked, None))
                 for row in page.entries:
                     yield SavedRecord(row.collection, row.key, row.value)
                 if not page.next:
@@ -99,8 +99,8 @@ class RawKeyspace:
         `restore` sends a batch to the first replica of its first key, and that node has to forward
         the keys that it does not replicate. Batches of keys with the same number avoid that.
         """
-        assert self._port.cluster is not None
-        router = self._port.cluster.engine.router
+        assert self._connection.cluster is not None
+        router = self._connection.cluster.engine.router
         partition = router.partition(self._name, key.collection or key.key)
         return router.owners_of[partition][0].number
 
@@ -111,7 +111,7 @@ class RawKeyspace:
         asked = pb.RestoreRequest(
             keyspace=self._name, entries=rows, generation=await self._generation()
         )
-        cluster, left_s = await self._port.connected(self._port.timeout_s)
+        cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         return await brought_back(cluster, asked, left_s)
 
     async def restore_conflicts(self, settled: Iterable[Conflict]) -> None:
@@ -119,7 +119,7 @@ class RawKeyspace:
         Raises: Unavailable, if fewer than w owners of any key may have them."""
         messages = [message_of(conflict, self._name) for conflict in settled]
         asked = pb.RestoreConflictsRequest(conflicts=messages)
-        cluster, left_s = await self._port.connected(self._port.timeout_s)
+        cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         kind = pb.RestoreConflictsResponse
         answers = await cluster.ask_members("RestoreConflicts", asked, kind, left_s)
         away = tuple(Reply(node, "unreached", 0) for node, said in answers.items() if said is None)

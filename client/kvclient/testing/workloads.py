@@ -22,7 +22,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from kvclient._api.async_client import AsyncSessionClient
+from kvclient._api.async_keyspace import AsyncSessionClient
 from kvclient.errors import KVError
 from kvclient.results import Record, WriteResult
 from kvclient.testing.history import DEFAULT, Op, Recorder

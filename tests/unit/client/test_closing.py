@@ -116,7 +116,7 @@ def test_what_a_batch_has_yet_to_begin_when_its_client_is_closed_ends_too(
 
 def test_a_call_that_begins_while_another_thread_closes_says_so(cluster: FakeCluster) -> None:
     client, other = kvclient.Client(cluster.seeds), kvclient.Client(cluster.seeds)
-    client._port.require_open = lambda: None  # type: ignore[method-assign]  # it has looked before
+    client._connection.require_open = lambda: None  # type: ignore[method-assign]  # it has looked before
     client.close()
     with pytest.raises(kvclient.Unavailable, match="the client was closed"):
         client.put("k", b"v")
@@ -150,7 +150,7 @@ def test_an_interrupted_call_is_abandoned_at_whatever_instant(
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(db._port.thread, "post", post)
+        patched.setattr(db._connection.thread, "post", post)
         with pytest.raises(KeyboardInterrupt):
             db.get("k")
     assert len(posted) == 2
@@ -181,8 +181,8 @@ class Notes:
 def test_a_use_in_the_thread_behind_it_is_refused_and_not_waited_for(cluster: FakeCluster) -> None:
     db, errors, is_over = kvclient.Client(cluster.seeds), list[str](), threading.Event()
     notes = [Notes(cluster.seeds, db, errors)]
-    db._port.thread.post(notes.clear)  # as garbage collection may
-    db._port.thread.post(is_over.set)
+    db._connection.thread.post(notes.clear)  # as garbage collection may
+    db._connection.thread.post(is_over.set)
     assert is_over.wait(10)
     assert errors == [loop_thread.INSIDE] * 4
     db.put("k", b"v")

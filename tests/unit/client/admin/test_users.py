@@ -6,12 +6,12 @@ import pytest
 
 import kvclient
 from kvclient import Right
-from kvclient._admin.users import _settings, _user
+from kvclient._admin.users import _user, user_settings
 from kvproto import kv_pb2 as pb
 
 
 def test_rights_are_words_for_all_or_name_their_place():
-    told = _settings("ada", "secret", ["read", Right("write", "carts", "cart:")])
+    told = user_settings("ada", "secret", ["read", Right("write", "carts", "cart:")])
     assert (told.name, told.password, told.judges) == ("ada", "secret", True)
     assert [(one.role, one.keyspace, one.prefix) for one in told.rights] == [
         ("read", "", b""),
@@ -20,19 +20,19 @@ def test_rights_are_words_for_all_or_name_their_place():
 
 
 def test_what_is_not_named_stays():
-    told = _settings("ada", None, None)
+    told = user_settings("ada", None, None)
     assert not told.HasField("password")
     assert not told.judges
-    assert _settings("ada", "", []).HasField("password")
+    assert user_settings("ada", "", []).HasField("password")
 
 
 def test_what_is_no_right_is_refused():
     with pytest.raises(kvclient.InvalidRequest, match="read, write or admin"):
-        _settings("ada", None, ["own"])
+        user_settings("ada", None, ["own"])
     with pytest.raises(TypeError, match="must be a Right"):
-        _settings("ada", None, [7])
+        user_settings("ada", None, [7])
     with pytest.raises(TypeError, match="must be a str"):
-        _settings(b"ada", None, [])
+        user_settings(b"ada", None, [])
 
 
 def test_users_are_told_as_they_are_named():

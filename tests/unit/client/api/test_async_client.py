@@ -131,7 +131,7 @@ def test_a_cancelled_put_leaves_nothing_behind(cluster: FakeCluster) -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        engine = db._port.cluster.engine  # type: ignore[union-attr]
+        engine = db._connection.cluster.engine  # type: ignore[union-attr]
         assert not engine.pending
         assert engine.bytes_in_flight == 0
         engine._check()
@@ -146,7 +146,7 @@ def test_a_cancelled_batch_leaves_nothing_behind(cluster: FakeCluster) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
                 await db.put_many([(f"k{number}", b"v") for number in range(5000)], timeout=60)
-        assert not db._port.cluster.engine.pending  # type: ignore[union-attr]
+        assert not db._connection.cluster.engine.pending  # type: ignore[union-attr]
 
     run(cluster, body)
 
@@ -224,12 +224,12 @@ def test_one_that_is_cancelled_just_as_it_connects_leaves_no_stream_behind(
         db = kvclient.AsyncClient(cluster.seeds)
         entering = asyncio.create_task(db.__aenter__())
         await asyncio.sleep(0)  # it begins
-        attempt = db._port._connecting._attempt
+        attempt = db._connection._connecting._attempt
         assert attempt is not None
         attempt.add_done_callback(lambda _: entering.cancel())
         with pytest.raises(asyncio.CancelledError):
             await entering
-        connected = db._port.cluster
+        connected = db._connection.cluster
         assert connected is not None
         assert connected.is_closed
 

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvclient._api.counters import AsyncCounters, Counters
+from kvclient._api.async_counters import AsyncCounters
+from kvclient._api.counters import Counters
 from kvclient._routing.operation import Operation
 from kvclient.errors import InvalidRequest, Uncertain
 

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvclient._api.expiry import AsyncExpiry, Expiry
+from kvclient._api.async_expiry import AsyncExpiry
+from kvclient._api.expiry import Expiry
 from kvclient._routing.operation import GET_EXPLAIN, Operation
 from kvclient.errors import Unavailable
 from kvproto import kv_pb2 as pb

@@ -1,0 +1,88 @@
+"""Methods that only one of the two clients has.
+
+Each mixin has a sync and an async version, of which one is empty. The async API inherits from the
+async version, so the sync API that is generated from it inherits from the sync version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic
+
+from kvclient._calls import responses, validation
+from kvclient._calls.async_connection import AsyncConnection
+from kvclient._calls.connection import Connection
+from kvclient._calls.formats import Format, T
+from kvclient._calls.keyspace_view import KeyspaceView
+from kvclient._calls.raw_keyspace import RawKeyspace
+from kvclient._calls.validation import Key, Value
+
+
+class ItemAccess(KeyspaceView[Connection]):
+    """Adds `db[key]`, `db[key] = value`, `del db[key]` and `key in db`."""
+
+    get: Callable[..., bytes | None]
+    put: Callable[..., object]
+    delete: Callable[..., object]
+
+    def __getitem__(self, key: Key) -> bytes:
+        value = self.get(key)
+        if value is None:
+            raise KeyError(key)
+        return value
+
+    def __setitem__(self, key: Key, value: Value) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: Key) -> None:
+        # Without KeyError: to know whether it was there would take a read, and be out of date.
+        self.delete(key)
+
+    def __contains__(self, key: object) -> bool:
+        if not isinstance(key, str | bytes):
+            return False
+        operation = validation.get(self._name, key, None, collection=self._collection)
+        self._connection.finish(operation, None, self._session)
+        return responses.is_found(operation)
+
+
+class AsyncItemAccess:
+    """Adds nothing, because assignment, `del` and `in` cannot be awaited."""
+
+
+class TypedItemAccess(Generic[T]):
+    """Adds item access to a text or JSON view."""
+
+    _raw: ItemAccess
+    _format: Format[T]
+    put: Callable[..., object]
+
+    def __getitem__(self, key: Key) -> T:
+        with self._format.decoding_siblings(key):
+            stored = self._raw[key]
+        return self._format.decode(key, stored)
+
+    def __setitem__(self, key: Key, value: T) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: Key) -> None:
+        del self._raw[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._raw
+
+
+class AsyncTypedItemAccess(Generic[T]):
+    """Adds nothing, because assignment, `del` and `in` cannot be awaited."""
+
+
+class RawAccess:
+    """Adds nothing: only the CLI needs raw access, and it uses the async client for that."""
+
+
+class AsyncRawAccess(KeyspaceView[AsyncConnection]):
+    """Adds access to a keyspace in its stored form."""
+
+    def stored(self) -> RawKeyspace:
+        """Return the keyspace in the form in which it is stored: large values in parts."""
+        return RawKeyspace(self._connection, self._name)

@@ -1,0 +1,133 @@
+"""The steps of a call that are the same for both kinds of connection."""
+
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from typing import Any, TypeAlias
+
+from kvclient._base.forks import ForkAware
+from kvclient._calls import large_values, validation
+from kvclient._calls.batches import BatchPart, parts_of
+from kvclient._calls.scan_pages import page_of
+from kvclient._calls.update_loop import ResultT, Steps
+from kvclient._calls.validation import Key
+from kvclient._routing.operation import Operation
+from kvclient._routing.router import Topology
+from kvclient._sessions.session import Session
+from kvclient._transport.cluster_connection import ClusterConnection
+from kvclient.bounds import Bounds
+from kvproto import kv_pb2 as pb
+
+LEAST_S = 0.001
+"""For a question that is asked at all."""
+
+Work: TypeAlias = Callable[[ClusterConnection, float], Coroutine[Any, Any, ResultT]]
+"""A coroutine function that takes the cluster connection and the remaining seconds."""
+
+
+class AsyncConnectionBase(ForkAware, ABC):
+    """The parts of AsyncConnection that do not depend on how it waits."""
+
+    timeout_s: float
+    bounds: Bounds
+
+    @property
+    @abstractmethod
+    def topology(self) -> Topology:
+        """The current topology."""
+
+    @abstractmethod
+    async def finish(
+        self,
+        operation: Operation,
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> None:
+        """Submit one operation and wait until it has finished."""
+
+    @abstractmethod
+    def _finish_parts(
+        self, parts: Iterable[BatchPart], timeout: float | None, session: Session | None
+    ) -> AsyncIterator[BatchPart]:
+        """Run the parts of a batch, and yield each in order when it has finished."""
+
+    @abstractmethod
+    async def _run(self, work: Work[ResultT], timeout_s: float) -> ResultT:
+        """Connect if necessary, and run `work` in the connection's event loop."""
+
+    @abstractmethod
+    def _now(self) -> float:
+        """Return a monotonic time in seconds. It is valid even while there is no connection."""
+
+    @abstractmethod
+    def _loop_time(self) -> float:
+        """Return the time of the connection's event loop, on which deadlines are based."""
+
+    async def call(
+        self, work: Work[ResultT], timeout: float | None, *, default_s: float | None = None
+    ) -> ResultT:
+        """Validate a timeout, run `work` with the time that remains, and return its result.
+
+        If `timeout` is None, `default_s` applies, or else the client's timeout.
+        """
+        timeout_s = validation.timeout_seconds(timeout, default_s or self.timeout_s)
+        return await self._run(work, timeout_s)
+
+    async def finish_steps(
+        self,
+        steps: Steps[ResultT],
+        timeout: float | None,
+        session: Session | None,
+        *,
+        as_stored: bool = False,
+    ) -> ResultT:
+        """Finish operations one after another, within one time-out; return what comes of them."""
+        until = self._now() + validation.timeout_seconds(timeout, self.timeout_s)
+        while True:
+            try:
+                operation = next(steps)
+            except StopIteration as done:
+                value: ResultT = done.value
+                return value
+            left_s = max(LEAST_S, until - self._now())
+            await self.finish(operation, left_s, session, as_stored=as_stored)
+
+    async def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
+        """Return a page of a listing. Raises: KVError."""
+        return await self.call(lambda cluster, left_s: page_of(cluster, asked, left_s), timeout)
+
+    async def finish_all(
+        self,
+        operations: Iterable[tuple[Key, Operation]],
+        timeout: float | None,
+        session: Session | None,
+    ) -> AsyncIterator[BatchPart]:
+        """Carry out the operations of a batch, each with its key; yield finished parts, in order.
+
+        Without a time-out of the caller each operation has the client's from when it begins.
+        """
+        parts = large_values.prepared(parts_of(operations, self.bounds))
+        async for part in self._finish_parts(parts, timeout, session):
+            if any(map(large_values.is_marked, part.operations)):
+                await self.fill(part.operations, timeout)
+            yield part
+
+    async def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
+        """Read the parts of the large values among what was found."""
+        for gets in large_values.fill(operations, self.topology, self.bounds):
+            left_s = None
+            if timeout is not None:
+                left_s = operations[0].deadline - self._loop_time()
+                left_s = max(LEAST_S, left_s)
+            await self.finish_all_stored(gets, left_s, None)
+
+    async def finish_all_stored(
+        self, operations: Sequence[Operation], timeout: float | None, session: Session | None
+    ) -> None:
+        """The same of a few operations."""
+        async for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
+            pass
