@@ -1,8 +1,8 @@
-"""What README.md shows, word for word, as somebody types it in a fresh clone, in that order.
+"""Types the commands of README.md and the tutorial into a fresh clone, and compares their output.
 
-Of what is printed, numbers may differ, and which nodes were the first to hold a write. Installing
-is left out: the clone finds its environment made, as on the second day. So are the ports, which may
-be somebody else's here.
+Numbers in the output may differ, and so may the names of the nodes that acknowledged a write first.
+The clone gets a ready-made environment instead of installing one, and free ports instead of 7001
+and up.
 """
 
 from __future__ import annotations
@@ -22,33 +22,39 @@ from pathlib import Path
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
+from tests.support.examples import examples, stated_values, with_ports
 from tests.support.nodes import free_base
 from tests.support.scale import is_soak
 
 ROOT = Path(__file__).resolve().parents[2]
-BLOCK = re.compile(r"^```(console|python)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 UP = "python3 dev.py up"
 THE_SUITE = "python3 dev.py test"
-"""Which runs this very test."""
-_END = "--- that was it"
+"""This command is not typed, because it would run this test again."""
+_END = "--- end of output"
 _NEVER_CLONED = shutil.ignore_patterns(".*", "__pycache__", "bench", "docs")
 
 
-def shown() -> Iterator[tuple[str, str]]:
-    """Yield what is typed, with what is printed then; a program of Python is typed as a whole."""
-    for kind, text in BLOCK.findall((ROOT / "README.md").read_text()):
-        if kind == "python":
-            yield f"python - <<'EOF'\n{text}EOF", ""
+def commands(page: str) -> Iterator[tuple[str, str]]:
+    """Yield each command of a page with its expected output.
+
+    A Python program is one command. Its output is the values that its comments state.
+    """
+    for language, text, _, reason_not_run in examples((ROOT / page).read_text()):
+        assert reason_not_run is None
+        if language == "python":
+            yield f"python - <<'EOF'\n{text}EOF", "\n".join(stated_values(text).values())
             continue
+        assert language == "console"
         for one in re.split(r"^\$ ", text, flags=re.MULTILINE)[1:]:
             typed, _, printed = one.partition("\n")
             yield typed, printed
 
 
-def told(printed: str) -> list[str]:
-    """Return lines as far as they are the same each time; jobs in the background come as ready.
+def normalized(printed: str) -> list[str]:
+    """Return the lines of an output without the parts that vary from run to run.
 
-    Where there is no terminal, lines of progress stand for the bar that a person sees pass.
+    The lines are sorted, because background jobs finish in any order. Progress lines are dropped:
+    on a terminal they would be a progress bar.
     """
     progress = r"^(\w+ [\d,]+ of [\d,]+ files|[\d,]+ cop(y|ies) left to move).*$"
     printed = re.sub(progress, "", printed, flags=re.MULTILINE)
@@ -57,18 +63,18 @@ def told(printed: str) -> list[str]:
     return sorted(" ".join(line.split()) for line in text.splitlines() if line)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def base() -> int:
-    return free_base(5)
+    return free_base(7)
 
 
-@pytest.fixture(scope="module")
-def clone(tmp_path_factory: pytest.TempPathFactory, base: int) -> Path:
-    """Give a copy of this tree, with an environment such as dev.py makes."""
-    made = tmp_path_factory.mktemp("readme") / "kvnode"
+@pytest.fixture
+def clone(tmp_path: Path, base: int) -> Path:
+    """Return a copy of this tree with an environment like the one that dev.py creates."""
+    made = tmp_path / "kvnode"
     shutil.copytree(ROOT, made, ignore=_NEVER_CLONED)
     config = made / "cluster.toml"
-    config.write_text(moved(config.read_text(), base))
+    config.write_text(adapted(config.read_text(), base))
     venv.create(made / ".venv", symlinks=True)
     packages = next((made / ".venv").glob("lib/python*/site-packages"))
     paths = (made, made / "client", made / "proto", sysconfig.get_path("purelib"))
@@ -84,15 +90,15 @@ def clone(tmp_path_factory: pytest.TempPathFactory, base: int) -> Path:
     return made
 
 
-def moved(text: str, base: int) -> str:
-    """Return a text with the nodes' usual ports replaced by free ones.
+def adapted(text: str, base: int) -> str:
+    """Return the text with the nodes' default ports replaced by free ones.
 
-    Outside a soak, the two largest parts of Python's library are left out, which only some
-    installations have: its own tests and a static library.
+    Outside a soak run, the copy of Python's standard library also skips its two largest parts,
+    which only some installations have: its tests and a static library.
     """
     if not is_soak():
         text = text.replace("'__pycache__'", "'__pycache__', 'config-*', 'test'")
-    return re.sub(r"127\.0\.0\.1:700(\d)", lambda m: f"127.0.0.1:{base + int(m[1]) - 1}", text)
+    return with_ports(text, base)
 
 
 def _python() -> str:
@@ -100,7 +106,7 @@ def _python() -> str:
 
 
 class Terminal:
-    """A shell in which one thing is typed after another."""
+    """A shell that runs one command after another."""
 
     def __init__(self, folder: Path) -> None:
         home = folder.parent / "bin"
@@ -125,17 +131,17 @@ class Terminal:
         self.process.stdin.flush()
 
     def until(self, end: str) -> str:
-        """Return what is printed before a line that has this in it."""
+        """Return the output up to the next line that contains `end`."""
         assert self.process.stdout is not None
-        said = ""
+        output = ""
         for line in self.process.stdout:
             if end in line:
-                return said
-            said += line
-        raise AssertionError(said)
+                return output
+            output += line
+        raise AssertionError(output)
 
-    def answer(self, line: str) -> str:
-        """Type a line; return what it and its jobs in the background print."""
+    def run(self, line: str) -> str:
+        """Run a command, and return its output and that of its background jobs."""
         self.type(f"{line}\nwait; echo; echo '{_END}'")  # a value in a pipe ends without a newline
         return self.until(_END)
 
@@ -144,18 +150,21 @@ class Terminal:
         self.process.communicate()
 
 
-def test_what_the_readme_shows_happens_as_it_is_typed(clone: Path, base: int) -> None:
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/tutorial.md", marks=pytest.mark.slow)]
+)
+def test_commands_print_what_the_page_shows(page: str, clone: Path, base: int) -> None:
     first, second = Terminal(clone), Terminal(clone)
-    typed = [one for one, _ in shown()]
+    typed = [one for one, _ in commands(page)]
     assert any(one.startswith(UP) for one in typed)
     assert len(typed) > 15
     try:
-        for line, printed in shown():
+        for line, printed in commands(page):
             if line.startswith(UP):
                 first.type(f"exec {line}")
                 first.until("Ctrl-C")
             elif not line.startswith(THE_SUITE):
-                assert told(second.answer(moved(line, base))) == told(printed), line
+                assert normalized(second.run(adapted(line, base))) == normalized(printed), line
         first.process.send_signal(signal.SIGINT)
         assert first.process.wait(30) == 130
     finally:

@@ -1,0 +1,92 @@
+"""Finds the examples in a page of the manual, and runs those that are written in Python.
+
+An example is a fenced code block. A block that the page's own test does not run must follow a
+comment that gives the reason, such as `<!-- not run: it needs protoc -->`.
+
+In a Python example, a comment that is a Python literal states the value of the expression before
+it, and that value is checked: `db.get("k")  # b"v"`. For `print(x)`, the value of `x` is checked.
+"""
+
+from __future__ import annotations
+
+import ast
+import io
+import re
+import tokenize
+from pathlib import Path
+from typing import NamedTuple
+
+_BLOCK = re.compile(
+    r"^(?:<!-- not run: (?P<reason>.+) -->\n+)?```(?P<language>\w*)\n(?P<text>(?s:.*?))^```$",
+    re.MULTILINE,
+)
+
+
+class Example(NamedTuple):
+    """A code block. `line` is the number of its first line of code in the page."""
+
+    language: str
+    text: str
+    line: int
+    reason_not_run: str | None
+
+
+def examples(page: str) -> list[Example]:
+    """Return all code blocks in the text of a page, in order."""
+    return [
+        Example(
+            block["language"],
+            block["text"],
+            page.count("\n", 0, block.start("text")) + 1,
+            block["reason"],
+        )
+        for block in _BLOCK.finditer(page)
+    ]
+
+
+def with_ports(text: str, base: int) -> str:
+    """Replace the manual's node addresses, 127.0.0.1:7001 and up, by ports from `base` on."""
+    return re.sub(r"127\.0\.0\.1:700(\d)", lambda m: f"127.0.0.1:{base + int(m[1]) - 1}", text)
+
+
+def stated_values(code: str) -> dict[int, str]:
+    """Return the comments that are Python literals, by line number."""
+    values = {}
+    for token in tokenize.generate_tokens(io.StringIO(code).readline):
+        if token.type == tokenize.COMMENT:
+            text = token.string.removeprefix("#").strip()
+            try:
+                ast.literal_eval(text)
+            except (SyntaxError, ValueError):
+                continue
+            values[token.start[0]] = text
+    return values
+
+
+class _AssertStatedValues(ast.NodeTransformer):
+    """Turns each expression statement that has a stated value into an assertion."""
+
+    def __init__(self, values: dict[int, str]) -> None:
+        self.unchecked = dict(values)
+
+    def visit_Expr(self, node: ast.Expr) -> ast.AST | list[ast.stmt]:
+        stated = self.unchecked.pop(node.end_lineno, None)
+        if stated is None:
+            return node
+        value = node.value
+        if isinstance(value, ast.Call) and ast.unparse(value.func) == "print":
+            (value,) = value.args
+        check = ast.parse(f"_actual = {ast.unparse(value)}; assert _actual == {stated}, _actual")
+        return ast.increment_lineno(check, node.lineno - 1).body
+
+
+def run_python(code: str, names: dict[str, object], path: Path, line: int = 1) -> None:
+    """Run an example with the globals `names`, and check the values that its comments state.
+
+    Tracebacks point into the page at `path`, where the example begins at `line`.
+    """
+    code = "\n" * (line - 1) + code
+    assertions = _AssertStatedValues(stated_values(code))
+    tree = assertions.visit(ast.parse(code))
+    assert assertions.unchecked == {}, "a stated value must follow an expression statement"
+    exec(compile(tree, str(path), "exec"), names)
