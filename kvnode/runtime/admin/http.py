@@ -43,7 +43,7 @@ _FILES = {
     "/page.js": ("page.js", "text/javascript"),
 }
 """The page that shows the cluster, and what it is made of."""
-_FOLDER = Path(__file__).parent / "page/files"
+_FOLDER = Path(__file__).parent / "web_ui/files"
 _SOURCES = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
     "img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
