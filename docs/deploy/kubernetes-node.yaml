@@ -1,4 +1,5 @@
-# The node n1 and its disk. For another node, replace every "n1" with its id: docs/deployment.md.
+# The node n1 and its disk. For another node, replace every "n1" with its id.
+# See docs/deployment.md.
 # Each node has a StatefulSet of its own because all pods of one StatefulSet mount the same secrets,
 # and a pod must not have the private key of another node.
 apiVersion: apps/v1
@@ -32,10 +33,11 @@ spec:
             - --config=/etc/kvnode/cluster.toml
             - --data=/var/lib/kvnode/node
             - --log=json
+          # A node needs a whole core. Do not set a lower CPU limit; see docs/capacity.md.
           resources:
             requests: {cpu: "1", memory: 1Gi}
-          # /live answers while a node starts, rebuilds its store or waits to join, however long that
-          # takes: none of it is a reason to kill it. /ready does once it serves.
+          # /live succeeds while the node starts, rebuilds its store or waits to join, so Kubernetes
+          # does not kill it however long that takes. /ready succeeds once it serves requests.
           startupProbe:
             httpGet: {path: /live, port: 8001, scheme: HTTPS}
             periodSeconds: 2

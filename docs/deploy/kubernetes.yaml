@@ -1,10 +1,11 @@
-# What the nodes of a cluster share. Each node is a copy of kubernetes-node.yaml: docs/deployment.md.
+# The objects that all nodes share. Create each node from kubernetes-node.yaml.
+# See docs/deployment.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: kvnode
 spec:
-  clusterIP: None # gives each pod a name: kvnode-n1-0.kvnode.default.svc
+  clusterIP: None # gives each pod a DNS name, such as kvnode-n1-0.kvnode.default.svc
   publishNotReadyAddresses: true # nodes must reach each other to become ready
   selector: {app: kvnode}
   ports:
