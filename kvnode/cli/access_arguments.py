@@ -18,7 +18,6 @@ from kvnode.cli.argument_types import Parser, peer, whole
 from kvproto.tls import NODE_DOMAIN, PLAIN_USER
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
-_ROLES = {"read": "read", "write": "write", "admin": "change the cluster, and read and write"}
 
 
 def user(text: str) -> str:
@@ -89,11 +88,17 @@ def _named(parser: Parser) -> None:
 
 def _settings(parser: Parser) -> None:
     _named(parser)
-    for role, what in _ROLES.items():
+    for role in ("read", "write"):
         parser.add_argument(
-            f"--{role}", nargs="*", action="append", metavar="KEYSPACE PREFIX",
-            help=f"may {what}: all, or a keyspace, or its keys that begin so; may be repeated",
+            f"--{role}", nargs="*", action="append", metavar=("KEYSPACE", "PREFIX"),
+            help=f"may {role} all keyspaces, one KEYSPACE, or its keys with one PREFIX; "
+            "repeat the option for more",
         )  # fmt: skip
+    parser.add_argument(
+        "--admin", nargs="?", action="append", const=[], type=lambda name: [name],
+        metavar="KEYSPACE",
+        help="may administer, read and write the whole cluster, or one KEYSPACE; may be repeated",
+    )  # fmt: skip
     parser.add_argument(
         "--no-rights", action="store_true", help="no access to any data, as for a metrics scraper"
     )

@@ -178,7 +178,7 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
     assert machines.run(f"{admin}kvnode put user:1 secret{seeds}").startswith("stored")
     assert machines.run(f"{admin}kvnode keyspace create carts{seeds}").startswith("made")
     assert "ada.crt" in machines.run(for_ada)
-    assert machines.run(admin + add_ada) == "ada may read\n"
+    assert machines.run(admin + add_ada) == "ada may read in all keyspaces\n"
     assert "shop may" in machines.run(admin + add_shop + seeds, "its password\n")
 
     read, write = f"{admin}kvnode get user:1{seeds}", f"{admin}kvnode put user:1 x{seeds}"
@@ -190,7 +190,8 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
         == "stored"
     )
     assert "shop may not read" in machines.run(f"{shop}kvnode get user:1 --user shop{seeds}")
-    assert machines.run(admin + alter_shop + seeds) == "shop is changed\n"
+    changed = "shop is changed\nshop may read in all keyspaces\n"
+    assert machines.run(admin + alter_shop + seeds) == changed
     assert machines.run(f"{shop}kvnode get user:1 --user shop{seeds}") == "secret"
     assert machines.run(admin + remove_ada + seeds) == "ada is let in no more\n"
     assert "FAILED" in machines.run(f"{read} --user ada")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import getpass
 import json
 import sys
+from collections.abc import Collection
 
 import kvclient
 from kvnode.cli import terminal
@@ -59,8 +60,7 @@ def add(arguments: Arguments) -> int:
         client.create_user(
             arguments.name, password=password, rights=rights, timeout=arguments.timeout
         )
-    granted = f"may {', '.join(map(right_text, rights))}" if rights else "has no rights"
-    print(f"{arguments.name} {granted}")
+        _report_rights(arguments.name, rights, client.topology.keyspaces)
     return 0
 
 
@@ -77,7 +77,9 @@ def alter(arguments: Arguments) -> int:
         client.alter_user(
             arguments.name, password=password, rights=rights, timeout=arguments.timeout
         )
-    print(f"{arguments.name} is changed")
+        print(f"{arguments.name} is changed")
+        if rights is not None:
+            _report_rights(arguments.name, rights, client.topology.keyspaces)
     return 0
 
 
@@ -89,12 +91,25 @@ def remove(arguments: Arguments) -> int:
     return 0
 
 
+def _report_rights(name: str, rights: list[kvclient.Right], keyspaces: Collection[str]) -> None:
+    """Print the rights that were granted, with a note for each keyspace that does not exist."""
+    granted = f"may {', '.join(map(right_text, rights))}" if rights else "has no rights"
+    print(f"{name} {granted}")
+    for keyspace in dict.fromkeys(right.keyspace for right in rights):
+        if keyspace and keyspace not in keyspaces:
+            note = f"keyspace {keyspace!r} does not exist; the right applies once it is created"
+            print(f"kvnode: note: {note}", file=sys.stderr)
+
+
 def _rights(arguments: Arguments) -> list[kvclient.Right]:
     rights = []
     for role in _ROLES:
         for place in getattr(arguments, role) or ():
             if len(place) > 2:
                 raise UsageError(f"--{role} takes a keyspace and a prefix at most")
+            if "" in place:  # An unset shell variable must not widen a right.
+                what, scope = ("prefix", "keys") if place[0] else ("keyspace name", "keyspaces")
+                raise UsageError(f"--{role}: the {what} is empty; omit it to grant all {scope}")
             keyspace, prefix = [*place, None, ""][:2] if len(place) < 2 else place
             rights.append(kvclient.Right(role, keyspace, (prefix or "").encode()))  # type: ignore[arg-type]
     return rights
@@ -115,8 +130,8 @@ def _password(name: str) -> str:
 
 def right_text(right: kvclient.Right) -> str:
     """Return a right in words, such as "read in carts"."""
-    where = "" if right.keyspace is None else f" in {right.keyspace}"
-    return f"{right.role}{where}{f' below {_text(right.prefix)}' if right.prefix else ''}"
+    where = right.keyspace or ("the whole cluster" if right.role == "admin" else "all keyspaces")
+    return f"{right.role} in {where}{f' below {_text(right.prefix)}' if right.prefix else ''}"
 
 
 def _text(prefix: str | bytes) -> str:

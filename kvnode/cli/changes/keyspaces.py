@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import sys
 import time
 from typing import Any
 
@@ -20,6 +21,7 @@ from kvnode.cli.changes import consent, members, transfers
 from kvnode.cli.cluster import description, target
 from kvnode.cli.errors import CommandError, nearest
 from kvnode.cli.repair import hints
+from kvproto.tls import usual
 
 _CHANGE_S = 10.0
 """So long nodes may take to agree, also where the command then waits for more."""
@@ -103,6 +105,9 @@ def drop(arguments: Arguments) -> int:
         client.drop_keyspace(name, timeout=arguments.timeout)
         interrupts.set_outcome(f"keyspace {name} was dropped")
         print(f"dropped keyspace {name}")
+        if usual() is not None:  # Only a secured cluster has users.
+            note = f"rights for {name} are kept, and apply to a new keyspace with that name"
+            print(f"kvnode: note: {note}; see `kvnode user list`", file=sys.stderr)
         description.keep(arguments)
     return 0
 

@@ -44,3 +44,22 @@ def test_whoever_is_added_may_do_something():
         users.add(parse("user add", COMMANDS["user add"], ["ada"]))
     with pytest.raises(UsageError, match="say what is to change"):
         users.alter(parse("user alter", COMMANDS["user alter"], ["ada"]))
+
+
+@pytest.mark.parametrize(
+    "words", [("--admin", ""), ("--read", ""), ("--write", "", "p"), ("--write", "carts", "")]
+)
+def test_an_empty_keyspace_name_or_prefix_is_refused_instead_of_widening_the_right(words):
+    with pytest.raises(UsageError, match="is empty"):
+        rights(*words)
+
+
+def test_admin_takes_a_keyspace_but_no_prefix():
+    assert rights("--admin", "--admin", "carts") == [Right("admin"), Right("admin", "carts")]
+    with pytest.raises(UsageError):
+        rights("--admin", "carts", "cart:")
+
+
+def test_a_right_without_a_keyspace_is_described_as_covering_everything():
+    assert users.right_text(Right("admin")) == "admin in the whole cluster"
+    assert users.right_text(Right("read", "")) == "read in all keyspaces"
