@@ -116,6 +116,8 @@ class TLS:
         if (user is None) != (password is None):
             raise ValueError("a user's name goes with a password: name both, or neither")
         self.files = [Path(file) for file in (ca, cert, key) if file is not None]
+        self.user = user
+        """The user who logs in with a password; None if the certificate identifies the caller."""
         self.authorization = "" if user is None else basic(user, password or "")
         """As HTTP has it; empty: the certificate alone says who is calling."""
         self.host = ""

@@ -7,6 +7,7 @@ See docs/security.md.
 
 from __future__ import annotations
 
+import copy
 import os
 from pathlib import Path
 from typing import TypeAlias
@@ -30,6 +31,8 @@ def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | No
             chosen.context()
         except (OSError, ValueError) as error:
             raise InvalidRequest(str(error)) from error
+        if chosen.user is not None:  # A client that changes its password updates only its own copy.
+            return copy.copy(chosen)
     return chosen
 
 

@@ -28,6 +28,7 @@ from kvclient.errors import (
     PermissionDenied,
     Reply,
     StalePlan,
+    Unauthenticated,
     Unavailable,
     Uncertain,
     UnknownKeyspace,
@@ -35,6 +36,7 @@ from kvclient.errors import (
 )
 from kvproto import kv_pb2 as pb
 from kvproto.status import Code, Status, StreamEnded, Unanswered
+from kvproto.tls import basic
 
 if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
@@ -96,9 +98,14 @@ async def make(
         if asked.is_in_doubt:
             raise denied_in_doubt(str(denial), denial.replies) from None
         raise
+    except Unauthenticated as refusal:
+        if asked.is_in_doubt:  # The change itself may have invalidated the caller's credentials.
+            raise asked.failure(told(cluster, refusal.replies)) from None
+        raise
     if isinstance(answer, KVError):
         raise answer
-    cluster.on_topology(answer)
+    if answer is not None:
+        cluster.on_topology(answer)
 
 
 def places(cluster: ClusterConnection) -> list[str]:
@@ -126,14 +133,17 @@ class _Asked:
 
     def __init__(self, wanted: pb.ChangeTopologyRequest, asker: UnaryCaller) -> None:
         self._wanted = wanted
-        self._ask = asker.ask
+        self._asker = asker
         self._may_be_made = False
         self._under_way = 0
         """Questions without an answer: also those that were given up as time ran out."""
         self._refusals: dict[str, Status] = {}
 
-    async def of(self, address: str, left_s: float) -> pb.Topology | KVError:
+    async def of(self, address: str, left_s: float) -> pb.Topology | KVError | None:
         """Return a topology that has the change, or why there can be none.
+
+        None means that the change was made, and that the caller can no longer log in to fetch the
+        topology, for example because it removed its own user.
 
         Raises: StreamEnded, where another node may know more.
         """
@@ -142,7 +152,7 @@ class _Asked:
         left_s = time_left_ms(left_s) / 1000  # how it ends is to be known before all is over
         self._under_way += 1
         try:
-            made = await self._ask(
+            made = await self._asker.ask(
                 address, "ChangeTopology", self._wanted, pb.ChangeTopologyResponse, left_s
             )
         except StreamEnded as ended:
@@ -157,11 +167,25 @@ class _Asked:
                 self._refusals[address] = Status(code, OLD)
             raise StreamEnded(*self._refusals[address]) from ended
         self._may_be_made = True
+        self._use_new_password()
         asked = pb.GetTopologyRequest()
-        known = await self._ask(address, "GetTopology", asked, pb.Topology, left_s)
+        try:
+            known = await self._asker.ask(address, "GetTopology", asked, pb.Topology, left_s)
+        except StreamEnded as ended:
+            if ended.status.code is Code.UNAUTHENTICATED:
+                return None
+            raise
         if known.epoch < made.epoch:
             raise StreamEnded(Code.UNAVAILABLE, f"does not know epoch {made.epoch} yet")
         return known
+
+    def _use_new_password(self) -> None:
+        """If the change set the caller's own password, open later connections with the new one."""
+        if (tls := self._asker.tls) is None:
+            return
+        for user in (change.alter_user for change in self._wanted.changes):
+            if user.password and user.name == tls.user:
+                tls.authorization = basic(user.name, user.password)
 
     def _refusal(self, code: Code, details: str) -> KVError:
         about = {change.WhichOneof("what") for change in self._wanted.changes}
