@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import sys
 
+import kvclient
 from kvnode.cli import terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.data.requests import expect_write, opened
@@ -21,7 +22,13 @@ def touch(arguments: Arguments) -> int:
         is_found = keys.touch(
             arguments.key, ttl=arguments.ttl, w=arguments.w, timeout=arguments.timeout
         )
-        left = keys.ttl(arguments.key, timeout=arguments.timeout) if is_found else None
+        try:
+            left = (keys.ttl(arguments.key, timeout=arguments.timeout) or 0.0) if is_found else None
+        except kvclient.KVError as error:
+            # The touch has succeeded. Reading the result needs a right that touching does not.
+            if (left := arguments.ttl) is None:
+                print(f"kvnode: the TTL was renewed, but cannot be read: {error}", file=sys.stderr)
+                return 0
     return _tell(arguments.key, left)
 
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
+import kvclient
 from kvnode.cli.data import expiry
 
 WANTED = Namespace(key=b"session:1", ttl=60.0, r=None, w=2, timeout=5.0)
@@ -53,3 +54,15 @@ def test_an_absent_key_is_a_failure(keys: Keys, capsys: pytest.CaptureFixture[st
     keys.left = None
     assert expiry.touch(WANTED) == expiry.ttl(WANTED) == 1
     assert capsys.readouterr().err == "kvnode: no value under session:1\n" * 2
+
+
+@pytest.mark.parametrize("error", [kvclient.PermissionDenied("denied"), kvclient.Timeout("late")])
+def test_touch_succeeds_even_if_the_new_ttl_cannot_be_read(keys, monkeypatch, capsys, error):
+    def fail(*_, **__):
+        raise error
+
+    monkeypatch.setattr(keys, "ttl", fail)
+    assert expiry.touch(WANTED) == 0
+    assert capsys.readouterr().out == "60\n"
+    assert expiry.touch(Namespace(**{**vars(WANTED), "ttl": None})) == 0
+    assert "the TTL was renewed" in capsys.readouterr().err
