@@ -150,8 +150,12 @@ def error_at_deadline(operation: Operation) -> KVError:
     refusal: Refusal | None = operation.failure
     waits = operation.lane is not None and operation.id in operation.lane.unanswered
     pending = waits or bool(operation.others)
+    may_apply = operation.is_put and (operation.may_have_applied or pending)
+    if refusal is not None and refusal.code in FINAL and not may_apply:
+        # The operation was only waiting for another attempt, which would be refused as well.
+        return FINAL[refusal.code](refusal.message, replies=operation.replies)
     if operation.is_put:
-        if operation.may_have_applied or pending:
+        if may_apply:
             return _uncertain(operation, refusal.message if refusal else "no answer in time")
         return _known(operation, refusal)
     if pending or (refusal is not None and refusal.code is Code.TIMEOUT):

@@ -88,6 +88,8 @@ class NodeStream:
         """Whether the node was reached before."""
         self.is_foreign = False
         """Whether who answered there last was of another cluster, which takes nothing."""
+        self._is_rejected = False
+        """Whether the node refused the last login. It gets no operation until it accepts one."""
         self._closing = asyncio.Event()
         self.is_settled = asyncio.Event()
         """Whether the first attempt to connect has come to something."""
@@ -137,7 +139,7 @@ class NodeStream:
         while not await self._is_closed_within(wait_s):
             self._has_heard = False
             reason = await self._connect_and_converse()
-            now, is_unread = self._loop.time(), self.is_foreign
+            now, is_unread = self._loop.time(), self.is_foreign or self._is_rejected
             self._engine.on_broken(self.lane, reason, now, is_unread=is_unread)
             self.is_settled.set()
             if self._has_heard:
@@ -157,7 +159,7 @@ class NodeStream:
             self._stream = stream = await self._open()
             self._signs = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
             self._pair = os.urandom(16)
-            if not self.is_foreign:  # else nothing is sent before it has let us in
+            if not (self.is_foreign or self._is_rejected):  # Otherwise wait for its first frame.
                 self._engine.on_connected(self.lane, self._loop.time())
             self.is_settled.set()
             self._on_wake()
@@ -166,6 +168,7 @@ class NodeStream:
             return await self._converse(stream)
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
+                self._is_rejected = not self._has_heard
                 # Once this lane is known to be down: what it owes is asked elsewhere first.
                 self._loop.call_soon(self._owner.stranger.refused, str(ended))
             is_refused = ended.status.code is Code.PERMISSION_DENIED
@@ -233,7 +236,8 @@ class NodeStream:
     async def _write_frames(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         lane, loop, metrics = self.lane, self._loop, self._engine.metrics
         # A node that was away may know by now that others are elsewhere: have it tell the topology.
-        await write(self._hello(epoch=0 if self._has_met else self._owner.epoch))
+        wants_topology = self._has_met or self._is_rejected
+        await write(self._hello(epoch=0 if wants_topology else self._owner.epoch))
         self._has_met = True
         while True:
             wait_s = lane.wait_s(loop.time())
@@ -277,8 +281,8 @@ class NodeStream:
         engine, lane, now = self._engine, self.lane, self._loop.time()
         engine.metrics.frames_received += 1
         self._has_heard = True
-        if self.is_foreign:
-            self.is_foreign = False
+        if self.is_foreign or self._is_rejected:
+            self.is_foreign = self._is_rejected = False
             engine.on_connected(lane, now)
         engine.on_frame(lane, now, hlc=response.hlc, wall_ms=response.wall_ms)
         if response.HasField("topology"):

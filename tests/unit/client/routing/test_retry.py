@@ -135,3 +135,10 @@ def test_what_waits_for_its_turn_when_time_is_up_blames_no_node() -> None:
         assert str(found) == "its time was over before it could be sent"
         lane.state = ConnectionState.CONNECTING
         assert "no node could be reached" in str(error_at_deadline(operation))
+
+
+def test_a_read_that_was_refused_as_unauthenticated_does_not_end_as_a_timeout() -> None:
+    operation = Operation("default", b"k", is_put=False)
+    operation.others = tuple(Bench().lanes[:1])
+    operation.failure = Refusal(Code.UNAUTHENTICATED, "removed")
+    assert type(error_at_deadline(operation)) is errors.Unauthenticated
