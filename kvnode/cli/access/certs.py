@@ -95,7 +95,9 @@ def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:
     """Print the state of the authority, and warn about files that need attention."""
     if expiries := [each.expiry for each in issued if each.expiry is not None]:
         ends = min(each.authority for each in expiries)
-        print(f"{authority.file}  until {ends:%Y-%m-%d}")
+        trusted = {each.not_valid_after_utc for each in checks.read_certificates(authority.file)}
+        first = authority.file if ends in trusted else "an intermediate authority"
+        print(f"{first}  until {ends:%Y-%m-%d}")
         if any(each.authority + timedelta(days=1) < each.certificate for each in expiries):
             _warn(f"the authority expires first, on {ends:%Y-%m-%d}: rotate it before then")
     if authority.key_file.exists():
@@ -296,6 +298,12 @@ def _finish_rotation(authority: Authority, holders: Sequence[Holder]) -> None:
             "the new authority is not in use yet: run `kvnode certs --rotate switch`"
         )
     signer = authority.signer()
+    if checks.read_certificates(authority.file) == [signer.certificate]:
+        raise CommandError(
+            f"there is no rotation to finish: {authority.file} holds only the authority of "
+            f"{authority.key_file}; if you have just finished one, copy ca.crt to every node and "
+            "client, and otherwise begin with `kvnode certs --rotate start`"
+        )
     for holder in holders:
         file = authority.files(holder.name)[1]
         if file.exists() and not checks.is_issued_by(

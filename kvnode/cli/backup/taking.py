@@ -135,7 +135,7 @@ async def save_keyspace(
         try:
             space = await taking.keyspace(settings, with_all_parts(stored))
         except kvclient.PermissionDenied as error:
-            advice = "name the keyspaces that this user may read with --keyspace"
+            advice = "a backup needs the right to read each whole keyspace (see --keyspace)"
             raise CommandError(f"no backup was saved: {error}; {advice}") from error
         except kvclient.KVError as error:
             if (current := await stored.settings()) is None:
@@ -174,9 +174,9 @@ class Taking:
         """Save all keys of a keyspace."""
         cutter, segments, keys = Cutter(), [], 0
         async for key in every:
-            keys += count_keys([key])
+            keys += (counted := count_keys([key]))
             segment = cutter.add(key)
-            self._shown.file_done()
+            self._shown.file_done(counted)
             if segment is not None:
                 segments.append(await asyncio.to_thread(self._add, segment))
         if (segment := cutter.end()) is not None:

@@ -278,6 +278,7 @@ def test_a_rotation_needs_no_old_key_and_refuses_steps_out_of_order(home):
     assert run(home, "--rotate", "switch") == 0
     assert len(read(home, "ca")) == 2
     assert run(home, "--rotate", "finish") == 0
+    assert run(home, "--rotate", "finish") == 1
     assert read(home, "ca") == [new_authority]
     assert stat.S_IMODE((home / "ca.key").stat().st_mode) == 0o600
     for name in ("n1", "n2", "admin", "ada"):
@@ -328,7 +329,12 @@ def test_a_run_that_is_interrupted_at_any_write_can_be_repeated(home, monkeypatc
             patch.setattr(authority, "write_file", write_then_stop)
             certs.issue(home, rotate=rotate)
             break
-        assert [each.problem for each in certs.issue(home, rotate=rotate)] == [""] * 3
+        again = rotate
+        if rotate == "finish":  # Its only write has completed it.
+            with pytest.raises(certs.CommandError, match="no rotation to finish"):
+                certs.issue(home, rotate=rotate)
+            again = None
+        assert [each.problem for each in certs.issue(home, rotate=again)] == [""] * 3
     assert last > 1
 
 
