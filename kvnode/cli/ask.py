@@ -15,7 +15,7 @@ from typing import Protocol, TypeVar
 from kvnode.cli.errors import CommandError
 from kvnode.core.settings import Limits
 from kvproto import kv_pb2
-from kvproto.status import Code, Status, StreamEnded, is_denial
+from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
 from kvproto.stream import ask
 from kvproto.tls import TLS, usual
 
@@ -25,8 +25,6 @@ SILENT = "silent"
 """It accepted the connection, or might have, and did not answer in time."""
 REFUSED = "refused"
 """Nothing listens there."""
-_STRANGE = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)
-"""Who asks and who answers do not know each other."""
 
 
 class _Message(Protocol):
@@ -70,7 +68,9 @@ def ask_all(
                 )
             )
         except StreamEnded as ended:
-            if ended.status.code in _STRANGE:
+            if ended.status.code is Code.UNAUTHENTICATED:
+                strangers.append(login_failure(address, str(ended)))
+            elif ended.status.code is Code.FAILED_PRECONDITION:  # The TLS handshake failed.
                 strangers.append(f"{address}: {ended}")
             elif is_denial(ended.status):
                 strangers.append(f"permission denied: {ended.status.details}")

@@ -57,3 +57,12 @@ class StreamEnded(Exception):
 
 class Unanswered(StreamEnded):
     """A question was put, and whoever it was put to has not said what became of it."""
+
+
+def login_failure(address: str, details: str) -> str:
+    """Return the message for an UNAUTHENTICATED status from the node at `address`.
+
+    A node that rejects a user says so itself. Failed handshakes and older nodes give only a cause.
+    """
+    is_complete = details.startswith("authentication failed")
+    return details if is_complete else f"authentication failed at {address}: {details}"

@@ -172,7 +172,8 @@ def test_guesses_on_another_connection_do_not_break_an_authenticated_one(cluster
 
     with channel_to(cluster) as own:
         assert log_in(own, "steady").code() is grpc.StatusCode.OK
-        assert {on_new_connection(str(n)) for n in range(10)} == {"wrong name or password"}
+        refusals = [on_new_connection(str(n)) for n in range(10)]
+        assert all(each.endswith("wrong name or password") for each in refusals)
         assert "too many wrong passwords" in on_new_connection(PASSWORD)
         assert log_in(own, "steady").code() is grpc.StatusCode.OK
 

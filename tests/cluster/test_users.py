@@ -9,6 +9,8 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -108,8 +110,9 @@ def test_a_wrong_name_and_a_wrong_password_look_alike(secured):
     for name, password in (("reader", "wrong"), ("nobody", "r")):
         with pytest.raises(kvclient.Unauthenticated) as caught:
             client(secured, name, password)
-        told.append({reply.answer for reply in caught.value.replies})
-    assert told[0] == told[1] == {"unreached: wrong name or password"}
+        assert str(caught.value) == f"authentication failed for {name!r}: wrong name or password"
+        told.append({reply.answer.replace(name, "") for reply in caught.value.replies})
+    assert told[0] == told[1]
 
 
 def test_any_grpc_client_gives_name_and_password_as_http_does(secured):
@@ -156,7 +159,8 @@ def test_pages_are_behind_a_login(secured):
 
 def test_the_command_manages_users_and_what_it_did_is_written_down(secured):
     words = ("user", "add", "ann", "--read", "--write", "carts", "--password")
-    assert command(secured, *words, said="pw\n") == (0, "ann may read, write in carts\n")
+    granted = "ann may read in all keyspaces, write in carts\n"
+    assert command(secured, *words, said="pw\n") == (0, granted)
     with client(secured, "ann", "pw") as db:
         assert db.get("user:1") == b"ada"
         assert command(secured, "user", "alter", "ann", "--write", "carts")[0] == 0
@@ -241,3 +245,69 @@ def test_who_is_removed_and_made_again_says_anew_who_they_are(secured):
 
             until(is_back, what="bob's return")
         admin.remove_user("bob")
+
+
+def test_a_client_that_changes_its_own_password_succeeds_and_keeps_working(secured, monkeypatch):
+    with secured.client(timeout=60) as admin:
+        admin.create_user("mia", password="p1", rights=["admin"])
+    shared = TLS.of(certs(secured), "mia", "p1")
+    with kvclient.Client(secured.seeds, tls=shared, timeout=60) as db:
+        db.alter_user("mia", password="p2")
+        assert "mia" in {user.name for user in db.users()}  # This opens a new connection.
+    assert shared.authorization == TLS.of(certs(secured), "mia", "p1").authorization
+    monkeypatch.setenv("KVNODE_PASSWORD", "p2")
+    words = ("user", "alter", "mia", "--password", "--user", "mia")
+    assert command(secured, *words, said="p3\n") == (0, "mia is changed\n")
+    with client(secured, "mia", "p3") as db:
+        db.remove_user("mia", timeout=60)  # It cannot log in afterwards, but the change was made.
+
+
+def test_a_user_who_is_removed_right_after_connecting_gets_unauthenticated(secured):
+    with secured.client(timeout=60) as admin:
+        admin.create_user("quin", password="q", rights=["read", "write"])
+        with secured.client(user="quin", password="q", timeout=30) as db:
+            db.get("user:1")
+            admin.remove_user("quin")
+            epoch = admin.topology.epoch
+            until(lambda: all(each and each.epoch >= epoch for each in admin.status().values()))
+            for number in range(10):
+                with pytest.raises(kvclient.Unauthenticated, match="failed for 'quin'"):
+                    db.get(f"user:{number}")
+
+
+def test_commands_report_what_they_did_for_a_user_who_may_only_write(secured, monkeypatch):
+    words = ("user", "add", "will", "--write", "default", "--read", "cartz", "--password")
+    assert "keyspace 'cartz' does not exist" in command(secured, *words, said="w\n")[1]
+    with secured.client(timeout=60) as admin:
+        admin.put("touched", b"v")
+        admin.create_keyspace("cartz")
+    assert "rights for cartz are kept" in command(secured, "keyspace", "drop", "cartz", "--yes")[1]
+    monkeypatch.setenv("KVNODE_PASSWORD", "w")
+    assert command(secured, "touch", "touched", "--ttl", "500", "--user", "will") == (0, "500\n")
+    status, output = command(secured, "get", "touched", "--user", "will")
+    assert status == 1
+    assert "will may read keyspace cartz, write keyspace default" in output
+    assert command(secured, "repair", "--user", "will")[0] == 1
+    logs = [secured.directory / name / "audit.log" for name in secured.ids]
+    entries = [json.loads(line) for log in logs for line in log.read_text().splitlines()]
+    assert ("repair", "will", "denied") in {(e["action"], e["user"], e["outcome"]) for e in entries}
+
+
+def test_a_restarted_node_never_honours_a_right_that_was_revoked_while_it_was_down(secured):
+    with secured.client(timeout=60) as admin:
+        admin.create_user("rory", password="r", rights=["read"])
+        until(lambda: page(secured, "/cluster.json", "rory:r") == 200)
+        secured.kill("n1")
+        admin.alter_user("rory", rights=[Right("read", "carts")])
+    seen = set()
+
+    def is_denied() -> bool:
+        with suppress(OSError):  # The port is not open yet.
+            seen.add(page(secured, "/cluster.json", "rory:r"))
+        return 403 in seen
+
+    with ThreadPoolExecutor(1) as pool:
+        started = pool.submit(secured.start, "n1")
+        until(is_denied, what="a denial")
+        started.result()
+    assert seen <= {503, 403}

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from kvnode.cli.access import authority
+from kvnode.runtime.access.certificate_checks import alternative_names, read_certificates
 
 
 class Authority:
@@ -25,6 +27,14 @@ class Authority:
     def user(self, name: str, *, days: int = 90) -> tuple[Path, Path]:
         """Return the same for a user."""
         return self._sign(authority.user(name), days)
+
+    def add_uri(self, name: str, uri: str) -> None:
+        """Sign the certificate of a user again, with one more URI."""
+        (old,) = read_certificates(self.folder / f"{name}.crt")
+        names = [*alternative_names(old), x509.UniformResourceIdentifier(uri)]
+        extensions = [(x509.SubjectAlternativeName(names), False)]
+        signer = self._authority.signer()
+        self._authority._write(authority.user(name), old.subject, extensions, 90, signer)
 
     def _sign(self, whose: authority.Holder, days: int) -> tuple[Path, Path]:
         self._authority.sign(whose, days=days)

@@ -17,7 +17,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from kvclient.errors import KVError, PermissionDenied, Reply, Unauthenticated, Unavailable
 from kvproto import kv_pb2 as pb
-from kvproto.status import Code, StreamEnded, is_denial
+from kvproto.status import Code, StreamEnded, is_denial, login_failure
 from kvproto.stream import ask
 from kvproto.tls import TLS
 
@@ -92,8 +92,8 @@ class _Race(Generic[T]):
         self._paused_s: dict[str, float] = {}
         self._asked: dict[asyncio.Task[T], str] = {}
         self._replies: dict[str, Reply] = {}
-        self._is_unknown = False
-        """Whether somebody does not know who is asking: nobody else will by waiting."""
+        self._login_failure = ""
+        """Why a node refused the login, which waiting does not change; empty if none did."""
         self._denial = ""
         """Why a node denied the request; empty if none did."""
 
@@ -101,7 +101,7 @@ class _Race(Generic[T]):
         """Return the first answer. Raises: Unavailable, Unauthenticated, PermissionDenied."""
         while (now := self._loop.time()) < self._ends_at:
             self._ask_next(now)
-            is_final = self._is_unknown or self._denial
+            is_final = self._login_failure or self._denial
             if not self._asked and (is_final or not self._away) and not self._fresh:
                 break
             if (winner := await self._first(self._next_at(now) - now)) is not None:
@@ -148,7 +148,8 @@ class _Race(Generic[T]):
         after_ms = round((now - self._began) * 1000, 1)
         self._replies[address] = Reply(address, f"unreached: {error}", after_ms)
         code = error.status.code if isinstance(error, StreamEnded) else Code.UNKNOWN
-        self._is_unknown |= code is Code.UNAUTHENTICATED
+        if code is Code.UNAUTHENTICATED and not self._login_failure:
+            self._login_failure = login_failure(address, str(error))
         if isinstance(error, StreamEnded) and is_denial(error.status) and not self._denial:
             self._denial = error.status.details
             # The others get one chance each: this node may not know a right that was just granted.
@@ -167,9 +168,10 @@ class _Race(Generic[T]):
         every = tuple(self._replies.values())
         if self._denial:
             return PermissionDenied(self._denial, replies=every)
+        if self._login_failure:
+            return Unauthenticated(self._login_failure, replies=every)
         tried = "; ".join(f"{reply.node}: {reply.answer}" for reply in every)
-        kind = Unauthenticated if self._is_unknown else Unavailable
-        return kind(f"no node of the cluster could be reached: {tried}", replies=every)
+        return Unavailable(f"no node of the cluster could be reached: {tried}", replies=every)
 
 
 class UnaryCaller:

@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.principals import HERE, Principal
 
 _CHARS_MAX = 16_384
 """The approximate limit for the request in one entry. Callers without rights are logged too."""
@@ -24,9 +24,11 @@ _CHARS_MAX = 16_384
 log = logging.getLogger("kvnode.audit")
 
 
-def note(what: str, outcome: str, request: Message | None = None) -> None:
-    """Log an action of the current caller, with its outcome and its request."""
-    visitor, converter = HERE.get(), _Converter()
+def note(
+    what: str, outcome: str, request: Message | None = None, *, caller: Principal | None = None
+) -> None:
+    """Log an action of `caller` or the current caller, with its outcome and its request."""
+    visitor, converter = caller or HERE.get(), _Converter()
     entry: dict[str, object] = {
         "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "action": what,

@@ -94,6 +94,8 @@ def covers(files: Sequence[Path], host: str) -> bool:
 
 def check_identity(file: Path, certificate: x509.Certificate, uri: str) -> None:
     """Raise ValueError unless the certificate from `file` belongs to `uri`."""
+    if len(uris := _identities(certificate)) > 1:
+        raise ValueError(f"{file} has more than one identity: {', '.join(map(describe, uris))}")
     found = identity(certificate)
     if not found:
         raise ValueError(f"{file} lacks the URI {uri} among its subject alternative names")
@@ -102,12 +104,16 @@ def check_identity(file: Path, certificate: x509.Certificate, uri: str) -> None:
 
 
 def identity(certificate: x509.Certificate) -> str:
-    """Return the URI of the node or user that a certificate names, or "" if it names neither."""
+    """Return the URI of the node or user that a certificate names, or "" if it names neither.
+
+    Of several this returns the first. `check_identity` refuses such a certificate.
+    """
+    return next(iter(_identities(certificate)), "")
+
+
+def _identities(certificate: x509.Certificate) -> list[str]:
     uris = alternative_names(certificate).get_values_for_type(x509.UniformResourceIdentifier)
-    for prefix in (NODE_URI, USER_URI):  # The same precedence as in `certificates.holder_of`.
-        if found := [uri for uri in uris if uri.startswith(prefix)]:
-            return str(found[-1])
-    return ""
+    return [uri for uri in dict.fromkeys(uris) if uri.startswith((NODE_URI, USER_URI))]
 
 
 def describe(uri: str) -> str:

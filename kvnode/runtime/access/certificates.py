@@ -140,7 +140,7 @@ class Certificates:
                 last = self._alarmed_at.get(event, -_REPEAT_ALARM_S)
                 if left_s <= SOON.total_seconds() and now - last >= _REPEAT_ALARM_S:
                     self._alarmed_at[event] = now
-                    days = f"{left_s / 86_400:.0f}"
+                    days = round(left_s / 86_400)
                     self._alarm(f"{event} file={file} ends={ends:%Y-%m-%d} days={days} do={advice}")
 
     def _current(self) -> _Loaded:
@@ -208,12 +208,19 @@ def _seconds_until(moment: datetime) -> float:
     return (moment - datetime.now(UTC)).total_seconds()
 
 
+def identities(certificate: Mapping[str, Any] | None) -> set[str]:
+    """Return the URIs of the nodes and users that a certificate names."""
+    names = (certificate or {}).get("subjectAltName", ())
+    return {uri for kind, uri in names if kind == "URI" and uri.startswith((NODE_URI, USER_URI))}
+
+
 def holder_of(certificate: Mapping[str, Any] | None) -> tuple[str, str]:
-    """Return whose a certificate is: a node's id, a user's name; both empty: nobody's here."""
-    node = user = ""
-    for kind, value in (certificate or {}).get("subjectAltName", ()):
-        if kind == "URI" and value.startswith(NODE_URI):
-            node = value.removeprefix(NODE_URI)
-        elif kind == "URI" and value.startswith(USER_URI):
-            user = value.removeprefix(USER_URI)
-    return node, user
+    """Return the node id and the user name of a certificate, of which at most one is set.
+
+    Both are empty unless the certificate has exactly one identity.
+    """
+    found = identities(certificate)
+    uri = found.pop() if len(found) == 1 else ""
+    if uri.startswith(NODE_URI):
+        return uri.removeprefix(NODE_URI), ""
+    return "", uri.removeprefix(USER_URI)

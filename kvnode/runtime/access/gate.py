@@ -11,6 +11,7 @@ tests/unit/runtime/access/test_gate.py, tests/cluster/test_secured.py. Source: d
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import ssl
 from base64 import b64decode
@@ -22,9 +23,10 @@ from typing import Any, Final, Protocol
 
 from kvnode.core.ring.topology import Topology
 from kvnode.core.users.rights import Role, User
-from kvnode.runtime.access.certificates import Certificates, holder_of
-from kvnode.runtime.access.principals import Principal
-from kvnode.runtime.access.route_permissions import METHODS, Requirement
+from kvnode.runtime.access.audit import note
+from kvnode.runtime.access.certificates import Certificates, holder_of, identities
+from kvnode.runtime.access.principals import Principal, denial, login_failed
+from kvnode.runtime.access.route_permissions import AUDITED, METHODS, Requirement
 from kvnode.runtime.access.unauthenticated import Ticket
 from kvproto.status import Code, StreamEnded
 
@@ -60,7 +62,8 @@ PLAIN: Final = (
     "this node speaks TLS alone: give the client its certificates "
     "(kvclient: tls=, the command: --certs)"
 )
-UNKNOWN: Final = "this node must know who is calling: by a certificate, or by name and password"
+UNKNOWN: Final = "authentication failed: a certificate, or a name and a password, is required"
+STARTING: Final = "the node is starting and does not know the current users yet: try again"
 _TELL_AGAIN_S = 60.0
 _TOLD_MAX = 256
 _LOGGED_CHARS_MAX = 300
@@ -87,6 +90,10 @@ class Gate:
         self.passwords = Passwords(self._user)
         self._find = find
         self._has_news = _never
+        self._is_open = asyncio.Event()
+        """Set once users are served. Other event loops may only call `is_set`."""
+        if find is not None:
+            self.open()
         self.refused = 0
         """Connections that did not meet by TLS."""
         self.denied = 0
@@ -117,6 +124,18 @@ class Gate:
 
         self._find, self._has_news = find, has_news
 
+    def open(self) -> None:
+        """Begin to serve users.
+
+        A starting node has the users and rights from before it stopped, so it calls this when it
+        becomes ready: its peers have sent their topology by then, unless they are unreachable.
+        """
+        self._is_open.set()
+
+    def _must_wait(self, way: Way, authorization: str) -> bool:
+        """Return whether the caller claims to be a user while the node is still starting."""
+        return not self._is_open.is_set() and bool(authorization or holder_of(way.certificate)[1])
+
     async def meet(self, way: Way, authorization: str) -> Principal:
         """Return who is calling. Raises: StreamEnded, if a name or password is wrong.
 
@@ -124,6 +143,8 @@ class Gate:
         """
         if not authorization and way.holder is not None and way.holder.is_known:
             return way.holder
+        if self._must_wait(way, authorization):
+            await self._is_open.wait()
         try:
             visitor = await self.identify(way, authorization)
             if visitor.is_known or not visitor.name:
@@ -136,8 +157,14 @@ class Gate:
 
     async def identify(self, way: Way, authorization: str) -> Principal:
         """Do the same as `meet` on any event loop, without waiting for a newer topology."""
+        if self._must_wait(way, authorization):
+            raise StreamEnded(Code.UNAVAILABLE, STARTING)
         if authorization:
             visitor = self._visitor(await self._log_in(way, *credentials(authorization)), way)
+        elif len(identities(way.certificate)) > 1:
+            text = "authentication failed: the certificate has more than one kvnode:// identity"
+            self._tell("unknown_caller", way.host, text)
+            raise StreamEnded(Code.UNAUTHENTICATED, text)
         else:
             visitor = way.holder = self.bearer(way)
         if way.ticket is not None and visitor.is_known:
@@ -158,7 +185,13 @@ class Gate:
                 return user
         # A proxy's connection is shared. Its callers must not guess against `logins` without limit.
         way.logins.pop(name, None)
-        user = await self.passwords.check(name, password, way.host)
+        try:
+            user = await self.passwords.check(name, password, way.host)
+        except StreamEnded as refused:
+            code, cause = refused.status
+            if code is not Code.UNAUTHENTICATED:
+                raise
+            raise StreamEnded(code, login_failed(name, cause)) from None
         way.logins[name] = given, user.password
         return user
 
@@ -194,11 +227,15 @@ class Gate:
         self.denied += 1
         if not visitor.is_known:
             self._tell("unknown_caller", visitor.address, path)
-            raise StreamEnded(Code.UNAUTHENTICATED, UNKNOWN)
+            text = login_failed(visitor.name, "no such user") if visitor.name else UNKNOWN
+            raise StreamEnded(Code.UNAUTHENTICATED, text)
         if need is None:
             raise StreamEnded(Code.UNIMPLEMENTED, f"nothing is called {path!r} here")
         self._tell("denied", f"{visitor.name}@{visitor.address}", path)
-        text = f"{visitor.name} may not: {path} is for {need.value}"
+        if path in AUDITED:
+            note(AUDITED[path], "denied", caller=visitor)
+        action, user = f"use {path}, which is for {need.value}", visitor.find()
+        text = f"node {visitor.name} may not {action}" if user is None else denial(user, action)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
 
     def _user(self, name: str) -> User | None:
@@ -230,7 +267,7 @@ def credentials(authorization: str) -> tuple[str, str]:
         text = "authorization must be: Basic, and name:password in base64"
         raise StreamEnded(Code.UNAUTHENTICATED, text) from error
     if not colon or len(password) > PASSWORD_CHARS_MAX:
-        raise StreamEnded(Code.UNAUTHENTICATED, "wrong name or password")
+        raise StreamEnded(Code.UNAUTHENTICATED, login_failed(name, "wrong name or password"))
     return name, password
 
 

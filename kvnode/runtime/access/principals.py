@@ -15,6 +15,9 @@ from typing import Final
 from kvnode.core.users.rights import Right, Role, User
 
 _EVERYTHING: Final = User(name="anybody", rights=(Right(Role.ADMIN),))
+# Every denied operation of a batch carries its own message, so messages must stay short.
+_RIGHTS_SHOWN = 4
+_NAME_CHARS_SHOWN = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,3 +57,28 @@ class Principal:
 ANYBODY: Final = Principal("anybody", find=lambda: _EVERYTHING)
 HERE: ContextVar[Principal] = ContextVar("visitor", default=ANYBODY)
 """Whose call is being served."""
+
+
+def login_failed(name: str, cause: str) -> str:
+    """Return the message for a rejected login. The caller chooses the name, so it is shortened."""
+    return f"authentication failed for {name[:_NAME_CHARS_SHOWN]!r}: {cause}"
+
+
+def denial(user: User, action: str) -> str:
+    """Return the message for a denied action, which also lists what the user may do."""
+    rights = [_describe(right) for right in user.rights[:_RIGHTS_SHOWN]]
+    if more := len(user.rights) - len(rights):
+        rights.append(f"and has {more} more")
+    allowed = f"may {', '.join(rights)}" if rights else "has no rights"
+    return f"{user.name} may not {action}; {user.name} {allowed}"
+
+
+def _describe(right: Right) -> str:
+    if right.role is Role.ADMIN:
+        return f"administer {f'keyspace {right.keyspace}' if right.keyspace else 'the cluster'}"
+    where = f"keyspace {right.keyspace}" if right.keyspace else "all keyspaces"
+    if not right.prefix:
+        return f"{right.role} {where}"
+    prefix = right.prefix[:_NAME_CHARS_SHOWN].decode(errors="replace")
+    cut = "..." if len(right.prefix) > _NAME_CHARS_SHOWN else ""
+    return f"{right.role} keys with prefix {prefix!r}{cut} in {where}"

@@ -57,6 +57,8 @@ METHODS: Final[dict[str, Requirement]] = {
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": Requirement.KNOWN,
 }
+AUDITED: Final = {_CLUSTER + "StartRepair": "repair", _CLUSTER + "CancelRepair": "repair"}
+"""The audit log's action for methods whose handler never sees a denied call."""
 HTTP_ROUTES: Final[dict[str, Requirement]] = {
     "/live": Requirement.ANYONE,
     "/livez": Requirement.ANYONE,

@@ -358,6 +358,8 @@ class Server:
             if up == len(self._links.peers) or self.identity.is_outside:
                 break
             await asyncio.sleep(_DRAIN_POLL_S)
+        if self._gate is not None:
+            self._gate.open()
         self.readiness.open()
         if why := self.identity.why_apart:
             log.warning("not_ready why=%s", why)

@@ -29,7 +29,7 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
-from kvnode.runtime.access.principals import ANYBODY, HERE, Principal
+from kvnode.runtime.access.principals import ANYBODY, HERE, Principal, denial, login_failed
 from kvnode.runtime.clients.lists import list_of
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
@@ -37,7 +37,6 @@ from kvproto import kv_pb2
 Op = TypeVar("Op", ClientGet, ClientPut)
 
 _LAST_WORDS_S = 0.5
-GONE = "this user is no more, or another one by now: say again who is calling"
 
 
 class AuthorizingValidator(Validator):
@@ -150,7 +149,7 @@ def _part(visitor: Principal) -> None:
 def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation | None:
     """Return why an operation is not for its caller; None: it is."""
     if user is None:
-        return InvalidOperation(GONE, ErrorCode.UNAUTHENTICATED)
+        return _user_removed()
     keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
     roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
     if isinstance(op, ClientPut) and op.is_increment:
@@ -195,10 +194,8 @@ def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:
     if role is Role.ADMIN:
         action = f"administer keyspace {keyspace}" if keyspace else "administer the cluster"
     else:
-        action = (
-            f"{role.value} this in keyspace {keyspace}" if keyspace else f"{role} all keyspaces"
-        )
-    return InvalidOperation(f"{user.name} may not {action}", ErrorCode.PERMISSION_DENIED)
+        action = f"{role} this data in keyspace {keyspace}" if keyspace else f"{role} all keyspaces"
+    return InvalidOperation(denial(user, action), ErrorCode.PERMISSION_DENIED)
 
 
 def require(role: Role, keyspace: str = "", prefix: bytes = b"") -> None:
@@ -220,7 +217,7 @@ def require_somewhere(roles: Sequence[Role], action: str) -> None:
     """
     user = _caller()
     if not any(map(user.may_somewhere, roles)):
-        text = f"{user.name} may not {action}: that needs the right to {' or '.join(roles)}"
+        text = denial(user, f"{action}: that needs the right to {' or '.join(roles)}")
         raise InvalidOperation(text, ErrorCode.PERMISSION_DENIED)
 
 
@@ -232,4 +229,9 @@ def _caller() -> User:
     if visitor.node:
         text = f"node {visitor.node} may not do this: it needs a user's certificate or password"
         raise InvalidOperation(text, ErrorCode.PERMISSION_DENIED)
-    raise InvalidOperation(GONE, ErrorCode.UNAUTHENTICATED)
+    raise _user_removed()
+
+
+def _user_removed() -> InvalidOperation:
+    text = login_failed(HERE.get().name, "the user was removed after this connection was opened")
+    return InvalidOperation(text, ErrorCode.UNAUTHENTICATED)

@@ -7,15 +7,16 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
-from kvnode.runtime.access import route_permissions, unauthenticated
+from kvnode.runtime.access import certificate_checks, route_permissions, unauthenticated
 from kvnode.runtime.access.certificates import Certificates
-from kvnode.runtime.access.gate import Gate
+from kvnode.runtime.access.gate import Gate, Way
 from kvnode.runtime.access.interceptor import AuthInterceptor
 from kvnode.runtime.access.principals import HERE
 from kvnode.runtime.access.route_permissions import Requirement
@@ -64,9 +65,9 @@ def methods(monkeypatch: pytest.MonkeyPatch) -> None:
 class House:
     """A node's port, with a gate before it and gRPC's own server behind."""
 
-    def __init__(self, authority: Authority) -> None:
+    def __init__(self, authority: Authority, find=USERS.get) -> None:
         self.address = f"127.0.0.1:{free_base(1)}"
-        self.gate = Gate(Certificates(authority.folder, "n1"), USERS.get)
+        self.gate = Gate(Certificates(authority.folder, "n1"), find)
         self.crashes: list[BaseException] = []
         options = server_options(Limits())
         self._server = grpc.aio.server(options=options, interceptors=[AuthInterceptor(self.gate)])
@@ -281,5 +282,46 @@ def test_who_speaks_tls_to_a_plain_node_learns_it(authority, caplog):
         await listener.close()
         assert "they speak TLS, and this cluster does not" in caplog.text
         assert NO_TLS.startswith(b"HTTP/1.1 400")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("second", ["kvnode://user/admin", "kvnode://node/n2"])
+def test_a_certificate_with_two_identities_is_refused(tmp_path, second):
+    authority = Authority(tmp_path)
+    authority.node("n1", "127.0.0.1")
+    files = [authority.ca, *authority.user("ada")]
+    authority.add_uri("ada", second)
+    with pytest.raises(ValueError, match="more than one identity"):
+        certificate_checks.check(files, second)
+
+    async def scenario() -> None:
+        async with House(authority).opened() as house:
+            code, why = await refused(house.ask("Who", TLS(*files)))
+            assert code is Code.UNAUTHENTICATED
+            assert "more than one" in why
+
+    run(scenario)
+
+
+def test_a_starting_node_serves_peers_and_probes_and_makes_users_wait(authority):
+    users = {"ada": User(name="ada", rights=(Right(Role.ADMIN),))}
+
+    async def scenario() -> None:
+        async with House(authority, find=None).opened() as house:
+            node = SimpleNamespace(topology=SimpleNamespace(epoch=1, user=users.get))
+            house.gate.follow(node, lambda _: asyncio.sleep(0))
+            held = asyncio.create_task(house.ask("Admin", TLS.of(authority.folder, "ada")))
+            await until(lambda: house.gate.ways or held.done())
+            assert await house.ask("Peer", TLS.of(authority.folder, "n2")) == "n2 n2"
+            assert await house.ask("Probe", TLS(authority.ca)) == ""
+            by_http = house.gate.identify(Way(None, "host", lambda: None), "Basic YWRhOnB3")
+            assert (await refused(by_http))[0] is Code.UNAVAILABLE
+            assert not held.done()
+            users["ada"] = USERS["ada"]  # A peer reports that the right was revoked.
+            house.gate.open()
+            code, why = await refused(held)
+            assert code is Code.PERMISSION_DENIED
+            assert why.endswith("ada may read all keyspaces")
 
     run(scenario)
