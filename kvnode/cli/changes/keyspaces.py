@@ -106,7 +106,7 @@ def drop(arguments: Arguments) -> int:
         interrupts.set_outcome(f"keyspace {name} was dropped")
         print(f"dropped keyspace {name}")
         if usual() is not None:  # Only a secured cluster has users.
-            note = f"rights for {name} are kept, and apply to a new keyspace with that name"
+            note = f"rights for {name} are kept, and apply if it is created again"
             print(f"kvnode: note: {note}; see `kvnode user list`", file=sys.stderr)
         description.keep(arguments)
     return 0
