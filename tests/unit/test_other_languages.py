@@ -1,4 +1,4 @@
-"""docs/other-languages.md: who follows its words, without our code, arrives at the same tokens."""
+"""Checks that the steps in docs/other-languages.md produce the published tokens."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-import mmh3
 import pytest
 
 from tests.support.murmur import murmur3
@@ -20,7 +19,7 @@ VECTORS = ROW.findall(PAGE)
 
 
 def key_of(cell: str) -> bytes:
-    """Return the bytes that a cell of the table tells of."""
+    """Return the bytes that a cell of the table describes."""
     first, *last = re.findall("`([0-9a-f]+)`", cell) or [""]
     times = re.search(r", ([0-9,]+) times$", cell)
     one = bytes(range(int(first, 16), int(last[0], 16) + 1)) if last else bytes.fromhex(first)
@@ -39,7 +38,7 @@ def as_shown() -> Callable[[str, bytes], int]:
     """Return the function that the page shows."""
     (code,) = re.findall(r"```python\n(.+?)```", PAGE, re.DOTALL)
     names: dict[str, Callable[[str, bytes], int]] = {}
-    exec(code, {"mmh3": mmh3}, names)
+    exec(code, names)
     return names["token"]
 
 
