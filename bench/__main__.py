@@ -38,7 +38,7 @@ from bench.target import BenchError, Target, Wanted, starter
 from kvclient.testing.files import KitError
 from kvnode.bench import machine, summary, workers
 from kvnode.bench.workers import Generator, WorkerDied
-from kvnode.cli.cluster.place import ClusterError
+from kvnode.cli.cluster.node_files import ClusterError
 
 DRIVERS = ("aetcd", "redis", "hiredis", "cassandra-driver", "kazoo")
 """Clients of other stores, whose versions are kept with the figures."""

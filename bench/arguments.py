@@ -16,7 +16,7 @@ from bench.compare import FIGURES
 from bench.target import SYSTEMS
 from kvnode.bench import keys
 from kvnode.bench.workload import WORKLOADS
-from kvnode.cli.bench_arguments import size_bytes
+from kvnode.cli.load.commands import size_bytes
 
 T = TypeVar("T")
 Do: TypeAlias = Callable[[argparse.Namespace], int]

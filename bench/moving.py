@@ -31,7 +31,7 @@ from kvclient.testing.ports import Ports
 from kvnode.bench import workers
 from kvnode.bench.results import RunResults
 from kvnode.bench.workload import Job
-from kvnode.cli.changes.newcomers import Newcomers
+from kvnode.cli.changes.new_nodes import NewNodes
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.integrity.scrub import FIRST_US
 from kvnode.core.ring.topology import Durability
@@ -101,7 +101,7 @@ def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dic
         seconds=_SLICE_S,
     )
     before, during = RunResults(), RunResults()
-    with Newcomers(cluster.directory) as new, ExitStack() as stack:
+    with NewNodes(cluster.directory) as new, ExitStack() as stack:
         pool = ThreadPoolExecutor(1)
         stack.callback(pool.shutdown, wait=False)  # who joins is heard of no more once nodes stop
         node = new.name_next()
@@ -114,7 +114,7 @@ def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dic
         return figures(joining.result(), before, during)
 
 
-def add(cluster: LocalCluster, new: Newcomers, node: NodeConfig) -> Move:
+def add(cluster: LocalCluster, new: NewNodes, node: NodeConfig) -> Move:
     """Have a node join that waits; return once it has its partitions."""
     with kvclient.Client(",".join(cluster.addresses)) as db:
         plan = db.plan(f"add {node.id} {node.address}")
@@ -122,7 +122,7 @@ def add(cluster: LocalCluster, new: Newcomers, node: NodeConfig) -> Move:
         assert pid is not None
         move.waiting_mib = usage.resident_mib(pid)
         used, began = usage.read({node.id: pid}), time.monotonic()
-        new.are_wanted = True
+        new.may_have_joined = True
         db.change(plan)
         while not db.transfers().is_over:
             move.peak_mib = max(move.peak_mib, usage.resident_mib(pid))

@@ -1,1 +1,1 @@
-"""The `kvnode` command: one process that starts nodes, talks to them and shows what they say."""
+"""The `kvnode` CLI, which runs nodes, sends them requests and prints their responses."""

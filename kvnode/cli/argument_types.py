@@ -1,8 +1,6 @@
-"""What the values of flags and arguments must look like: one reader for each kind.
+"""Parsers for the values of options and arguments, such as numbers, keys and addresses.
 
-Decides what is a number, a key, an address, a list of words, a signal. Laws: a reader returns what
-was meant, or raises argparse's error with what was expected. Held by
-tests/unit/cli/test_arguments.py. Leaves out which flags there are (kvnode/cli/arguments.py).
+Each parser returns the typed value, or raises an ArgumentTypeError that says what was expected.
 """
 
 from __future__ import annotations
@@ -19,15 +17,15 @@ from kvnode.cli.errors import nearest
 from kvproto.address import read_address
 
 Parser = argparse.ArgumentParser
-"""What a command declares its flags at."""
+"""The parser to which a command adds its options."""
 
 
 def _expected(what: str, got: str) -> argparse.ArgumentTypeError:
     return argparse.ArgumentTypeError(f"expected {what}, got {got!r}")
 
 
-def whole(what: str, low: int, high: int) -> Callable[[str], int]:
-    """Return a reader of whole numbers from `low` to `high`."""
+def integer(what: str, low: int, high: int) -> Callable[[str], int]:
+    """Return a parser for integers from `low` to `high`. `what` describes them in errors."""
 
     def read(text: str) -> int:
         try:
@@ -42,7 +40,7 @@ def whole(what: str, low: int, high: int) -> Callable[[str], int]:
 
 
 def number_above_0(what: str) -> Callable[[str], float]:
-    """Return a reader of positive numbers of something."""
+    """Return a parser for positive numbers. `what` names their unit in errors."""
 
     def read(text: str) -> float:
         try:
@@ -57,16 +55,16 @@ def number_above_0(what: str) -> Callable[[str], float]:
 
 
 seconds = number_above_0("seconds")
-"""Read a positive number of seconds."""
+"""Parses a positive number of seconds."""
 
 
 def key(text: str) -> bytes:
-    """Read a key: the very bytes that were typed."""
+    """Return a key as the exact bytes of the command-line argument."""
     return os.fsencode(text)
 
 
 def address(text: str) -> str:
-    """Read host:port, an IPv6 host in brackets."""
+    """Parse HOST:PORT. An IPv6 host must be in brackets."""
     try:
         return read_address(text)
     except ValueError as fault:
@@ -74,12 +72,12 @@ def address(text: str) -> str:
 
 
 def seeds(text: str) -> tuple[str, ...]:
-    """Read a comma list of HOST:PORT."""
+    """Parse a comma-separated list of HOST:PORT."""
     return tuple(address(part) for part in text.split(",") if part.strip()) or (address(text),)
 
 
 def peer(text: str) -> tuple[str, str]:
-    """Read ID=HOST:PORT."""
+    """Parse ID=HOST:PORT."""
     name, equals, where = text.partition("=")
     if not equals or not name:
         raise _expected("ID=HOST:PORT", text)
@@ -87,7 +85,7 @@ def peer(text: str) -> tuple[str, str]:
 
 
 def encoding(text: str) -> str:
-    """Read the name of an encoding of text."""
+    """Parse the name of a text encoding."""
     try:
         found = codecs.lookup(text)
         "a".encode(text)  # Some codecs, such as hex, are not for text.
@@ -97,12 +95,12 @@ def encoding(text: str) -> str:
 
 
 def seconds_or_never(text: str) -> float:
-    """Read a positive number of seconds, or "never" as infinity."""
+    """Parse a positive number of seconds, or "never" as infinity."""
     return math.inf if text.casefold() == "never" else seconds(text)
 
 
 def time_zone(text: str) -> tzinfo:
-    """Read the name of a time zone."""
+    """Parse the name of a time zone."""
     from zoneinfo import ZoneInfo  # noqa: PLC0415 (every command loads this module)
 
     try:
@@ -112,7 +110,7 @@ def time_zone(text: str) -> tzinfo:
 
 
 def separator(text: str) -> str:
-    """Read the character between the cells of a table."""
+    """Parse the character that separates the columns of a table."""
     found = "\t" if text in ("tab", "\\t") else text
     if len(found) != 1 or found in '"\r\n':
         raise _expected("one character or 'tab'", text)
@@ -120,7 +118,7 @@ def separator(text: str) -> str:
 
 
 def words(what: str) -> Callable[[str], tuple[str, ...]]:
-    """Return a reader of comma lists of words."""
+    """Return a parser for a comma-separated list of names."""
 
     def read(text: str) -> tuple[str, ...]:
         found = tuple(part.strip() for part in text.split(",") if part.strip())
@@ -132,7 +130,7 @@ def words(what: str) -> Callable[[str], tuple[str, ...]]:
 
 
 def signal_number(text: str) -> int:
-    """Read a signal: KILL, SIGKILL or 9."""
+    """Parse a signal, given as KILL, SIGKILL or 9."""
     known = {one.name.removeprefix("SIG"): one for one in signal.Signals}
     if text.isascii() and text.isdigit() and int(text) in set(signal.Signals):
         return int(text)

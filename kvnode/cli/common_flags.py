@@ -1,61 +1,58 @@
-"""Flags that several commands share.
-
-Laws: those of kvnode/cli/arguments.py, whose part this is. Held by
-tests/unit/cli/test_arguments.py.
-"""
+"""Options that several commands share."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from kvnode.cli.argument_types import Parser, key, seconds, seeds, whole
+from kvnode.cli.argument_types import Parser, integer, key, seconds, seeds
 
 DEFAULT_DATA = Path(".kvnode")
 NODES_MAX = 200
 
 
 def local(parser: Parser) -> None:
-    """Declare which cluster on this machine is meant."""
+    """Add --data, which selects a cluster on this machine."""
     parser.add_argument(
         "--data", type=Path, default=DEFAULT_DATA, metavar="DIR",
-        help="the folder of a cluster on this machine (default: %(default)s)",
+        help="the directory of a cluster on this machine (default: %(default)s)",
     )  # fmt: skip
 
 
 def cluster(parser: Parser) -> None:
-    """Declare which cluster is meant."""
+    """Add the options that select a cluster and the credentials for it."""
     local(parser)
     parser.add_argument(
         "--seeds", type=seeds, metavar="HOST:PORT,…",
-        help="nodes to ask, instead of those of --data; one that answers is enough",
+        help="connect to these nodes instead of those in --data; one reachable node is enough",
     )  # fmt: skip
     parser.add_argument(
         "--certs", type=Path, metavar="DIR",
-        help="certificates of a cluster that speaks TLS (default: those of --data, KVNODE_CERTS)",
+        help="the directory of TLS certificates (default: those in --data, or KVNODE_CERTS)",
     )  # fmt: skip
     parser.add_argument(
         "--user", metavar="NAME",
-        help="who is asking (default: KVNODE_USER, else admin); KVNODE_PASSWORD has a password",
+        help="connect as this user (default: KVNODE_USER, or admin); set KVNODE_PASSWORD to "
+            "use a password",
     )  # fmt: skip
 
 
 def keyspace(parser: Parser) -> None:
-    """Declare in which keyspace."""
+    """Add --keyspace."""
     parser.add_argument(
         "--keyspace", default="default", metavar="NAME", help="default: %(default)s"
     )
 
 
 def quorum(parser: Parser, letter: str, what: str) -> None:
-    """Declare r or w."""
+    """Add --r or --w. `what` completes the help text."""
     parser.add_argument(
-        f"--{letter}", type=whole("a whole number of replicas", 1, NODES_MAX), metavar="COUNT",
+        f"--{letter}", type=integer("a whole number of replicas", 1, NODES_MAX), metavar="COUNT",
         help=f"how many replicas must {what} (default: the keyspace's)",
     )  # fmt: skip
 
 
 def timeout(parser: Parser, default: float) -> None:
-    """Declare how long to wait."""
+    """Add --timeout."""
     parser.add_argument(
         "--timeout", type=seconds, default=default, metavar="SECONDS",
         help="give up after this long (default: %(default)s)",
@@ -63,5 +60,19 @@ def timeout(parser: Parser, default: float) -> None:
 
 
 def one_key(parser: Parser) -> None:
-    """Declare that a key is named."""
+    """Add the positional key argument."""
     parser.add_argument("key", type=key, metavar="K", help="1 to 4,096 bytes")
+
+
+def local_node(parser: Parser) -> None:
+    """Add the arguments that select one node of a cluster on this machine."""
+    local(parser)
+    parser.add_argument("id", metavar="ID", help="a node id, such as n1")
+
+
+def jobs(parser: Parser) -> None:
+    """Add --jobs, the number of concurrent requests."""
+    parser.add_argument(
+        "--jobs", type=integer("a whole number", 1, 1024), default=64, metavar="N",
+        help="how many requests are in flight at once (default: %(default)s)",
+    )  # fmt: skip

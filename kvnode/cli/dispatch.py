@@ -1,7 +1,7 @@
 """Finds the command that was named, parses its arguments and calls it.
 
 Importing this module imports nothing of the client, the node or rich, because every command pays
-for these imports. Tests: tests/unit/cli/test_main.py.
+for these imports.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import sys
 
 from kvnode import __version__
 from kvnode.cli import interrupts
-from kvnode.cli.arguments import COMMANDS, Command, parse
-from kvnode.cli.data_arguments import OTHER_NAMES
+from kvnode.cli.arguments import Command, parse
+from kvnode.cli.commands import ALIASES, COMMANDS, GROUPS
 from kvnode.cli.errors import WRONG_USAGE, UsageError, nearest
 
 _ABOUT = "kvnode: a leaderless, replicated key-value store"
@@ -49,7 +49,7 @@ def run(words: list[str]) -> int:
     if words[0] == "help":
         words = [*words[1:3], "--help"]
     name, *rest = words
-    name = OTHER_NAMES.get(name, name)
+    name = ALIASES.get(name, name)
     if name in {"-h", "--help"}:
         print(_help())
     elif name == "--version":
@@ -60,9 +60,11 @@ def run(words: list[str]) -> int:
 
 
 def _run_command(name: str, words: list[str]) -> int:
-    """Run a command, be it of one word or of two: `keyspace create`."""
+    """Run a command whose name has one word, or two as in `keyspace create`."""
     if name == "set" and len(words) == 2 and not any(word.startswith("-") for word in words):
-        raise UsageError(f"set changes a node: `kvnode put {shlex.join(words)}` stores a value")
+        raise UsageError(
+            f"`set` changes a node; to store a value, run `kvnode put {shlex.join(words)}`"
+        )
     first = f"{name} "
     seconds = [each.removeprefix(first) for each in COMMANDS if each.startswith(first)]
     if not seconds:
@@ -73,7 +75,7 @@ def _run_command(name: str, words: list[str]) -> int:
     if not words or words[0] not in seconds:
         got = f", got {words[0]!r}{nearest(words[0], seconds)}" if words else ""
         known = f"{', '.join(seconds[:-1])} or {seconds[-1]}"
-        raise UsageError(f"after {name} comes {known}{got} (see `kvnode {name} --help`)")
+        raise UsageError(f"{name} needs a subcommand: {known}{got} (see `kvnode {name} --help`)")
     return _call(COMMANDS[first + words[0]], first + words[0], words[1:])
 
 
@@ -83,9 +85,9 @@ def _command(name: str) -> Command:
     if name.startswith("-"):
         meant = nearest(name, ("--version", "--help"))
         raise UsageError(
-            f"no flag {name} here{meant}; flags stand after the command (see `kvnode --help`)"
+            f"unknown option {name}{meant}; options go after the command (see `kvnode --help`)"
         )
-    raise UsageError(f"no command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
+    raise UsageError(f"unknown command {name!r}{nearest(name, COMMANDS)} (see `kvnode --help`)")
 
 
 def _call(command: Command, name: str, words: list[str]) -> int:
@@ -96,16 +98,19 @@ def _call(command: Command, name: str, words: list[str]) -> int:
     interrupts.set_outcome(_OUTCOMES.get(name, f"`kvnode {name}` may or may not have taken effect"))
     if "certs" not in arguments:
         return int(handler(arguments))
-    from kvnode.cli.access.credentials import shown  # noqa: PLC0415 (not every command asks nodes)
+    from kvnode.cli.access.credentials import in_environment  # noqa: PLC0415 (not every command asks nodes)
 
-    with shown(arguments):
+    with in_environment(arguments):
         return int(handler(arguments))
 
 
-def _help(first: str = "") -> str:
-    """Return all commands, or those that begin with a word."""
-    shown = {name: each for name, each in COMMANDS.items() if name.startswith(first)}
-    width = max(map(len, shown))
-    lines = [f"  {name:<{width}} {command.summary}" for name, command in shown.items()]
+def _help(prefix: str = "") -> str:
+    """Return the help text, which lists the commands that start with `prefix` by group."""
+    width = max(len(name) for name in COMMANDS if name.startswith(prefix))
     usage = "usage: kvnode COMMAND [ARGUMENTS]     kvnode COMMAND --help     kvnode --version"
-    return "\n".join([_ABOUT, "", usage, "", *lines])
+    lines = [_ABOUT, "", usage]
+    for heading, names in GROUPS.items():
+        if in_environment := [name for name in names if name.startswith(prefix)]:
+            lines += ["", f"{heading}:"]
+            lines += [f"  {name:<{width}} {COMMANDS[name].summary}" for name in in_environment]
+    return "\n".join(lines)

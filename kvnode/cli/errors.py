@@ -1,9 +1,8 @@
-"""What a failure looks like to the person at the terminal.
+"""Turns every failure into one line on standard error and an exit status.
 
-Decides which line and which exit status every failure becomes. Laws: one line on stderr, no
-traceback (KVNODE_DEBUG=1 shows it), exit 1 for what failed, 2 for what was asked wrongly, 130 for
-Ctrl-C. Nothing here imports the client or the storage: a kind of failure that was never imported
-cannot have been raised. Held by tests/unit/cli/test_errors.py.
+The status is 1 for a failure and 2 for wrong usage. A traceback is printed only with
+KVNODE_DEBUG=1. To keep start-up fast, this module does not import the client or the storage: an
+exception whose module was never imported cannot have been raised.
 """
 
 from __future__ import annotations
@@ -40,27 +39,27 @@ def nearest(word: str, known: Iterable[str]) -> str:
     return f": did you mean {close[0]!r}?" if close else ""
 
 
-def told(error: BaseException) -> tuple[str, int]:
+def describe_error(error: BaseException) -> tuple[str, int]:
     """Return the line and the exit status for `error`."""
     if isinstance(error, CommandError):
         return str(error), error.status
-    if isinstance(error, _named("kvclient.errors", "InvalidRequest")):
+    if isinstance(error, _loaded_class("kvclient.errors", "InvalidRequest")):
         return str(error), WRONG_USAGE
-    if isinstance(error, _named("kvclient.errors", "PermissionDenied")):
+    if isinstance(error, _loaded_class("kvclient.errors", "PermissionDenied")):
         return f"permission denied: {error}", FAILED
     if isinstance(error, OSError) and error.filename is not None:
         return _os_error(error), FAILED
-    if isinstance(error, _expected()):
+    if isinstance(error, _expected_errors()):
         return str(error), FAILED
     kind = type(error).__name__
-    return f"internal error ({kind}: {error}); KVNODE_DEBUG=1 shows where", FAILED
+    return f"internal error ({kind}: {error}); set KVNODE_DEBUG=1 for a traceback", FAILED
 
 
-def complain(error: BaseException) -> int:
+def print_error(error: BaseException) -> int:
     """Print `error` as one line on stderr; return the exit status."""
     if os.environ.get("KVNODE_DEBUG"):
         sys.excepthook(type(error), error, error.__traceback__)
-    message, status = told(error)
+    message, status = describe_error(error)
     print("kvnode:", " ".join(message.split()), file=sys.stderr)
     return status
 
@@ -73,21 +72,21 @@ def _os_error(error: OSError) -> str:
     return f"{name}: {what}" if what != "file not found" else f"{what}: {name}"
 
 
-def _expected() -> tuple[type[BaseException], ...]:
+def _expected_errors() -> tuple[type[BaseException], ...]:
     return (
         OSError,
-        *_named("kvclient.errors", "KVError"),
-        *_named("kvclient.testing.files", "KitError"),
-        *_named("kvclient.testing.history", "HistoryError"),
-        *_named("kvnode.cli.cluster.place", "ClusterError"),
-        *_named("kvnode.runtime.settings.config", "ConfigError"),
-        *_named("kvnode.runtime.lifecycle.cluster_key", "ClusterKeyError"),
-        *_named("kvnode.storage.data_directory", "FolderError"),
-        *_named("kvnode.storage.port", "StorageError"),
+        *_loaded_class("kvclient.errors", "KVError"),
+        *_loaded_class("kvclient.testing.files", "KitError"),
+        *_loaded_class("kvclient.testing.history", "HistoryError"),
+        *_loaded_class("kvnode.cli.cluster.node_files", "ClusterError"),
+        *_loaded_class("kvnode.runtime.settings.config", "ConfigError"),
+        *_loaded_class("kvnode.runtime.lifecycle.cluster_key", "ClusterKeyError"),
+        *_loaded_class("kvnode.storage.data_directory", "DataDirectoryError"),
+        *_loaded_class("kvnode.storage.port", "StorageError"),
     )
 
 
-def _named(module: str, name: str) -> tuple[type[BaseException], ...]:
+def _loaded_class(module: str, name: str) -> tuple[type[BaseException], ...]:
     """Return the class if its module was imported in this run; otherwise nothing."""
     kind = getattr(sys.modules.get(module), name, None)
     return (kind,) if isinstance(kind, type) and issubclass(kind, BaseException) else ()

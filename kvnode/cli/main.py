@@ -2,7 +2,7 @@
 
 Until the signal handlers are installed, Ctrl-C would print a traceback. This module therefore
 imports only what the interpreter has already loaded, and `main` blocks the signals before it
-imports anything else. Tests: tests/unit/cli/test_main.py, tests/unit/cli/test_interrupts.py.
+imports anything else.
 """
 
 import _signal  # type: ignore[import-not-found]  # `signal` imports enum, which takes milliseconds.
@@ -11,7 +11,8 @@ import sys
 if sys.argv[1:2] == ["serve"]:
     from kvnode.runtime.lifecycle.signals import SIGNALS
 
-    SIGNALS.heed()  # before all else: what comes earlier is lost to a container's first process
+    # Install handlers first: PID 1 in a container loses signals that have no handler.
+    SIGNALS.heed()
 
 
 def main(words: list[str] | tuple[str, ...] | None = None) -> int:

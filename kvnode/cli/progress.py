@@ -1,7 +1,6 @@
-"""How far a long command is: a bar on a terminal, a line now and then elsewhere.
+"""Shows a long command's progress: as a bar on a terminal, and as periodic lines otherwise.
 
-Laws: it goes to stderr, so that stdout holds the result alone; it never decides anything. Held by
-tests/unit/cli/test_progress.py.
+Progress goes to standard error, so that standard output contains only the result.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ LINE_EVERY_S = 5.0
 
 
 class Progress(Protocol):
-    """Is told what is done."""
+    """Receives progress updates."""
 
     def file_done(self, count: int = 1) -> None:
-        """One file more, or so many, however they ended."""
+        """Count finished items, whether they succeeded or failed."""
 
     def bytes_done(self, size: int) -> None:
-        """So many bytes more."""
+        """Count `size` more processed bytes."""
 
 
 @contextmanager
 def progress(
     verb: str, *, files: int = 0, size: int = 0, noun: str = "files"
 ) -> Iterator[Progress]:
-    """Show how far the work on `files` files of `size` bytes is; 0: as many as there are."""
+    """Show the progress through `files` items of `size` bytes in total. 0 means unknown."""
     if not terminal.is_terminal(sys.stderr):
         yield Lines(verb, files, noun=noun)
         return
@@ -43,7 +42,7 @@ def progress(
 
 
 class Lines:
-    """A line of text now and then, for logs and pipes."""
+    """Prints progress as periodic lines, for logs and pipes."""
 
     def __init__(
         self, verb: str, files: int, *, every_s: float = LINE_EVERY_S, noun: str = "files"
@@ -54,7 +53,7 @@ class Lines:
         self._next = time.monotonic() + every_s
 
     def file_done(self, count: int = 1) -> None:
-        """Count, and tell when it is time."""
+        """Count finished items, and print a line if the interval has passed."""
         self._done += count
         if (now := time.monotonic()) >= self._next:
             self._next = now + self._every_s
@@ -62,12 +61,12 @@ class Lines:
             print(f"{self._verb} {self._done:,}{self._total}{size}", file=sys.stderr, flush=True)
 
     def bytes_done(self, size: int) -> None:
-        """Count."""
+        """Count processed bytes."""
         self._bytes += size
 
 
 class _OnBar:
-    """A bar by bytes, or by files where these are not known, with the count of files beside it."""
+    """A progress bar that advances by bytes, or by items if the total size is unknown."""
 
     def __init__(self, bar: Bar, verb: str, files: int, size: int, noun: str) -> None:
         self._bar = bar
@@ -78,7 +77,7 @@ class _OnBar:
         self._task = bar.add_task(verb, total=total, files=f"0{self._total}")
 
     def file_done(self, count: int = 1) -> None:
-        """Show one file more."""
+        """Count finished items."""
         self._done += count
         self._bar.update(
             self._task,

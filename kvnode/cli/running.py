@@ -4,7 +4,6 @@ The status is 0 for done, 1 for failed or absent, 2 for wrong usage, and 128 plu
 number for interrupted. No traceback reaches the terminal unless KVNODE_DEBUG=1 asks for it, a
 reader that closes the pipe causes no message, and printing never fails because of the locale or a
 closed stream. Everything else is imported only after the signal handlers are in place.
-Tests: tests/unit/cli/test_main.py, tests/unit/cli/test_interrupts.py.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ def run(words: list[str]) -> int:
     """Run a command, and report any failure other than an interrupt."""
     with interrupts.deferred():
         if not os.environ.get("KVNODE_DEBUG"):
-            # gRPC's own lines on stderr tell a user nothing that our one line does not.
+            # gRPC's log lines add nothing to the CLI's own error message.
             os.environ["GRPC_VERBOSITY"] = "NONE"
         _open_streams()
         from kvnode.cli import dispatch, errors  # noqa: PLC0415 (after the signal handlers)
@@ -69,16 +68,17 @@ def run(words: list[str]) -> int:
         if isinstance(error, BrokenPipeError):
             _abandon_stdout()
             return errors.FAILED
-        return errors.complain(error)
+        return errors.print_error(error)
 
 
 def _open_streams() -> None:
-    """Make printing safe, whatever the caller closed and whatever its locale can spell."""
-    # A closed stream's number would go to the next file or socket, and what is printed there too.
+    """Make printing safe even with closed standard streams or a limited locale."""
+    # A closed stream's descriptor would be reused by the next file or socket, which would then
+    # receive the output.
     while (opened := os.open(os.devnull, os.O_RDWR)) <= _STDERR:
         os.set_inheritable(opened, True)
     os.close(opened)
-    # sys.stdin stays None: no value is not an empty one.
+    # sys.stdin stays None, so that closed input is not mistaken for an empty value.
     sys.stdout = sys.stdout or os.fdopen(_STDOUT, "w")
     sys.stderr = sys.stderr or os.fdopen(_STDERR, "w")
     for stream in (sys.stdout, sys.stderr):
@@ -87,13 +87,13 @@ def _open_streams() -> None:
 
 
 def _closed(status: int) -> int:
-    """Flush now: a reader that has gone is then our matter, not the interpreter's."""
+    """Flush now, so that a broken pipe is handled here and not at interpreter exit."""
     sys.stdout.flush()
     return status
 
 
 def _abandon_stdout() -> None:
-    """Point stdout nowhere, so that its last flush at exit cannot complain."""
+    """Redirect stdout to /dev/null, so that the final flush at exit cannot fail."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, sys.stdout.fileno())
     os.close(nowhere)

@@ -1,17 +1,18 @@
-"""How things look: on a terminal in colour, in a pipe plain and stable.
+"""Formats output: in colour on a terminal, and in a plain, stable form in a pipe.
 
-Decides the escaping of bytes, the wording of sizes and times, and the shape of tables. Laws: no
-control byte of a key or a value ever reaches a terminal (it could move the cursor or worse); a
-table in a pipe is one line a row, cells parted by tabs, with the same columns in the same order; on
-a terminal a number, an address or a version is never broken: a short line has fewer columns.
-rich is imported only where something is drawn, since that costs more than most commands take.
-Held by tests/unit/cli/test_terminal.py.
+Invariants:
+- Control characters in keys and values never reach a terminal, where they could be interpreted.
+- In a pipe, a table has one line per row, with tab-separated cells in a fixed order.
+- On a terminal, numbers, addresses and versions are never wrapped. A narrow terminal shows fewer
+  columns instead.
+
+rich is imported only for drawing, because its import takes longer than most commands.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import IO, TYPE_CHECKING
 
@@ -38,11 +39,11 @@ STATE_STYLES = {
 
 
 _WORD_MAX = 28
-"""A longer word of a text may be broken: a key can be one. A version is shorter."""
+"""Longer words, such as keys, may be wrapped. Version ids are shorter than this."""
 _VALUE_MAX = 60
-"""Characters of a value that is one of many."""
+"""The number of characters shown of a value in a table."""
 _CUT_MIN = 16
-"""What is left, at least, of a cell that may lose its end."""
+"""The minimum width of a column whose cells may be truncated."""
 
 
 def is_terminal(stream: IO[str] | None = None) -> bool:
@@ -51,16 +52,16 @@ def is_terminal(stream: IO[str] | None = None) -> bool:
 
 
 def console(*, stderr: bool = False) -> Console:
-    """Return a rich console that never guesses: no markup, emoji or highlighting in our text."""
+    """Return a rich console that prints text literally, without markup, emoji or highlighting."""
     from rich.console import Console  # noqa: PLC0415 (slow: only where something is drawn)
 
     return Console(stderr=stderr, markup=False, emoji=False, highlight=False)
 
 
 def printable(data: bytes, *, keep: str = "") -> str:
-    r"""Return `data` as text with every unprintable character but those of `keep` escaped.
+    r"""Return `data` as text, escaping every unprintable character that is not in `keep`.
 
-    Bytes that are no UTF-8 appear as \xNN. For reading only: it cannot be undone exactly.
+    Invalid UTF-8 bytes appear as \xNN. The result is for display, and cannot be decoded exactly.
     """
     text = data.decode("utf-8", "backslashreplace")
     if text.isprintable():
@@ -69,16 +70,16 @@ def printable(data: bytes, *, keep: str = "") -> str:
 
 
 def brief_value(one: Sibling) -> str:
-    """Return what a version holds, in a few words."""
+    """Return a short description of a version's value."""
     if one.is_tombstone:
         return "expired" if one.expires_ms else "deleted"
     if one.value is None:
-        return "(too large to be told)"
+        return "(too large to show)"
     return brief(one.value)
 
 
 def brief(stored: bytes) -> str:
-    """Return what is stored, in a few words."""
+    """Return the start of a stored value, or the size of a value that is stored in parts."""
     try:
         meaning = split(stored)
     except BadManifest:
@@ -122,23 +123,31 @@ def table(
     text: str = "",
     cut: str = "",
     spare: str = "",
+    headings: Mapping[str, str] | None = None,
 ) -> None:
-    """Print a table; the other arguments name columns, by comma lists.
+    """Print a table. `right`, `text`, `cut` and `spare` are comma-separated column names.
 
     Args:
-        columns: their heads.
-        rows: a cell for each column.
-        right: set to the right.
-        text: may take several lines on a terminal.
-        cut: may lose their ends there.
-        spare: are left out where a terminal's lines are too short, in this order.
+        columns: The column names.
+        rows: The rows, each with one cell per column.
+        right: The columns that are right-aligned.
+        text: The columns that may wrap on a terminal.
+        cut: The columns that may be truncated on a terminal.
+        spare: The columns to omit, in this order, if the terminal is too narrow.
+        headings: Clearer headings for some columns on a terminal. A pipe always gets the column
+            names, because programs depend on them.
     """
     if not is_terminal():
         for row in (columns, *rows):
             print("\t".join(cell.replace("\t", "\\t").replace("\n", "\\n") for cell in row))
         return
-    cells = {name: [row[i] for row in rows] for i, name in enumerate(columns)}
-    _drawn(cells, right.split(","), text.split(","), cut.split(","), spare.split(","))
+    heading = {name: name for name in columns} | dict(headings or {})
+
+    def listed(names: str) -> list[str]:
+        return [heading.get(name, name) for name in names.split(",")]
+
+    cells = {heading[name]: [row[i] for row in rows] for i, name in enumerate(columns)}
+    _drawn(cells, listed(right), listed(text), listed(cut), listed(spare))
 
 
 def _drawn(
@@ -148,7 +157,7 @@ def _drawn(
     cut: Sequence[str],
     spare: Sequence[str],
 ) -> None:
-    """Draw the table of these cells, by column."""
+    """Draw a table on a terminal. `cells` maps each column name to its cells."""
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
 
@@ -169,7 +178,7 @@ def _drawn(
         )
     for row in zip(*(cells[name] for name in widths), strict=True):
         drawn.add_row(*(Text(cell, style=STATE_STYLES.get(cell, "")) for cell in row))
-    # Where even that is too much the terminal breaks the lines, and nothing is lost.
+    # If the table is still too wide, let the terminal wrap it rather than lose text.
     screen.width = max(screen.width, sum(widths.values()) + gap * len(widths))
     screen.print(drawn)
 
@@ -177,13 +186,13 @@ def _drawn(
 def _fit(
     whole: dict[str, int], least: dict[str, int], spare: Sequence[str], width: int
 ) -> tuple[dict[str, int], int]:
-    """Return the columns that a line has room for, by width, and the blanks between them.
+    """Return the width of each column that fits in a line, and the gap between columns.
 
     Args:
-        whole: how wide each column would be.
-        least: how wide it must be.
-        spare: columns to leave out, in this order, until the others fit.
-        width: of the line.
+        whole: The full width of each column.
+        least: The minimum width of each column.
+        spare: The columns to omit, in this order, until the others fit.
+        width: The width of a line.
     """
     widths = dict(least)
     for name in ("", *spare):

@@ -39,7 +39,7 @@ def test_nodes_that_were_added_to_the_file_found_no_second_cluster(
     try:
         status, told = nodes.run("up", "--detach")
         assert status == 1
-        assert all(f"kvnode: {name} refuses every request: {name} {OUT}" in told for name in ADDED)
+        assert all(f"kvnode: {name} rejects all requests: {name} {OUT}" in told for name in ADDED)
         assert told.count(OUT) == len(ADDED)
         for name in ADDED:
             node = local.nodes[name]

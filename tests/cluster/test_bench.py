@@ -76,7 +76,7 @@ def test_a_wrong_keyspace_or_quorum_is_told_in_a_line_before_any_load(trio: Node
     for words, wanted in (
         (("--keyspace", "nope"), "kvnode: keyspace 'nope' does not exist\n"),
         (("--w", 9), "kvnode: w must be 1 to 3, got 9\n"),
-        (("--only", "run", "--value-bytes", 77), "the keys are not there: --only run needs"),
+        (("--only", "run", "--value-bytes", 77), "the keys are not loaded: run with --only load"),
     ):
         command = bench(trio, *words)
         said, complaints = command.communicate(timeout=30)

@@ -95,8 +95,8 @@ def test_what_was_put_is_got_byte_by_byte(cluster: Cluster, tmp_path: Path) -> N
 def test_what_was_deleted_is_absent(cluster: Cluster) -> None:
     assert cluster.run("put", "gone", "v")[0] == 0
     assert cluster.run("delete", "gone")[0] == 0
-    assert cluster.run("get", "gone") == (1, b"", "kvnode: no value under gone\n")
-    assert cluster.run("get", "never") == (1, b"", "kvnode: no value under never\n")
+    assert cluster.run("get", "gone") == (1, b"", "kvnode: key 'gone' not found\n")
+    assert cluster.run("get", "never") == (1, b"", "kvnode: key 'never' not found\n")
 
 
 def test_a_key_is_one_record_however_often_it_is_written(cluster: Cluster) -> None:

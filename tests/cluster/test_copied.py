@@ -13,7 +13,7 @@ from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.slow
 
-COPY = "is a copy of the folder of the cluster that answers"
+COPY = "is a copy of the running cluster's directory"
 
 
 @pytest.fixture

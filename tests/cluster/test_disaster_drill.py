@@ -20,7 +20,7 @@ import pytest
 from kvclient import Right
 from kvclient.testing import Cluster
 from kvnode.cli.backup.folder import BackupFolder
-from kvnode.cli.backup.resuming import rounds_of
+from kvnode.cli.backup.resume import rounds_of
 from tests.support.nodes import environment, finished, until
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 from kvclient.testing import Cluster
 from kvclient.testing.schedule import CHANGES, NEWCOMERS, Fault, by_chance
 from kvclient.testing.workloads import KEYSPACES, Load
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, decode_key, partition_of_key
 from kvnode.runtime.topology_codec import decode_topology
@@ -50,7 +50,7 @@ def faults_of(ids: tuple[str, ...], seed: int, seconds: float) -> list[Fault]:
 
 def misplaced(cluster: Cluster) -> str:
     """Return what keeps each store from holding what its node owns, and no more."""
-    known = ask.topology(cluster.seeds.split(","))
+    known = admin_rpc.topology(cluster.seeds.split(","))
     assert known is not None
     topology = decode_topology(known)
     if topology.transfers or topology.goals:

@@ -190,10 +190,10 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
         == "stored"
     )
     assert "shop may not read" in machines.run(f"{shop}kvnode get user:1 --user shop{seeds}")
-    changed = "shop is changed\nshop may read in all keyspaces\n"
+    changed = "updated user shop\nshop may read in all keyspaces\n"
     assert machines.run(admin + alter_shop + seeds) == changed
     assert machines.run(f"{shop}kvnode get user:1 --user shop{seeds}") == "secret"
-    assert machines.run(admin + remove_ada + seeds) == "ada is let in no more\n"
+    assert machines.run(admin + remove_ada + seeds) == "removed user ada\n"
     assert "FAILED" in machines.run(f"{read} --user ada")
 
     # Who shows nothing has nothing, by any port of any machine.

@@ -144,8 +144,8 @@ def test_a_keyspace_gets_more_copies_and_fewer_while_it_is_used(
         expected = [None if at % 3 == 0 else b"v" for at in range(len(KEYS))]
         with Steady(carts) as steady:
             status, said = nodes.run("keyspace", "alter", "carts", "--n", "3")
-            assert (status, "--yes does it" in said) == (2, True)
-            assert "512 of 768 copies move" in said
+            assert (status, "pass --yes" in said) == (2, True)
+            assert "512 of 768 partition replicas to move" in said
             assert nodes.run("keyspace", "alter", "carts", "--n", "3", "--yes")[0] == 0
             assert (db.topology.keyspaces["carts"].n, db.topology.keyspaces["carts"].r) == (3, 2)
             assert carts.get_many(KEYS, r=3) == expected
@@ -207,7 +207,7 @@ def test_the_command_does_the_same_and_keeps_the_file(cluster: Callable[..., Nod
     )
     status, said = nodes.run("keyspace", "alter", "carts", "--strict")
     assert (status, said.splitlines()[-1]) == (
-        0, "keyspace carts is strict: no node keeps hints any more",
+        0, "keyspace carts is strict: all hints are delivered",
     )  # fmt: skip
     shown = json.loads(nodes.run("keyspace", "list", "--json")[1])
     assert shown["keyspaces"][1] == {

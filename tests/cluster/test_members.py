@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvnode.cli.cluster.local import LocalCluster
 from tests.support.nodes import Nodes, finished, free_base, until
 
@@ -78,7 +78,9 @@ def test_a_node_of_another_machine_joins(cluster: Callable[..., Nodes], tmp_path
     where = ("--config", str(tmp_path / "cluster.toml"), "--data", str(tmp_path / "far"))
     with finished(nodes.command(*words, *where)), nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
-        until(lambda: not isinstance(ask.statuses([place])[place], str), what="waiting to join")
+        until(
+            lambda: not isinstance(admin_rpc.statuses([place])[place], str), what="waiting to join"
+        )
         status, said = nodes.run("replace", "n3", "far", place, "--yes")
         assert status == 0, said
         assert db.get_many(KEYS, r=3) == [b"v"] * len(KEYS)

@@ -49,15 +49,15 @@ def test_a_repair_finds_and_mends_what_an_owner_missed_and_no_hint_kept(
     assert status == 0
     partitions = {partition_of_key(encode_key("default", key), 8) for key in writes}
     # 256 partitions, 3 pairs
-    assert told[-1].startswith("compared 768 of 768 pairs of copies in ")
+    assert told[-1].startswith("compared 768 of 768 replica pairs in ")
     rows = [line.split("\t") for line in told if "\tdone\t" in line]
     assert {int(row[0]) for row in rows} == partitions
     assert all(row[1] in {"n1, n2", "n2, n3"} for row in rows)
     assert {row[3] for row in rows if row[3] != row[4]} == set()  # all that differed was mended
 
     _, again, _ = run(nodes, "repair")
-    assert again[-1].startswith("compared 768 of 768 pairs of copies in ")
-    assert again[-1].endswith(": 0 keys differed, 0 mended")
+    assert again[-1].startswith("compared 768 of 768 replica pairs in ")
+    assert again[-1].endswith(": 0 keys differed, 0 repaired")
     nodes.stop()
     assert missing_on(nodes.store("n2"), writes) == []
 
@@ -71,7 +71,7 @@ def test_a_marker_is_kept_for_an_owner_that_is_away_and_goes_when_it_is_back(
         nodes.kill("n2")
         db.delete("k")
         status, _, complaints = run(nodes, "why-not-reaped", "k")
-        assert (status, complaints) == (1, ["kvnode: no answer from n2"])
+        assert (status, complaints) == (1, ["kvnode: no response from n2"])
 
         def waits() -> set[tuple[str, ...]]:
             told = run(nodes, "why-not-reaped", "k")[1]

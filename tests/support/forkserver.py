@@ -39,7 +39,7 @@ _COMMANDS = {
 }
 _IMPORTED = (
     "kvclient",
-    "kvnode.cli.ask",
+    "kvnode.cli.admin_rpc",
     "kvnode.cli.cluster.serve",
     "kvnode.cli.dispatch",
     "kvnode.cli.terminal",

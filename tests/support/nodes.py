@@ -28,7 +28,7 @@ import grpc
 import kvclient
 from kvclient.testing.ports import Ports
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.cli.cluster.place import LocalNode
+from kvnode.cli.cluster.node_files import LocalNode
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey, load
 from kvnode.runtime.settings import config
 from kvproto import kv_pb2

@@ -20,13 +20,14 @@ STEP = re.compile(
     r"\b(?:[Rr]emove|[Dd]elete|[Ww]ipe|[Ee]rase|[Rr]eset|[Dd]iscard|[Dd]rop|[Pp]urge|[Oo]verwrite)"
     r" (?:the|its|it|this|that|all|each|your|\{\})"
     r"|\b(?:rm -|[Tt]ake it out|[Pp]ut it back|an empty one|begin empty|starts? empty|[Kk]ill \{\}"
-    r"|(?:another|new|other) (?:disk|folder|key)|config --key|(?:lost|over) for good)|--restored"
+    r"|(?:another|new|other) (?:disk|folder|directory|key)|config --key|(?:lost|over) for good"
+    r"|permanently (?:gone|lost))|--restored"
 )
 SAFE = {
     # data stays where it is
-    "leave --nodes out, or name another folder": "the cluster that is there is not touched",
-    "leave --base-port out, or name another folder": "the cluster that is there is not touched",
-    "leave --config out, or name another folder": "the cluster that is there is not touched",
+    "omit --nodes, or choose another directory": "the cluster that is there is not touched",
+    "omit --base-port, or choose another directory": "the cluster that is there is not touched",
+    "omit --config, or choose another directory": "the cluster that is there is not touched",
     "name an empty one": "there is no store in the folder: it is no node's",
     "put it back from a copy of the folder": "one small file, and the store is to be kept",
     "put it back as it was": "cluster.toml, whose old text the nodes go by",
@@ -34,17 +35,21 @@ SAFE = {
     "kvnode remove {} has the others take over": "its copies go to others before it leaves",
     "only if its disk is gone, kvnode remove {} --lost": "refused where others lack what it held",
     "Only if its disk is lost for good": "replace --lost is refused likewise",
-    "Go on where most nodes, or their disks, are lost for good": "it asks for a name first",
+    "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
+    "permanently gone; rebuild its data from other replicas": "what the flag means",
+    "permanently gone, run the command with --lost": "refused where others lack what it held",
+    "Move a node's data to other nodes and remove it": "what the command does",
     "name those that are lost for good": "one that answers is refused",
     # who commands a key or a life
     "Only where none was yet, `kvnode config --key": "else its nodes refuse the new key",
     "Only if that folder is lost for good": "nothing is left that could be preferred",
     "--restored does not help while that one lives": "advises against it",
-    "this folder was restored or moved here": "what the flag means",
-    "holds other files: name a new folder": "which are left alone",
-    "afterwards remove all but the latest N": "backups, once a new one is whole",
+    "this data directory was restored or moved here": "what the flag means",
+    "holds other files: name a new directory": "which are left alone",
+    "a new key would belong to a different cluster": "it advises against the step",
+    "remove the password": "what the flag means",
     "remove the backups of other clusters": "what the flag means",
-    "delete them all, and say how many": "what the flag means",
+    "delete the keys and print their number": "what the flag means",
     "an empty one matches nothing": "it describes a range's end key, and advises no step",
     "remove the text above it": "it is about a file to import, not about stored data",
     "Nodes remove them a minute or two": "it describes reaping, and advises only to wait",

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 
 import kvnode
-from kvnode.cli.arguments import COMMANDS, parse
+from kvnode.cli.arguments import parse
+from kvnode.cli.commands import COMMANDS
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
 
 DEPLOY = Path(__file__).resolve().parents[2] / "docs/deploy"

@@ -1,1 +1,1 @@
-"""`kvnode certs` and `kvnode user`: who may come, and what for."""
+"""`kvnode certs` and `kvnode user`: certificates, users and permissions."""

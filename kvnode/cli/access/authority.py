@@ -8,7 +8,7 @@
 Each file is replaced atomically, and files are written in such an order that running an interrupted
 command again completes it. New keys are readable only by their owner. A renewed certificate keeps
 its key, so the two files match at every moment. kvnode.cli.access.certs decides who needs which
-certificate. Source: RFC 5280.
+certificate. See RFC 5280.
 """
 
 from __future__ import annotations
@@ -121,8 +121,8 @@ class Authority:
         key_file = key_file or self.key_file
         if not key_file.exists():
             raise CommandError(
-                f"{key_file} does not exist: the authority's key is where `kvnode certs` was run "
-                "first, or with your own authority"
+                f"{key_file} does not exist: the authority's key is on the machine where `kvnode "
+                "certs` was first run, or with your own authority"
             )
         key = _read_key(key_file)
         own = self._certificate_of(key)

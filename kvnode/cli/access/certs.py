@@ -103,7 +103,9 @@ def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:
     if authority.key_file.exists():
         try:
             authority.signer()
-            print(f"{authority.key_file} signs them: it stays on this machine, and in your backups")
+            print(
+                f"{authority.key_file} is the signing key: keep it on this machine, and back it up"
+            )
         except _UNUSABLE as error:
             _warn(str(error))
     listed = {authority.file, *(each.file for each in issued)}
@@ -112,7 +114,7 @@ def _report_authority(authority: Authority, issued: Sequence[Issued]) -> None:
     keys = [authority.key_file, *(each.file.with_suffix(".key") for each in issued)]
     for key in keys:
         if key.exists() and key.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
-            _warn(f"{key} is open to every user of this machine: run `chmod o= {key}`")
+            _warn(f"{key} is accessible to every user of this machine: run `chmod o= {key}`")
 
 
 def _warn(text: str) -> None:
@@ -123,8 +125,8 @@ def is_open(home: Path) -> bool:
     """Return whether the cluster in a directory uses plaintext. Raises: CommandError."""
     if not (home / _FILE).exists():
         raise CommandError(
-            f"no {_FILE} in {home}, which would say who needs certificates: write one with your "
-            "nodes (`kvnode config --defaults` shows how), or begin with `kvnode up`"
+            f"no {_FILE} in {home}: write one that lists your nodes (see `kvnode config "
+            "--defaults`), or create a cluster with `kvnode up`"
         )
     return config.load_members(home / _FILE).certs is None
 
@@ -201,7 +203,9 @@ class _Issuer:
             expiry = checks.check(files, holder.uri)
             for host in holder.hosts:
                 if not host.startswith("*") and not checks.covers(files, host):
-                    raise ValueError(f"{files[1]} is not valid for {host}, which clients dial")
+                    raise ValueError(
+                        f"{files[1]} is not valid for {host}, which clients connect to"
+                    )
         except _UNUSABLE as error:
             return Issued(holder.name, files[1], None, is_new, str(error))
         return Issued(holder.name, files[1], expiry, is_new)

@@ -1,8 +1,8 @@
-"""What a command shows to the nodes that it asks.
+"""Selects the certificate and user that the CLI presents to nodes.
 
-That of --certs and --user, else of the cluster in --data, else of KVNODE_CERTS, KVNODE_USER and
-KVNODE_PASSWORD: kvclient and whatever a command starts find it there, too. Held by
-tests/unit/cli/access/test_credentials.py.
+--certs and --user take precedence, then the certificates of the cluster in --data, then the
+environment (KVNODE_CERTS, KVNODE_USER, KVNODE_PASSWORD). The choice is put into the environment,
+where kvclient and child processes read it.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ CERTS, USER = "KVNODE_CERTS", "KVNODE_USER"
 
 
 @contextmanager
-def shown(arguments: Arguments) -> Iterator[None]:
-    """Have everything that is asked meanwhile be asked so."""
+def in_environment(arguments: Arguments) -> Iterator[None]:
+    """Make all requests in the block use the credentials that the arguments select."""
     before = {name: os.environ.get(name) for name in (CERTS, USER)}
     folder = _folder(arguments)
     certs = before[CERTS] if folder is None else folder
@@ -31,7 +31,7 @@ def shown(arguments: Arguments) -> Iterator[None]:
 
 
 def _folder(arguments: Arguments) -> str | None:
-    """Return the folder of certificates that is meant; empty: that cluster needs none."""
+    """Return the certificate directory, "" for a plaintext cluster, or None if it is unknown."""
     if arguments.certs is not None:
         return str(arguments.certs)
     if arguments.seeds:
@@ -39,7 +39,7 @@ def _folder(arguments: Arguments) -> str | None:
     from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
     from kvnode.runtime.settings.config import ConfigError  # noqa: PLC0415
 
-    with suppress(ConfigError):  # which the command will meet, too
+    with suppress(ConfigError):  # The command itself reports the invalid file.
         certs: Path | None = LocalCluster(arguments.data).certs
         return str(certs or "")
     return None

@@ -1,7 +1,7 @@
-"""`kvnode user list`, `add`, `alter`, `remove`: who may use a cluster, and what for.
+"""`kvnode user list`, `add`, `alter` and `remove`: manages users and their permissions.
 
-Laws: a password is never an argument, which others could read; what is named of rights takes the
-place of all. Held by tests/unit/cli/access/test_users.py, tests/cluster/test_users.py.
+A password is never a command-line argument, which other users of the machine could read. The
+permissions given to `alter` replace all of the user's existing permissions.
 """
 
 from __future__ import annotations
@@ -51,10 +51,12 @@ def show(arguments: Arguments) -> int:
 
 
 def add(arguments: Arguments) -> int:
-    """Make a user."""
+    """Create a user."""
     rights = _rights(arguments)
     if not rights and not arguments.no_rights:
-        raise UsageError(f"say what {arguments.name} may: --read, --write, --admin or --no-rights")
+        raise UsageError(
+            f"specify the permissions of {arguments.name}: --read, --write, --admin or --no-rights"
+        )
     with target.client(arguments) as client:
         password = _password(arguments.name) if arguments.password else None
         client.create_user(
@@ -65,19 +67,22 @@ def add(arguments: Arguments) -> int:
 
 
 def alter(arguments: Arguments) -> int:
-    """Change a user."""
+    """Change a user's permissions or password."""
     if arguments.password and arguments.no_password:
-        raise UsageError("--password and --no-password contradict each other")
+        raise UsageError("--password and --no-password cannot be combined")
     rights = _rights(arguments) or ([] if arguments.no_rights else None)
     if rights is None and not arguments.password and not arguments.no_password:
-        raise UsageError("say what is to change: --read, --write, --admin, --password …")
+        raise UsageError(
+            "nothing to change: pass --read, --write, --admin, --no-rights, --password or "
+            "--no-password"
+        )
     with target.client(arguments) as client:
         password = _password(arguments.name) if arguments.password else None
         password = "" if arguments.no_password else password
         client.alter_user(
             arguments.name, password=password, rights=rights, timeout=arguments.timeout
         )
-        print(f"{arguments.name} is changed")
+        print(f"updated user {arguments.name}")
         if rights is not None:
             _report_rights(arguments.name, rights, client.topology.keyspaces)
     return 0
@@ -87,7 +92,7 @@ def remove(arguments: Arguments) -> int:
     """Remove a user."""
     with target.client(arguments) as client:
         client.remove_user(arguments.name, timeout=arguments.timeout)
-    print(f"{arguments.name} is let in no more")
+    print(f"removed user {arguments.name}")
     return 0
 
 
@@ -106,7 +111,7 @@ def _rights(arguments: Arguments) -> list[kvclient.Right]:
     for role in _ROLES:
         for place in getattr(arguments, role) or ():
             if len(place) > 2:
-                raise UsageError(f"--{role} takes a keyspace and a prefix at most")
+                raise UsageError(f"--{role} takes at most a keyspace and a prefix")
             if "" in place:  # An unset shell variable must not widen a right.
                 what, scope = ("prefix", "keys") if place[0] else ("keyspace name", "keyspaces")
                 raise UsageError(f"--{role}: the {what} is empty; omit it to grant all {scope}")
@@ -116,15 +121,15 @@ def _rights(arguments: Arguments) -> list[kvclient.Right]:
 
 
 def _password(name: str) -> str:
-    """Return a new password: typed twice, or the first line of a pipe."""
+    """Prompt twice for a new password, or read the first line of piped standard input."""
     if not sys.stdin.isatty():
         password = sys.stdin.readline().rstrip("\r\n")
     else:
         password = getpass.getpass(f"password for {name}: ")
-        if getpass.getpass("once more: ") != password:
-            raise CommandError("these differ: nothing was changed")
+        if getpass.getpass("repeat the password: ") != password:
+            raise CommandError("the passwords do not match; nothing was changed")
     if not password:
-        raise CommandError("a password has at least one character")
+        raise CommandError("no password given on standard input")
     return password
 
 

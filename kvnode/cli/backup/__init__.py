@@ -1,1 +1,1 @@
-"""Backups: what all keyspaces hold, in files that are only ever added."""
+"""`kvnode backup` and `kvnode restore`: incremental backups made of immutable files."""

@@ -64,7 +64,9 @@ def choose(
     if name and name != LATEST:
         snapshot = folder.load(name)
         if not snapshot.cluster_id.startswith(cluster_id or ""):
-            raise CommandError(f"{name} is of cluster {_short_id(snapshot)}, not {cluster_id}")
+            raise CommandError(
+                f"{name} is a backup of cluster {_short_id(snapshot)}, not {cluster_id}"
+            )
         return snapshot
     snapshots, unreadable = _load_all(folder)
     snapshots = [each for each in snapshots if each.cluster_id.startswith(cluster_id or "")]

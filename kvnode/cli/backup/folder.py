@@ -35,7 +35,7 @@ from kvnode.storage.durable import make_folder, remove_file, sync_folder, sync_o
 FORMAT = 1
 _NAME = re.compile(r"[0-9a-f]{64}")
 _BYTES_MAX = 4 * SEGMENT_MOST
-"""Of a segment that is read: none is larger."""
+"""The limit when decompressing a segment. No valid segment is larger."""
 _DRAFT = re.compile(r"\..*\.tmp")
 """The name of a file that a killed backup was writing."""
 _FILE_MODE, _FOLDER_MODE = 0o600, 0o700
@@ -47,12 +47,12 @@ _VOLUME_ENTRIES = frozenset({
 
 
 class DamagedBackup(CommandError):
-    """A file of a backup is not what was written, or is missing."""
+    """A backup file is corrupt or missing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedKeyspace:
-    """A keyspace, and where its keys are."""
+    """A keyspace in a snapshot: its settings and the segments that hold its keys."""
 
     name: str
     n: int
@@ -63,22 +63,22 @@ class SavedKeyspace:
     ttl_ms: int
     durability: str
     keys: int = 0
-    """Deleted ones included, until they are reaped."""
+    """The number of keys. Backups from older versions also count tombstones."""
     segments: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """What a cluster held between two instants."""
+    """One backup: the data read from a cluster between a start time and an end time."""
 
     name: str
-    """Its file's, without the ending: when it began, in UTC."""
+    """The file name without its extension, which is the backup's start time in UTC."""
     cluster: str
     cluster_id: str
     ended: str
     keyspaces: tuple[SavedKeyspace, ...] = field(default=())
     conflicts: tuple[str, ...] = ()
-    """Segments of JSON Lines: what lost conflicts that are settled."""
+    """The segments that hold the conflict log, as JSON Lines."""
 
     @property
     def keys(self) -> int:
@@ -87,7 +87,7 @@ class Snapshot:
 
 
 class BackupFolder:
-    """Reads and writes one."""
+    """Reads and writes a backup directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -96,14 +96,17 @@ class BackupFolder:
 
     @contextmanager
     def written(self) -> Iterator[None]:
-        """Have it for oneself, and make it, if it is not there. Raises: CommandError, if it holds
-        something else, or another backup is being taken."""
+        """Lock the directory for writing, and create it if necessary.
+
+        Raises:
+            CommandError: The directory holds other files, or another backup into it is running.
+        """
         is_new = self.path.is_dir() and not self._snapshots.is_dir()
         entries = {entry.name for entry in self.path.iterdir()} if is_new else set()
         if others := sorted(entries - _VOLUME_ENTRIES):
             raise CommandError(
-                f"{self.path} holds other files: name a new folder, "
-                f"an empty directory, or one that holds backups (found: {others[0]})"
+                f"{self.path} holds other files: name a new directory, an empty one, or one "
+                f"that holds backups (found: {others[0]})"
             )
         for folder in (self.path, self._snapshots, self._data):
             make_folder(folder, mode=_FOLDER_MODE)
@@ -175,7 +178,7 @@ class BackupFolder:
         return data
 
     def new_name(self, began: datetime) -> str:
-        """Return what to call a snapshot that began then: none has that name."""
+        """Return an unused name for a snapshot that started at `began`."""
         name = f"{began:%Y-%m-%dT%H-%M-%SZ}"
         taken = [each.removeprefix(name) for each in self.names() if each.startswith(name)]
         # A name that --keep has freed is not used again: it would sort before its predecessors.
@@ -204,7 +207,7 @@ class BackupFolder:
         place = self._snapshot_file(name)
         if place.parent != self._snapshots or not place.exists():
             there = ", ".join(self.names()[-10:]) or "none"
-            raise CommandError(f"no snapshot {name!r}; there are: {there}")
+            raise CommandError(f"snapshot {name!r} not found; available: {there}")
         # A snapshot is known by its file, which its owner may have renamed.
         return _snapshot({**_read_document(place), "name": name})
 
@@ -265,7 +268,7 @@ def _read_document(place: Path) -> dict[str, Any]:
         raise DamagedBackup(f"{place} is damaged")
     found: dict[str, Any] = json.loads(text)
     if found.pop("format") != FORMAT:
-        raise CommandError(f"{place} is of a newer version of kvnode")
+        raise CommandError(f"{place} was written by a newer version of kvnode")
     return found
 
 

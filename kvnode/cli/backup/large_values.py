@@ -61,7 +61,10 @@ async def with_all_parts(source: Source) -> AsyncIterator[SavedRecord]:
             if (value := await source.get(part)) is None:
                 if part != card and _end_ms(version) > time.time() * 1_000:
                     name = terminal.brief(key)
-                    print(f"the large value of {name} lacks parts in the cluster", file=sys.stderr)
+                    print(
+                        f"parts of the large value of {name} are missing in the cluster",
+                        file=sys.stderr,
+                    )
                 break
             # It must be newer than the outdated copy, which is already in the backup.
             timestamp = max(version.timestamp, seen.timestamp + 1 if seen else 0)

@@ -1,14 +1,13 @@
-"""What a backup keeps of a keyspace: its keys in the order in which they lie, cut into segments.
+"""Encodes a keyspace's records in scan order, and splits them into segments.
 
     u32 bytes | collection | u32 bytes | key | u32 bytes | versions
 
-Little-endian. Versions are as nodes give and take them (kvnode.core.versions.saved). Nothing of it
-depends on which nodes held them: the same state gives the same bytes.
+Lengths are little-endian. Versions use the format of kvnode.core.versions.saved. The encoding does
+not depend on which nodes stored the data, so the same state produces the same bytes.
 
-A segment ends where a key's name says so. So after a change in the middle the segments that follow
-are, soon, the old ones again, and are not written anew. Laws: `keys_of` inverts `packed`; segments
-are bounded. Tests: tests/unit/cli/backup/test_segments.py. Source: content-defined chunking, as in
-LBFS (SOSP 2001). Left out: files (`folder`).
+Segment boundaries depend on a hash of the key (content-defined chunking, as in LBFS, SOSP 2001).
+After a change in the middle of a keyspace, the boundaries soon match the previous backup's again,
+and the unchanged segments are reused.
 """
 
 from __future__ import annotations
@@ -24,25 +23,25 @@ from kvproto.parts import is_part_key
 
 SEGMENT_LEAST = 1 << 20
 SEGMENT_MOST = 16 << 20
-"""Bytes, but for the last key of one."""
+"""A segment ends with the record that takes it to this many bytes, at the latest."""
 _ENDS_ONE_OF = 64
-"""So many keys follow the least, on average, until one ends its segment."""
+"""Once a segment has its minimum size, one key in this many ends it, on average."""
 _SIZE = struct.Struct("<I")
 
 
 class DamagedSegment(Exception):
-    """These bytes are no segment."""
+    """The bytes are not a valid segment."""
 
 
 class Segment(NamedTuple):
-    """Some keys that follow one another."""
+    """A sequence of consecutive encoded records."""
 
     data: bytes
     keys: int
 
 
 def packed(key: SavedRecord) -> bytes:
-    """Return the bytes of a key."""
+    """Encode a record."""
     return b"".join([_SIZE.pack(len(part)) + part for part in key])
 
 
@@ -56,25 +55,25 @@ def keys_of(data: bytes) -> Iterator[SavedRecord]:
         yield SavedRecord(collection, key, versions)
 
 
-class Cutter:
-    """Cuts keys, in their order, into segments."""
+class Segmenter:
+    """Splits an ordered stream of records into segments."""
 
     def __init__(self) -> None:
         self._parts: list[bytes] = []
         self._size = 0
 
     def add(self, key: SavedRecord) -> Segment | None:
-        """Take one more; return the segment that it ends."""
+        """Add a record; return the finished segment if this record ends it."""
         data = packed(key)
         self._parts.append(data)
         self._size += len(data)
         if self._size < SEGMENT_LEAST:
-            return None  # nearly always
+            return None
         is_end = zlib.crc32(key.key, zlib.crc32(key.collection)) % _ENDS_ONE_OF == 0
         return self.end() if is_end or self._size >= SEGMENT_MOST else None
 
     def end(self) -> Segment | None:
-        """Return what is left, if anything."""
+        """Finish the current segment and return it, or None if it is empty."""
         if not self._parts:
             return None
         segment = Segment(b"".join(self._parts), len(self._parts))
@@ -86,7 +85,7 @@ def _part(data: bytes, at: int) -> tuple[bytes, int]:
     start = at + _SIZE.size
     end = start + int.from_bytes(data[at:start], "little")
     if max(start, end) > len(data):
-        raise DamagedSegment("it is cut short")
+        raise DamagedSegment("the segment is truncated")
     return data[start:end], end
 
 

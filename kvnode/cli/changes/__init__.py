@@ -1,1 +1,1 @@
-"""Changing a cluster that serves: its keyspaces, and what its cluster.toml says of it."""
+"""The commands that change the members and keyspaces of a running cluster."""

@@ -1,9 +1,9 @@
-"""`keyspace create`, `alter`, `drop`, `list`: keyspaces of a cluster that serves.
+"""`kvnode keyspace create`, `alter`, `drop` and `list`: manages a running cluster's keyspaces.
 
-Decides what is told of a keyspace, and what is asked before copies come or go. Laws: nothing is
-dropped, and no copy given up, that nobody has agreed to; a command on the cluster of a folder keeps
-its cluster.toml as the cluster is; a keyspace is called strict only once no node keeps hints. Held
-by tests/unit/cli/changes/test_keyspaces.py. Leaves out how a cluster is changed: kvclient.
+Invariants:
+- Dropping a keyspace or changing its replication factor requires confirmation.
+- After a change to the cluster in --data, its cluster.toml is updated to match.
+- A keyspace is reported as strict only after all hints have been delivered.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from typing import Any
 
 import kvclient
 from kvnode.cli import interrupts, terminal
-from kvnode.cli.arguments import Arguments, spelled
-from kvnode.cli.changes import consent, members, transfers
-from kvnode.cli.cluster import description, target
+from kvnode.cli.arguments import Arguments, command_line
+from kvnode.cli.changes import confirmation, members, transfers
+from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, nearest
 from kvnode.cli.repair import hints
 from kvproto.tls import usual
 
 _CHANGE_S = 10.0
-"""So long nodes may take to agree, also where the command then waits for more."""
+"""The time that nodes get to agree on a change, even if --timeout is longer."""
 _POLL_S = 0.25
 _NUMBERS = ("n", "r", "w")
 _SETTINGS = (*_NUMBERS, "sloppy", "resolve", "ttl", "durability")
@@ -36,8 +36,8 @@ def show(arguments: Arguments) -> int:
         known = client.topology
     if arguments.json:
         listed = [{"name": one.name, **_settings(one)} for one in known.keyspaces.values()]
-        told = {"cluster": known.name, "epoch": known.epoch, "keyspaces": listed}
-        print(json.dumps(told, indent=2))
+        values = {"cluster": known.name, "epoch": known.epoch, "keyspaces": listed}
+        print(json.dumps(values, indent=2))
         return 0
     rows = [[one.name, *_cells(one)] for one in known.keyspaces.values()]
     terminal.table(("keyspace", *_SETTINGS), rows, right="n,r,w,ttl", spare="durability,ttl")
@@ -45,62 +45,67 @@ def show(arguments: Arguments) -> int:
 
 
 def create(arguments: Arguments) -> int:
-    """Make a keyspace."""
+    """Create a keyspace."""
     with target.client(arguments) as client:
         transfers.expect_change(arguments, "keyspace list")
-        client.create_keyspace(arguments.name, **_named(arguments), timeout=arguments.timeout)
-        _tell_change("made", client, arguments)
+        client.create_keyspace(
+            arguments.name, **_given_settings(arguments), timeout=arguments.timeout
+        )
+        _report_change("made", client, arguments)
     return 0
 
 
 def alter(arguments: Arguments) -> int:
-    """Change settings of a keyspace, and wait until it holds by them."""
+    """Change a keyspace's settings, and wait until they are in effect."""
     change_s = min(arguments.timeout, _CHANGE_S)
-    named = {setting: value for setting, value in _named(arguments).items() if value is not None}
+    named = {
+        setting: value for setting, value in _given_settings(arguments).items() if value is not None
+    }
     numbers = {setting: named.pop(setting) for setting in _NUMBERS if setting in named}
     with target.client(arguments) as client:
         if numbers:
-            _renumber(numbers, client, arguments)
+            _change_replication(numbers, client, arguments)
         if named or not numbers:
             transfers.expect_change(arguments, "keyspace list")
             client.alter_keyspace(arguments.name, **named, timeout=change_s)
         if numbers and not client.transfers().is_over:
             if arguments.detach:
-                shows = spelled("transfers --watch", arguments.data)
-                print(f"agreed on; `{shows}` shows how far it is")
+                shows = command_line("transfers --watch", arguments.data)
+                print(f"change accepted; `{shows}` shows the progress")
                 return 0
             transfers.await_all(client, arguments)
-        _tell_change("changed", client, arguments)
+        _report_change("changed", client, arguments)
         if arguments.sloppy is False:
             _await_strictness(client, arguments)
     return 0
 
 
-def _renumber(numbers: dict[str, int], client: kvclient.Client, arguments: Arguments) -> None:
-    """Have a keyspace get another n, r or w, once its plan was shown; if copies come or go, once
-    that is agreed to."""
+def _change_replication(
+    numbers: dict[str, int], client: kvclient.Client, arguments: Arguments
+) -> None:
+    """Change a keyspace's n, r or w. A new n requires confirmation of the plan."""
     flags = (f"--{name}={value}" for name, value in numbers.items())
     found = client.plan(shlex.join(["keyspace", "alter", arguments.name, *flags]))
     known = client.topology.keyspaces.get(arguments.name)
     if known is not None and numbers.get("n", known.n) != known.n:
         members.show(found)
         if not arguments.yes:
-            consent.require()
+            confirmation.require()
     transfers.expect_change(arguments, "keyspace list")
     client.change(found, timeout=min(arguments.timeout, _CHANGE_S))
 
 
 def drop(arguments: Arguments) -> int:
-    """Give up a keyspace, once that is agreed to."""
+    """Drop a keyspace after confirmation."""
     name = arguments.name
     with target.client(arguments) as client:
         keyspaces = client.topology.keyspaces
         if name not in keyspaces:
             raise CommandError(f"keyspace {name!r} does not exist{nearest(name, keyspaces)}")
         if not arguments.yes:
-            print(f"keyspace {name} goes with all that is in it, and cannot be brought back")
-            print(_held(client))
-            consent.require()
+            print(f"This permanently deletes keyspace {name} and all its data")
+            print(_describe_size(client))
+            confirmation.require()
         transfers.expect_change(arguments, "keyspace list")
         client.drop_keyspace(name, timeout=arguments.timeout)
         interrupts.set_outcome(f"keyspace {name} was dropped")
@@ -108,58 +113,61 @@ def drop(arguments: Arguments) -> int:
         if usual() is not None:  # Only a secured cluster has users.
             note = f"rights for {name} are kept, and apply if it is created again"
             print(f"kvnode: note: {note}; see `kvnode user list`", file=sys.stderr)
-        description.keep(arguments)
+        config_file.update(arguments)
     return 0
 
 
-def _named(arguments: Arguments) -> dict[str, Any]:
+def _given_settings(arguments: Arguments) -> dict[str, Any]:
     return {setting: getattr(arguments, setting) for setting in _SETTINGS}
 
 
-def _tell_change(done: str, client: kvclient.Client, arguments: Arguments) -> None:
+def _report_change(done: str, client: kvclient.Client, arguments: Arguments) -> None:
     interrupts.set_outcome(f"keyspace {arguments.name} was {done}")
     now = client.topology.keyspaces.get(arguments.name)
-    told = dict(zip(_SETTINGS, _cells(now), strict=True)) if now else {}  # None: dropped already
-    settings = ", ".join(f"{setting} = {value}" for setting, value in told.items() if value != "-")
+    # The keyspace may already have been dropped again.
+    values = dict(zip(_SETTINGS, _cells(now), strict=True)) if now else {}
+    settings = ", ".join(
+        f"{setting} = {value}" for setting, value in values.items() if value != "-"
+    )
     print(f"{done} keyspace {arguments.name}: {settings}")
-    description.keep(arguments)
+    config_file.update(arguments)
 
 
 def _await_strictness(client: kvclient.Client, arguments: Arguments) -> None:
-    """Return once no node keeps what stand-ins took. Raises: CommandError, if that takes long."""
+    """Wait until all hints are delivered. Raises: CommandError, after --timeout."""
     interrupts.set_outcome(
         f"keyspace {arguments.name} was changed, but is not strict until all hints are delivered; "
-        f"`{spelled('hints', arguments.data)}` shows them"
+        f"`{command_line('hints', arguments.data)}` shows them"
     )
     deadline = time.monotonic() + arguments.timeout
-    with hints.told() as tell:
-        while (left := _kept(client)) is not None:
-            tell(left)
+    with hints.progress_display() as show_progress:
+        while (left := _pending_hints(client)) is not None:
+            show_progress(left)
             if time.monotonic() > deadline:
                 raise CommandError(
-                    f"keyspace {arguments.name} takes no more stand-ins, and is strict once no "
-                    f"node keeps hints: {left}; `kvnode hints` shows them"
+                    f"keyspace {arguments.name} no longer uses fallback nodes, but is not "
+                    f"strict until all hints are delivered: {left}; `kvnode hints` shows them"
                 )
             time.sleep(_POLL_S)
-    print(f"keyspace {arguments.name} is strict: no node keeps hints any more")
+    print(f"keyspace {arguments.name} is strict: all hints are delivered")
 
 
-def _kept(client: kvclient.Client) -> kvclient.Convergence | None:
-    """Return who keeps hints, or may; None: nobody."""
+def _pending_hints(client: kvclient.Client) -> kvclient.Convergence | None:
+    """Return the nodes that have hints or did not respond, or None if there are none."""
     found = client.convergence()
     left = kvclient.Convergence(silent=found.silent, hints=found.hints)
     return None if left.is_reached else left
 
 
-def _held(client: kvclient.Client) -> str:
-    """Say roughly how much there is: nodes count all keyspaces together."""
+def _describe_size(client: kvclient.Client) -> str:
+    """Describe the size of the whole cluster, because nodes do not count records per keyspace."""
     statuses = client.status().values()
     records = terminal.count(sum(each.records for each in statuses if each), "record")
     keyspaces = terminal.count(len(client.topology.keyspaces), "keyspace")
-    return f"(all nodes together hold {records}, in {keyspaces})"
+    return f"(the cluster stores {records} in {keyspaces}, counting every replica)"
 
 
-# ---- how a keyspace looks ----------------------------------------------------------------------
+# ---- formatting --------------------------------------------------------------------------------
 
 
 def _settings(one: kvclient.KeyspaceSettings) -> dict[str, object]:

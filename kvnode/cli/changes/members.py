@@ -1,11 +1,13 @@
-"""`plan`, `add`, `remove`, `replace`, `set`, `recover`: who is a member, and what members own.
+"""`kvnode plan`, `add`, `remove`, `replace`, `set` and `recover`: membership changes.
 
     kvnode remove n2 and add n6 10.0.0.6:7001
 
-Decides what is shown before a change, and when it counts as done. Laws: nothing moves before its
-plan was shown and agreed to; the plan that was shown is the one that is carried out; a node is a
-member once, however often it is added. Held by tests/unit/cli/changes/test_members.py. Leaves out
-what a change moves, and moving it: the nodes do both.
+The nodes plan and perform the rebalancing. This module shows the plan and waits for the result.
+
+Invariants:
+- No data moves before the plan has been shown and confirmed.
+- The plan that is carried out is the one that was shown.
+- Adding a node that is already a member changes nothing.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ import sys
 from collections.abc import Sequence
 
 import kvclient
-from kvnode.cli import ask, interrupts, terminal
-from kvnode.cli.arguments import Arguments, spelled
-from kvnode.cli.changes import consent, transfers
-from kvnode.cli.changes.newcomers import Newcomers
-from kvnode.cli.cluster import description, target
+from kvnode.cli import admin_rpc, interrupts, terminal
+from kvnode.cli.arguments import Arguments, command_line
+from kvnode.cli.changes import confirmation, transfers
+from kvnode.cli.changes.new_nodes import NewNodes
+from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, UsageError
 from kvproto import kv_pb2
 from kvproto.change_syntax import AND, parted, read_changes
@@ -28,10 +30,10 @@ _COLUMNS = ("node", "copies", "receives", "free after")
 
 
 def plan(arguments: Arguments) -> int:
-    """Show what changes would move."""
-    with Newcomers(arguments.data) as made, target.client(arguments) as client:
-        parts = _filled(parted(arguments.changes), made, arguments)
-        wanted = _read(parts)
+    """Print the rebalancing plan for the given changes, without applying them."""
+    with NewNodes(arguments.data) as made, target.client(arguments) as client:
+        parts = _name_new_nodes(parted(arguments.changes), made, arguments)
+        wanted = _parse_changes(parts)
         made.start()
         show(client.plan(_joined(parts)))
         _suggest_lost(wanted, client.topology)
@@ -39,70 +41,75 @@ def plan(arguments: Arguments) -> int:
 
 
 def add(arguments: Arguments) -> int:
-    """Have a node join."""
+    """Add a node to the cluster."""
     return _change("add", arguments)
 
 
 def remove(arguments: Arguments) -> int:
-    """Have a node leave."""
+    """Remove a node from the cluster."""
     return _change("remove", arguments)
 
 
 def replace(arguments: Arguments) -> int:
-    """Have one node take another's place."""
+    """Replace a node with a new one."""
     return _change("replace", arguments)
 
 
 def set_node(arguments: Arguments) -> int:
-    """Change what a node is like."""
+    """Change a node's weight, rack or address."""
     return _change("set", arguments)
 
 
 def recover(arguments: Arguments) -> int:
-    """Have those who are left go on without most nodes."""
+    """Form a new quorum from the remaining nodes after most nodes were lost."""
     return _change("recover", arguments)
 
 
 def _change(verb: str, arguments: Arguments) -> int:
-    """Show the plan of some changes, and carry it out if that is agreed to."""
+    """Show the plan for the changes, apply it after confirmation, and wait for rebalancing."""
     with target.client(arguments) as client:
-        with Newcomers(arguments.data) as made:
-            parts = _filled(parted([verb, *arguments.changes]), made, arguments)
-            wanted = _read(parts)
-            if all(_is_there(each, client.topology) for each in wanted):
-                print("nothing to do: a member already, at that place")
+        with NewNodes(arguments.data) as made:
+            parts = _name_new_nodes(parted([verb, *arguments.changes]), made, arguments)
+            wanted = _parse_changes(parts)
+            if all(_is_already_member(each, client.topology) for each in wanted):
+                print("nothing to do: the node is already a member at that address")
                 return 0
             made.start()
-            while not _carry_out(parts, client, made, arguments):
-                print("kvnode: the cluster has changed meanwhile: another plan", file=sys.stderr)
-            description.keep(arguments)
+            while not _plan_and_apply(parts, client, made, arguments):
+                print(
+                    "kvnode: the cluster has changed since that plan was made; planning again",
+                    file=sys.stderr,
+                )
+            config_file.update(arguments)
         if arguments.detach:
-            shows = spelled("transfers --watch", arguments.data)
-            print(f"agreed on; `{shows}` shows how far it is")
+            shows = command_line("transfers --watch", arguments.data)
+            print(f"change accepted; `{shows}` shows the progress")
             return 0
         transfers.await_all(client, arguments)
         if not all(_is_done(each, client.topology) for each in wanted):
-            raise CommandError("the cluster was changed otherwise meanwhile, or this was cancelled")
+            raise CommandError(
+                "the change did not complete: it was cancelled or superseded by another change"
+            )
     return 0
 
 
-def _carry_out(
-    parts: Sequence[Sequence[str]], client: kvclient.Client, made: Newcomers, arguments: Arguments
+def _plan_and_apply(
+    parts: Sequence[Sequence[str]], client: kvclient.Client, made: NewNodes, arguments: Arguments
 ) -> bool:
-    """Show a plan, and have it done if that is agreed to; return False if it was out of date."""
+    """Show a plan and apply it after confirmation; return False if the plan was stale."""
     interrupts.set_outcome(interrupts.NOTHING_CHANGED)
     wanted = _joined(parts)
     found = client.plan(wanted)
     show(found)
-    _suggest_lost(_read(parts), client.topology)
+    _suggest_lost(_parse_changes(parts), client.topology)
     if not arguments.yes:
-        consent.require(client.topology.name if wanted.startswith("recover") else "")
+        confirmation.require(client.topology.name if wanted.startswith("recover") else "")
     transfers.expect_change(arguments, "transfers")
-    made.are_wanted = True  # also if it is interrupted: then they may be members
+    made.may_have_joined = True  # Set first: after an interrupt they may be members.
     try:
         client.change(found)
     except kvclient.KVError as error:
-        made.are_wanted = error.outcome != "not applied"
+        made.may_have_joined = error.outcome != "not applied"
         if isinstance(error, kvclient.StalePlan):
             return False
         raise
@@ -118,16 +125,18 @@ def _suggest_lost(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) ->
     leaving = {departure.node for departure in departures if not departure.lost}
     names = {member.address: member.id for member in known.members if member.id in leaving}
     sys.stdout.flush()  # The warning belongs below the plan.
-    for address, status in ask.statuses(names).items():
-        if status in (ask.SILENT, ask.REFUSED):
+    for address, status in admin_rpc.statuses(names).items():
+        if status in (admin_rpc.TIMED_OUT, admin_rpc.REFUSED):
             print(
-                f"kvnode: {names[address]} does not answer, and this change cannot finish until it "
-                "is back. If it is permanently gone, run the command with --lost",
+                f"kvnode: {names[address]} is not responding, and this change cannot finish "
+                "until it is back. If it is permanently gone, run the command with --lost",
                 file=sys.stderr,
             )
 
 
-def _filled(parts: list[list[str]], made: Newcomers, arguments: Arguments) -> list[list[str]]:
+def _name_new_nodes(
+    parts: list[list[str]], made: NewNodes, arguments: Arguments
+) -> list[list[str]]:
     """Give each `add` or `replace` that names no new node the next node of a local cluster."""
     for part in parts:
         names = [place for place, word in enumerate(part) if not word.startswith("--")]
@@ -148,21 +157,21 @@ def _joined(parts: Sequence[Sequence[str]]) -> str:
     return f" {AND} ".join(map(shlex.join, parts))
 
 
-def _read(parts: Sequence[Sequence[str]]) -> list[kv_pb2.Change]:
+def _parse_changes(parts: Sequence[Sequence[str]]) -> list[kv_pb2.Change]:
     try:
         return [change for part in parts for change in read_changes(part)]
     except ValueError as fault:
         raise UsageError(str(fault)) from None
 
 
-def _is_there(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
-    """Say whether a change adds a node that is a member already, at that place."""
+def _is_already_member(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
+    """Return whether a change adds a node that is already a member at that address."""
     wanted = change.add_node
     return any((each.id, each.address) == (wanted.id, wanted.address) for each in known.members)
 
 
 def _is_done(change: kv_pb2.Change, known: kvclient.Topology) -> bool:
-    """Say whether the members are what a change was to make of them."""
+    """Return whether the membership reflects a change."""
     members = {member.id for member in known.members}
     comes, goes = change.add_node.id, change.remove_node.node
     if change.HasField("replace_node"):
@@ -185,21 +194,22 @@ def show(found: kvclient.Plan) -> None:
         terminal.table(_COLUMNS, rows, right="copies,receives,free after")
     print(_cost(found))
     if found.memory:
-        print(f"A node that receives takes up to {terminal.size(found.memory)} more of memory")
+        print(f"Each receiving node needs up to {terminal.size(found.memory)} of additional memory")
     for warning in found.warnings:
         print(warning)
 
 
 def _cost(found: kvclient.Plan) -> str:
     if not found.copies:
-        return "no copy moves"
-    times = f"about {_about(found.seconds)}, {_about(found.seconds_busy)} while clients are served"
-    moved = f"{found.copies:,} of {found.copies_total:,} copies move"
+        return "no data to move"
+    idle, busy = _rough_duration(found.seconds), _rough_duration(found.seconds_busy)
+    times = f"about {idle} idle, {busy} under load"
+    moved = f"{found.copies:,} of {found.copies_total:,} partition replicas to move"
     return f"{moved}, {terminal.size(found.bytes)}: {times}"
 
 
-def _about(seconds: int) -> str:
-    """Return an estimate, no more exact than it is."""
+def _rough_duration(seconds: int) -> str:
+    """Format an estimated duration, rounded to a coarse unit."""
     for unit, length in (("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{round(seconds / length)} {unit}"

@@ -1,7 +1,7 @@
-"""`transfers`: what is on its way to other nodes, and orders to those that move it.
+"""`kvnode transfers`: shows, pauses, resumes and cancels rebalancing.
 
-Decides what is shown while one waits. Laws: copies move whether or not anyone watches; who holds
-them up is named; progress goes to stderr. Held by tests/unit/cli/changes/test_transfers.py.
+Rebalancing continues whether or not a command is watching it. Progress goes to standard error, and
+names the nodes that are blocking it.
 """
 
 from __future__ import annotations
@@ -15,28 +15,29 @@ from dataclasses import asdict
 
 import kvclient
 from kvnode.cli import interrupts, terminal
-from kvnode.cli.arguments import Arguments, spelled
-from kvnode.cli.cluster import description, target
+from kvnode.cli.arguments import Arguments, command_line
+from kvnode.cli.cluster import config_file, target
 from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 
 POLL_S = 0.25
 _MOST_POLL_S = 1.0
 LINE_EVERY_S = 5.0
 _ROWS_MAX = 20
+_IDLE = "no rebalancing in progress"
 _DONE = {
-    "pause": "paused: no further partition begins to move",
-    "resume": "partitions begin to move again",
-    "cancel": "cancelled: copies that were under way are given up",
+    "pause": "paused: no further partition transfers will start",
+    "resume": "resumed: partition transfers continue",
+    "cancel": "cancelled: unfinished partition transfers are discarded",
 }
 
-Tell = Callable[[kvclient.Transfers], None]
+ShowProgress = Callable[[kvclient.Transfers], None]
 
 
 def transfers(arguments: Arguments) -> int:
-    """Show what moves; or wait for it, or have it paused, resumed or cancelled."""
+    """Show the partition transfers, or wait for, pause, resume or cancel them."""
     with target.client(arguments) as client:
         if arguments.order == "cancel" and client.transfers().is_over:
-            print("nothing to cancel: nothing moves")
+            print("nothing to cancel: no rebalancing in progress")
             return 0
         if arguments.order:
             expect_change(arguments, "transfers")
@@ -52,37 +53,37 @@ def transfers(arguments: Arguments) -> int:
         return 0
     _show(found)
     if found.is_over:
-        description.keep(arguments)  # nobody may have watched who came and went
+        config_file.update(arguments)  # The command that changed the members may have detached.
     return 0
 
 
 def expect_change(arguments: Arguments, check: str) -> None:
     """Note that a change is about to be requested, whose result the command `check` shows."""
-    shows = spelled(check, arguments.data)
+    shows = command_line(check, arguments.data)
     interrupts.set_outcome(f"the change may or may not have been made; check with `{shows}`")
 
 
 def await_all(client: kvclient.Client, arguments: Arguments) -> None:
-    """Return once all is where it is to be."""
-    shows = spelled("transfers --watch", arguments.data)
+    """Wait until rebalancing has finished, and show its progress."""
+    shows = command_line("transfers --watch", arguments.data)
     interrupts.set_outcome(
         f"the nodes continue to move data for all accepted changes; `{shows}` shows the progress"
     )
     began, first = time.monotonic(), client.transfers()
     if first.is_over:
-        print("nothing moves")
+        print(_IDLE)
         return
     found, pause_s = first, POLL_S
-    with _shown(first.copies) as tell, warning_of_failed_jobs(arguments):
+    with _progress_display(first.copies) as show_progress, warning_of_failed_jobs(arguments):
         while not found.is_over:
-            tell(found)
+            show_progress(found)
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, _MOST_POLL_S)
             found = client.transfers()
-    copies = terminal.count(first.copies, "copy", "copies")
-    done = f"moved {copies} of partitions" if first.copies else "done"
+    copies = terminal.count(first.copies, "partition replica")
+    done = f"moved {copies}" if first.copies else "done"
     print(f"{done} in {terminal.seconds(time.monotonic() - began)}")
-    description.keep(arguments)
+    config_file.update(arguments)
 
 
 def _show(found: kvclient.Transfers) -> None:
@@ -94,24 +95,25 @@ def _show(found: kvclient.Transfers) -> None:
     ]  # fmt: skip
     if rows:
         columns = ("partition", "stage", "owners", "goal", "copies to")
-        terminal.table(columns, rows, right="partition")
+        headings = {"owners": "replicas", "goal": "target replicas", "copies to": "receiving"}
+        terminal.table(columns, rows, right="partition", headings=headings)
     if len(found.partitions) > len(shown):
         print(f"and {len(found.partitions) - len(shown):,} more")
-    print(found)
+    print(_IDLE if found.is_over and not found.is_paused else found)
     for line in found.waits:
         print(line)
 
 
 @contextmanager
-def _shown(copies: int) -> Iterator[Tell]:
-    """Show progress: a bar on a terminal, else a line now and then."""
+def _progress_display(copies: int) -> Iterator[ShowProgress]:
+    """Show progress as a bar on a terminal, and as periodic lines otherwise."""
     if not terminal.is_terminal(sys.stderr):
         yield Lines()
         return
     from rich import progress  # noqa: PLC0415 (slow: only where it is drawn)
 
     with progress.Progress(
-        progress.TextColumn("moving copies"),
+        progress.TextColumn("moving replicas"),
         progress.BarColumn(),
         progress.MofNCompleteColumn(),
         progress.TimeElapsedColumn(),
@@ -119,21 +121,21 @@ def _shown(copies: int) -> Iterator[Tell]:
         console=terminal.console(stderr=True),
         transient=True,
     ) as bar:
-        task, stall = bar.add_task("", total=copies, state=""), Stall()
+        task, stall = bar.add_task("", total=copies, state=""), StallDetector()
         yield lambda found: bar.update(
             task, completed=max(0, copies - found.copies), state=stall.why(found)
         )
 
 
-class Stall:
-    """What holds copies up, once none has moved for a while."""
+class StallDetector:
+    """Detects that rebalancing has made no progress for a while, and reports the cause."""
 
     def __init__(self, *, after_s: float = LINE_EVERY_S) -> None:
         self._after_s = after_s
         self._left, self._since = -1, 0.0
 
     def why(self, found: kvclient.Transfers) -> str:
-        """Return what is waited for; empty: it goes on."""
+        """Return what rebalancing is waiting for, or "" if it is making progress."""
         now = time.monotonic()
         if found.copies != self._left:
             self._left, self._since = found.copies, now
@@ -141,20 +143,20 @@ class Stall:
 
 
 class Lines:
-    """A line of text now and then, for logs and pipes."""
+    """Prints progress as periodic lines, for logs and pipes."""
 
     def __init__(self, *, every_s: float = LINE_EVERY_S) -> None:
         self._every_s = every_s
         self._next = time.monotonic() + every_s
 
     def __call__(self, found: kvclient.Transfers) -> None:
-        """Tell, if it is time."""
+        """Print a line if the interval has passed."""
         if (now := time.monotonic()) >= self._next:
             self._next = now + self._every_s
-            copies = terminal.count(found.copies, "copy", "copies")
+            copies = terminal.count(found.copies, "partition replica")
             print(f"{copies} left to move: {_state(found)}", file=sys.stderr, flush=True)
 
 
 def _state(found: kvclient.Transfers) -> str:
-    """Say in a line how it stands: who holds it up, if anybody does."""
+    """Return one line that says what blocks rebalancing, or else summarises its state."""
     return "; ".join(found.waits) or str(found)

@@ -1,1 +1,1 @@
-"""Clusters on this machine: their processes, and how they look."""
+"""The commands that start and stop a cluster on this machine, and show a cluster's state."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from threading import Event, Thread
 
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
@@ -43,7 +43,7 @@ def warning_of_failed_jobs(arguments: Arguments) -> Iterator[None]:
         while not finished.wait(_POLL_EVERY_S):
             with suppress(CommandError):  # The waiting command reports unreachable nodes itself.
                 members = target.topology(arguments).members
-                answers = ask.statuses(member.address for member in members).values()
+                answers = admin_rpc.statuses(member.address for member in members).values()
                 warnings.show(each for each in answers if isinstance(each, kv_pb2.Status))
 
     poller = Thread(target=poll, name="job-warnings", daemon=True)

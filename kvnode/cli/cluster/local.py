@@ -1,18 +1,20 @@
-"""A cluster on this machine: its folder, and the processes of its nodes.
+"""Manages a cluster on this machine: its directory and the processes of its nodes.
 
     DIR/cluster.toml   the members and keyspaces          DIR/<id>/          a node's data
     DIR/cluster.key    the cluster's id and key           DIR/<id>/node.log  its log
     DIR/cluster.lock   held while nodes are started       DIR/<id>.pid       its process
-                                                          DIR/<id>.err       what that complains of
+    DIR/<id>.err       a node's standard error; that of the previous run is in <id>.err.1
 
-Laws: a node that runs is never started twice, also by two commands at once; a node inherits
-nothing from the command that starts it, neither descriptors nor terminal nor session, so that it
-outlives it; nothing restarts a node by itself; a pid is never mistaken for another process; what
-runs is found and stopped whatever cluster.toml has become since.
-The pid files stand beside the nodes' folders, not in them, so that a wiped or full disk hides no
-running process; so do the complaints (standard error), those of the last two lives. Held by
-tests/unit/cli/cluster/test_local.py. Leaves out all words and pictures: the commands are in
-kvnode/cli/cluster/up.py, and tests use this module as it is.
+Invariants:
+- A running node is never started twice, even by two concurrent commands.
+- A node inherits no descriptors, terminal or session from the command that starts it, so it
+  outlives that command.
+- Nothing restarts a node automatically.
+- A reused pid is never mistaken for a node.
+- Running nodes can be found and stopped even if cluster.toml has changed or is invalid.
+
+The pid and error files are outside the data directories, so that a wiped or full data disk does not
+hide a running process.
 """
 
 from __future__ import annotations
@@ -31,9 +33,15 @@ from pathlib import Path
 import kvnode
 import kvproto
 from kvnode.cli import interrupts
-from kvnode.cli.arguments import spelled
+from kvnode.cli.arguments import command_line
 from kvnode.cli.cluster import process
-from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_words, placed
+from kvnode.cli.cluster.node_files import (
+    ClusterError,
+    LocalNode,
+    check_ports,
+    exit_reason,
+    local_node,
+)
 from kvnode.cli.cluster.process import Process
 from kvnode.core.settings import Limits
 from kvnode.runtime.settings import config
@@ -45,32 +53,35 @@ CONFIG_FILE = "cluster.toml"
 SERVE = (sys.executable, "-m", "kvnode.cli.main", "serve")
 
 READY_TIMEOUT_S = 60.0
-"""A node that recovers a large log or exchanges first takes its time; past this we say so."""
+"""How long to wait for readiness. Replaying a large log or catching up with peers takes time."""
 STOP_MARGIN_S = 10.0
 """The time that a stopping node gets in addition to `drain_ms`, before it is killed."""
 KILL_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_S = 90.0
 _REFUSES_S = 1.5
-"""Between two looks at nodes that do not get ready: whoever refuses at both will not soon do."""
+"""The interval between status checks of unready nodes. Two refusals in a row end the wait."""
 _READY_POLL_S = 0.02
 
 
 _CHILDREN: dict[int, subprocess.Popen[bytes]] = {}
-"""Nodes that this process started: to reap them, and to tell how they ended. Everything else goes
-by the pid files. Kept for good: a detached node is to outlive the object, without a warning."""
+"""The nodes that this process started, by pid, for reaping them and reading their exit status.
+
+Everything else uses the pid files. Entries are never removed, because Popen warns if it is
+garbage-collected while a detached node is still running.
+"""
 
 
 class LocalCluster:
-    """The cluster of one folder."""
+    """The cluster that is stored in one directory on this machine."""
 
     def __init__(self, directory: Path, *, program: Sequence[str] | None = None) -> None:
-        """Look at the cluster of `directory`; `program` serves a node (tests pass their own)."""
+        """Use the cluster in `directory`. Tests pass `program` to run fake nodes."""
         self.directory = directory
         self._program = SERVE if program is None else program
 
     @cached_property
     def settings(self) -> ClusterConfig:
-        """What its cluster.toml says. Raises: ConfigError, if no node would start with it."""
+        """The settings in cluster.toml. Raises: ConfigError, if the file is invalid."""
         return config.load(self.directory / CONFIG_FILE)
 
     @property
@@ -88,33 +99,31 @@ class LocalCluster:
 
     @property
     def certs(self) -> Path | None:
-        """The folder of its certificates; None: it speaks no TLS. Raises: ConfigError."""
+        """The certificate directory, or None if TLS is disabled. Raises: ConfigError."""
         folder = self._members.certs
         return None if folder is None else self.directory / folder
 
     @property
     def name(self) -> str:
-        """What it is called. Raises: ConfigError."""
+        """The cluster's name. Raises: ConfigError."""
         return self._members.name
 
     @cached_property
     def nodes(self) -> dict[str, LocalNode]:
-        """The nodes that its cluster.toml names. Raises: ConfigError."""
+        """The nodes in cluster.toml, by id. Raises: ConfigError."""
         tls = None if self.certs is None else TLS(self.certs / AUTHORITY)
-        return {node.id: placed(self.directory, node, tls) for node in self._members.nodes}
+        return {node.id: local_node(self.directory, node, tls) for node in self._members.nodes}
 
     @classmethod
     def open(cls, directory: Path, *, program: Sequence[str] | None = None) -> LocalCluster:
-        """Return the cluster that lives in `directory`.
-
-        Raises: ClusterError, if there is none.
-        """
+        """Return the existing cluster in `directory`. Raises: ClusterError, if there is none."""
         path = directory / CONFIG_FILE
         if directory.exists() and not directory.is_dir():
-            raise ClusterError(f"{directory} is a file, not a cluster's folder")
+            raise ClusterError(f"{directory} is a file, not a cluster directory")
         cluster = cls(directory, program=program)
-        if not path.is_file() and not cluster.living():  # what runs can be stopped without the file
-            up = spelled("up", directory)
+        # Running nodes can be stopped without the file.
+        if not path.is_file() and not cluster.living():
+            up = command_line("up", directory)
             raise ClusterError(f"no cluster in {directory}: `{up}` starts one there")
         return cluster
 
@@ -127,13 +136,13 @@ class LocalCluster:
         text: str | None = None,
         program: Sequence[str] | None = None,
     ) -> LocalCluster:
-        """Make a new cluster's folder with its configuration and its key; nothing runs yet.
+        """Create a cluster directory with its cluster.toml and cluster.key. No node is started.
 
         Args:
-            directory: where; it may exist, without a cluster in it.
-            settings: what the cluster is to be.
-            text: the cluster.toml to write, if `settings` were read from one: with its comments.
-            program: what serves a node.
+            directory: The directory. It may exist, but must not hold a cluster.
+            settings: The cluster's configuration.
+            text: The original text of `settings`, if they came from a file, to keep its comments.
+            program: The command that runs a node.
         """
         from kvnode.runtime.lifecycle import cluster_key  # noqa: PLC0415 (finding a cluster needs no secrets)
 
@@ -144,62 +153,65 @@ class LocalCluster:
         return cluster
 
     def text(self) -> str:
-        """Return its cluster.toml as it is written."""
+        """Return the text of cluster.toml."""
         return (self.directory / CONFIG_FILE).read_text("utf-8-sig")
 
     def describe(self, text: str) -> None:
-        """Write its cluster.toml, as a whole or not at all."""
+        """Replace cluster.toml atomically."""
         write_file(self.directory / CONFIG_FILE, text)
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """Where clients can reach the nodes."""
+        """The addresses at which clients reach the nodes."""
         return tuple(node.address for node in self.nodes.values())
 
     def pids(self) -> dict[str, int | None]:
-        """Return the pid of each node; None for one that does not run."""
+        """Return the pid of each node, or None for a node that is not running."""
         _reap()
         living = {name: node.process() for name, node in self.nodes.items()}
         return {name: None if one is None else one.pid for name, one in living.items()}
 
     def running(self) -> tuple[str, ...]:
-        """Return the ids of the nodes whose processes live."""
+        """Return the ids of the running nodes."""
         return tuple(name for name, pid in self.pids().items() if pid is not None)
 
     def living(self) -> dict[str, Process]:
-        """Return what runs here, by id: also nodes that cluster.toml no longer names."""
+        """Return the running processes by node id, including nodes no longer in cluster.toml."""
         _reap()
         found = {file.stem: process.read(file) for file in sorted(self._pid_files())}
         return {name: one for name, one in found.items() if one is not None}
 
     def is_copy(self) -> bool:
-        """Say whether somebody who answers for this cluster lives in another folder, of which this
-        one is a copy: nodes have lived in this one, and none does."""
+        """Return whether nodes have used this directory before, but none is running from it now.
+
+        If the cluster responds nevertheless, it runs from another directory and this one is a copy.
+        """
         from kvnode.storage.data_directory import is_left  # noqa: PLC0415 (slow, and seldom needed)
 
         return not self.living() and any(is_left(node.folder) for node in self.nodes.values())
 
     def _pid_files(self) -> list[Path]:
-        # Other programs may keep theirs in the same folder.
+        # Other programs may have pid files in the same directory.
         return [file for file in self.directory.glob("*.pid") if process.noted(file) is not None]
 
     def exit_status(self, pid: int) -> int | None:
-        """Return how a node that this process started ended: 0, 3 or -9; None if unknown."""
+        """Return the exit status of a node that this process started, or None if it is unknown."""
         child = _CHILDREN.get(pid)
         return None if child is None else child.poll()
 
     @contextmanager
     def lock(self) -> Iterator[None]:
-        """Keep other commands from starting or stopping nodes here meanwhile."""
+        """Prevent other commands from starting or stopping nodes while the block runs."""
         with (self.directory / "cluster.lock").open("a") as held:
             _locked(held.fileno(), self.directory, LOCK_TIMEOUT_S + self.stop_timeout_s)
             yield
 
     def start(self, ids: Iterable[str]) -> tuple[str, ...]:
-        """Start those of `ids` that do not run; return them. They are not ready yet.
+        """Start the given nodes that are not running, and return their ids without waiting.
 
-        Raises: ClusterError, before any is started, when a port is taken; ConfigError, when each of
-        them would refuse its cluster.toml.
+        Raises:
+            ClusterError: A port is in use. No node has been started.
+            ConfigError: cluster.toml is invalid.
         """
         config.load(self.directory / CONFIG_FILE)
         with self.lock():
@@ -219,9 +231,9 @@ class LocalCluster:
         timeout_s: float = READY_TIMEOUT_S,
         on_ready: Callable[[str], None] = lambda name: None,
     ) -> dict[str, str]:
-        """Wait until each is ready or dead; return what went wrong, by node: empty when nothing.
+        """Wait until each node is ready or dead; return the problem of each node that failed.
 
-        Not for nodes that have started and refuse every request, once only such are left.
+        The wait ends early if all remaining nodes have started but keep rejecting requests.
         """
         waiting = [self.nodes[name] for name in ids]
         failed: dict[str, str] = {}
@@ -236,19 +248,21 @@ class LocalCluster:
             if waiting:
                 time.sleep(_READY_POLL_S)
             if waiting and time.monotonic() >= look_at:
-                whys = self._refusals(waiting)
-                if refused and len(whys) == len(waiting):
-                    return failed | whys
-                look_at, refused = time.monotonic() + _REFUSES_S, len(whys) == len(waiting)
+                reasons = self._refusals(waiting)
+                if refused and len(reasons) == len(waiting):
+                    return failed | reasons
+                look_at, refused = time.monotonic() + _REFUSES_S, len(reasons) == len(waiting)
         for node in waiting:
-            why = node.why_not_ready() or "it says nothing"
+            why = node.why_not_ready() or "no response"
             failed[node.id] = f"not ready after {timeout_s:.0f} s: {why}; see {node.log}"
         return failed | self._refusals(waiting)
 
     def wake(self, ids: Iterable[str]) -> tuple[str, ...]:
-        """Let those of `ids` go on that were halted, as by SIGSTOP; return them."""
+        """Resume the given nodes that are suspended (by SIGSTOP), and return their ids."""
         living = {name: self.nodes[name].process() for name in ids}
-        halted = {name: one for name, one in living.items() if one is not None and one.is_halted()}
+        halted = {
+            name: one for name, one in living.items() if one is not None and one.is_suspended()
+        }
         for one in halted.values():
             one.send(signal.SIGCONT)
         return tuple(halted)
@@ -259,10 +273,12 @@ class LocalCluster:
         return running.pid if running is not None and running.send(number) else None
 
     def stop(self, ids: Iterable[str] | None = None, *, timeout_s: float | None = None) -> int:
-        """Stop nodes gracefully, all at once; return how many had to be killed. None: all that run.
+        """Stop nodes gracefully and concurrently; return how many had to be killed.
 
-        A node that was halted by SIGSTOP is woken, since otherwise it could not obey. Nodes are
-        killed after `timeout_s`, which defaults to `stop_timeout_s`.
+        Args:
+            ids: The nodes to stop. Defaults to all running nodes. A suspended node is resumed so
+                that it can handle the signal.
+            timeout_s: The time after which nodes are killed. Defaults to `stop_timeout_s`.
         """
         timeout_s = self.stop_timeout_s if timeout_s is None else timeout_s
         files = self._pid_files() if ids is None else [self.nodes[name].pid_file for name in ids]
@@ -279,7 +295,7 @@ class LocalCluster:
         return len(late)
 
     def _left(self, living: Sequence[Process], timeout_s: float) -> list[Process]:
-        """Return those that have not ended `timeout_s` from now."""
+        """Wait up to `timeout_s` for the processes to exit, and return those that have not."""
         deadline = time.monotonic() + timeout_s
         left = [one for one in living if not one.wait(max(0.0, deadline - time.monotonic()))]
         _reap()
@@ -290,12 +306,12 @@ class LocalCluster:
             return True
         _reap()
         if node.process() is None:
-            failed[node.id] = last_words(node)
+            failed[node.id] = exit_reason(node)
         return node.id in failed
 
     def _refusals(self, nodes: Sequence[LocalNode]) -> dict[str, str]:
-        """Return which of these have started and serve nobody all the same, and why."""
-        from kvnode.cli import ask  # noqa: PLC0415 (slow, and seldom needed)
+        """Return the nodes that have started but reject all requests, each with its reason."""
+        from kvnode.cli import admin_rpc  # noqa: PLC0415 (slow, and seldom needed)
 
         tls = None if self.certs is None else TLS.of(self.certs)
         if tls is not None:
@@ -303,10 +319,10 @@ class LocalCluster:
                 tls.context()
             except (OSError, ValueError):  # Starting nodes does not need the administrator's files.
                 return {}
-        said = ask.statuses([node.address for node in nodes], tls=tls)
-        statuses = {node.id: said[node.address] for node in nodes}
+        responses = admin_rpc.statuses([node.address for node in nodes], tls=tls)
+        statuses = {node.id: responses[node.address] for node in nodes}
         return {
-            name: f"refuses every request: {status.why}"
+            name: f"rejects all requests: {status.why}"
             for name, status in statuses.items()
             if not isinstance(status, str) and status.node == name and status.state == "refusing"
         }
@@ -317,10 +333,11 @@ class LocalCluster:
             child = self._run(node)
             try:
                 started = process.observed(child.pid)
-                if started is not None:  # None: it died at once, which wait_ready will tell
+                # None means that it died at once, which wait_ready reports.
+                if started is not None:
                     process.write(node.pid_file, started)
             except BaseException:
-                child.kill()  # without that file nobody would find it again
+                child.kill()  # Without a pid file, no command could find it again.
                 raise
         except OSError as error:
             raise ClusterError(f"{node.id} cannot be started: {error}") from error
@@ -329,13 +346,13 @@ class LocalCluster:
         configuration = self.directory / CONFIG_FILE
         arguments = ["--node", node.id, "--config", str(configuration), "--data", str(node.folder)]
         with suppress(FileNotFoundError):
-            node.complaints.replace(f"{node.complaints}.1")
-        with node.complaints.open("wb") as complaints:
+            node.stderr_file.replace(f"{node.stderr_file}.1")
+        with node.stderr_file.open("wb") as stderr:
             child = subprocess.Popen(
                 [*self._program, *arguments],
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # its log: that is in a file of its own
-                stderr=complaints,
+                stdout=subprocess.DEVNULL,  # The node also writes its log to node.log.
+                stderr=stderr,
                 start_new_session=True,
                 env=_environment(),
             )
@@ -352,9 +369,9 @@ def _make_folder(path: Path) -> None:
     try:
         make_folder(path)
     except (FileExistsError, NotADirectoryError) as error:
-        raise ClusterError(f"{path} is a file, not a folder") from error
+        raise ClusterError(f"{path} is a file, not a directory") from error
     except OSError as error:
-        raise ClusterError(f"cannot make the folder {path}: {error.strerror}") from error
+        raise ClusterError(f"cannot create the directory {path}: {error.strerror}") from error
 
 
 def _locked(descriptor: int, directory: Path, timeout_s: float) -> None:
@@ -364,7 +381,10 @@ def _locked(descriptor: int, directory: Path, timeout_s: float) -> None:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             if time.monotonic() > deadline:
-                text = f"another kvnode command has been starting nodes in {directory} for long"
+                text = (
+                    "timed out waiting for another kvnode command that is starting or stopping "
+                    f"nodes in {directory}"
+                )
                 raise ClusterError(text) from None
             time.sleep(_READY_POLL_S)
         else:
@@ -372,7 +392,7 @@ def _locked(descriptor: int, directory: Path, timeout_s: float) -> None:
 
 
 def _environment() -> dict[str, str]:
-    """Return our environment, with what we import ourselves on the path: a checkout works too."""
+    """Return a node's environment, with a PYTHONPATH that also works in a source checkout."""
     roots = [str(Path(module.__path__[0]).parent) for module in (kvnode, kvproto)]
     inherited = os.environ.get("PYTHONPATH")
     path = dict.fromkeys([*roots, *([inherited] if inherited else [])])

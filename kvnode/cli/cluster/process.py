@@ -1,11 +1,12 @@
-"""Which process is it? A pid alone names a different process once the first one is gone.
+"""Identifies a process across CLI invocations, even though pids are reused.
 
-Decides how a process that we started is found again later, from another command: by its pid *and*
-the moment it was born, in a file that tells which folder it stands in. Laws: a reused pid is never
-taken for ours; nor is the process of a folder of which this one is a copy; a zombie is dead once
-all of its threads are. On Linux from /proc, elsewhere from `ps`. Held by
-tests/unit/cli/cluster/test_process.py. Leaves out who starts and stops processes:
-kvnode/cli/cluster/local.py.
+A pid file records the pid, the process's start time and the directory that the file was written in.
+The start time comes from /proc on Linux, and from `ps` elsewhere.
+
+Invariants:
+- A process that has reused the pid is never mistaken for the original.
+- A pid file in a copy of a directory does not refer to the original's process.
+- A zombie counts as dead only after all of its threads have exited.
 """
 
 from __future__ import annotations
@@ -26,25 +27,25 @@ _POLL_S = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One life of one process."""
+    """A process, identified by its pid and start time."""
 
     pid: int
     born: str
-    """When it began, as the system words it: compared, never read."""
+    """The start time in the operating system's own format."""
 
     def is_alive(self) -> bool:
-        """Return whether this very process still runs."""
+        """Return whether this process, and not another with its pid, is running."""
         return birth_of(self.pid) == self.born
 
     def age_s(self) -> float:
-        """Return for how long it has been running, in seconds; 0 where that is not known."""
+        """Return the seconds since the process started, or 0 if that is unknown."""
         if not self.born.isdigit():
             return 0.0
         up_s = float((_PROC / "uptime").read_text().split()[0])
         return max(0.0, up_s - int(self.born) / os.sysconf("SC_CLK_TCK"))
 
-    def is_halted(self) -> bool:
-        """Return whether it was stopped in its course, as by SIGSTOP: it obeys only once woken."""
+    def is_suspended(self) -> bool:
+        """Return whether the process is suspended, as by SIGSTOP."""
         seen = _seen(self.pid)
         return seen is not None and seen.born == self.born and seen.state in "Tt"
 
@@ -59,7 +60,7 @@ class Process:
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait for its end, for at most `timeout_s`; return whether it ended."""
+        """Wait up to `timeout_s` for the process to exit; return whether it did."""
         deadline = time.monotonic() + timeout_s
         while self.is_alive():
             if time.monotonic() >= deadline:
@@ -75,31 +76,33 @@ def observed(pid: int) -> Process | None:
 
 
 def write(path: Path, process: Process) -> None:
-    """Note `process` in a file, whole or not at all."""
-    said = {"pid": process.pid, "born": process.born, "folder": _folder_of(path)}
-    write_file(path, json.dumps(said) + "\n")
+    """Write a pid file atomically."""
+    fields = {"pid": process.pid, "born": process.born, "folder": _folder_of(path)}
+    write_file(path, json.dumps(fields) + "\n")
 
 
 def noted(path: Path) -> Process | None:
-    """Return the process that the file names, dead or alive; None if it is not one of ours, or came
-    here with a copy of its folder."""
+    """Return the process in a pid file, whether or not it is running.
+
+    Returns None if kvnode did not write the file, or if it was copied from another directory.
+    """
     try:
-        said = json.loads(path.read_text())
+        fields = json.loads(path.read_text())
         here = _folder_of(path)
-        is_copied = said.get("folder", here) != here  # an older file does not say
-        return None if is_copied else Process(int(said["pid"]), str(said["born"]))
+        is_copied = fields.get("folder", here) != here  # Older pid files lack this field.
+        return None if is_copied else Process(int(fields["pid"]), str(fields["born"]))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
 
 
 def _folder_of(path: Path) -> list[int]:
-    """Return what names the folder of a file as long as it is the same one, also if it is moved."""
+    """Return the device and inode of a file's directory, which survive a rename but not a copy."""
     seen = path.parent.stat()
     return [seen.st_dev, seen.st_ino]
 
 
 def read(path: Path) -> Process | None:
-    """Return the living process that the file names, or None."""
+    """Return the process in a pid file if it is running, or None."""
     process = noted(path)
     return process if process is not None and process.is_alive() else None
 
@@ -111,10 +114,10 @@ def birth_of(pid: int) -> str | None:
 
 
 class _Seen(NamedTuple):
-    """What the system tells of a process that lives."""
+    """The operating system's information about a running process."""
 
     state: str
-    """A letter: T, or t where a debugger did it, if it is halted."""
+    """The state letter: T if the process is suspended, or t if a debugger stopped it."""
     born: str
 
 
@@ -127,11 +130,11 @@ def _seen_by_proc(pid: int) -> _Seen | None:
         text = (_PROC / str(pid) / "stat").read_text()
     except OSError:
         return None
-    # The name stands in parentheses and may hold anything, parentheses and spaces included.
+    # The command name is in parentheses, and may itself contain parentheses and spaces.
     fields = text.rpartition(")")[2].split()
     state, threads, born = fields[0], int(fields[17]), fields[19]
-    # A killed leader is a zombie while its other threads still die, and with them the ports and
-    # locks that the process held.
+    # A killed main thread is a zombie while the other threads are still exiting. Until they are
+    # gone, the process holds its ports and locks.
     return None if state in "ZX" and threads <= 1 else _Seen(state, born)
 
 

@@ -1,11 +1,10 @@
-"""The ring as a picture: concentric rims of marks, one rim for each replica, and shares as bars.
+"""Draws the ring as concentric circles of characters, and each node's share as a bar.
 
-The outermost rim shows the first owner of each partition, the next one the second, and so on; the
-hash space runs clockwise from the top. Around it a star marks what is on its way to other owners.
-Laws: what the colours say the marks say too, so that the
-picture reads the same in a pipe, in black and white, and to those who see no colours; shares are
-counted over all partitions, however few of them the picture has room for. Held by
-tests/unit/cli/cluster/test_ring_picture.py.
+The outer circle shows the first replica of each partition, the next one the second, and so on. The
+hash space runs clockwise from the top. A star outside the circles marks a partition that is moving.
+
+Each node has its own character as well as its own colour, so the picture also works without
+colours. Shares are computed over all partitions, even if the picture shows only some of them.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ _COLOURS = (
     "bright_blue", "white", "cyan", "yellow", "magenta", "green", "red", "blue",
 )  # fmt: skip
 _OUTER = 10
-"""Rows from the middle to the outer rim; a column is half as wide as a row is high."""
+"""The radius of the outer circle, in rows. A column is half as wide as a row is high."""
 _AROUND = 2
-"""Rows from the outer rim to where it is marked what moves."""
+"""The distance in rows from the outer circle to the stars that mark moving partitions."""
 _MOVES = "*"
 _BAR = 30
 _DEEPEST = 5
@@ -34,21 +33,21 @@ _DEEPEST = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ring:
-    """Who owns what, with nothing else."""
+    """The assignment of partitions to nodes, reduced to what the picture needs."""
 
     name: str
     epoch: int
     nodes: tuple[str, ...]
     n: int
-    """Replicas of the default keyspace."""
+    """The replication factor of the default keyspace."""
     owners: tuple[tuple[str, ...], ...]
-    """For each partition its owners in order."""
+    """The preference list of each partition."""
     transfers: Transfers = field(default_factory=Transfers)
-    """What of that is on its way to others."""
+    """The partition transfers that are running or waiting."""
 
 
 def ring_of(known: kv_pb2.Topology) -> Ring:
-    """Return the owners of the default keyspace's n replicas."""
+    """Return the ring for the default keyspace's replication factor."""
     ids = {member.number: member.id for member in known.members}
     n = next((one.n for one in known.keyspaces if one.name == "default"), known.walk_length)
     walk, width = list(known.walk), known.walk_length
@@ -69,15 +68,17 @@ def show(ring: Ring) -> None:
     partitions = terminal.count(len(ring.owners), "partition")
     print(f"cluster {ring.name} · epoch {ring.epoch} · {partitions} · n = {ring.n}\n")
     _print_marked("\n".join(drawn(ring, marks)), marks)
-    print("\nclockwise from the top; outermost rim: first owners, inwards: second, third …")
+    print(
+        "\npartitions run clockwise from the top; outer circle: first replica, then second, third …"
+    )
     if not ring.transfers.is_over:
-        print(f"{_MOVES} around it: copies move, or are to. {ring.transfers}")
+        print(f"{_MOVES} marks partitions that are moving or waiting to move. {ring.transfers}")
     print()
     _print_shares(ring, marks)
 
 
 def drawn(ring: Ring, marks: dict[str, str]) -> list[str]:
-    """Return the lines of the picture: a mark where an owner is, a blank elsewhere."""
+    """Return the lines of the picture."""
     rims = min(ring.n, _DEEPEST)
     moving = {each.partition for each in ring.transfers.partitions}
     reach = _OUTER + (_AROUND if moving else 0)
@@ -88,7 +89,7 @@ def drawn(ring: Ring, marks: dict[str, str]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class _Cells:
-    """What stands where."""
+    """Computes the character at each position of the picture."""
 
     ring: Ring
     marks: dict[str, str]
@@ -96,9 +97,9 @@ class _Cells:
     moving: set[int]
 
     def at(self, y: float, x: float) -> str:
-        """Return the mark so far below the middle, and so far to its right."""
+        """Return the character at `y` rows below the centre and `x` row heights to its right."""
         rim = _OUTER - round(math.hypot(x, y))
-        # Every other rim stays empty: rims that touch cannot be told apart without colours.
+        # Every other circle stays empty, because adjacent circles blur without colours.
         if rim % 2 or rim // 2 >= self.rims:
             return " "
         owners = self.ring.owners
@@ -137,11 +138,18 @@ def _print_shares(ring: Ring, marks: dict[str, str]) -> None:
         following = _following(ring, every)
         columns.insert(4, "then")
         rows = [[*row[:4], str(following[row[1]]), *row[4:]] for row in rows]
-    terminal.table(columns, rows, right="first owner,any owner,then,of all keys", spare="share")
+    headings = {"first owner": "first replica", "any owner": "replicas", "then": "after move"}
+    terminal.table(
+        columns,
+        rows,
+        right="first owner,any owner,then,of all keys",
+        spare="share",
+        headings=headings,
+    )
 
 
 def _following(ring: Ring, every: Counter[str]) -> Counter[str]:
-    """Return how many partitions each node will own once all has moved."""
+    """Return how many partitions each node will own after rebalancing."""
     following = Counter(every)
     for each in ring.transfers.partitions:
         following.subtract(ring.owners[each.partition])

@@ -1,8 +1,7 @@
-"""`kvnode serve` and `kvnode config`: thin doors to the runtime.
+"""`kvnode serve` and `kvnode config`: thin wrappers around the runtime.
 
-Decides where nodes' data are when nobody says. Imports as little as it can: five of these start at
-once on `kvnode up`, and how soon they are ready is felt. Held by
-tests/unit/cli/cluster/test_serve.py and tests/cluster/test_serve.py.
+This module imports as little as possible, because `kvnode up` starts several nodes at once and the
+user waits for all of them.
 """
 
 from __future__ import annotations
@@ -19,14 +18,17 @@ from kvnode.cli.errors import CommandError, UsageError
 
 
 def serve(arguments: Arguments) -> NoReturn:
-    """Be one node until told to stop."""
+    """Run one node until it is stopped."""
     if arguments.join is not None:
         from kvnode.cli.cluster.joining import prepare  # noqa: PLC0415 (slow)
 
         arguments.config = prepare(arguments)
     elif arguments.config is None:
-        raise UsageError("serve needs --config F, a cluster.toml, or --join HOST:PORT")
-    gc.disable()  # modules stay: looking through them is a tenth of what a start costs
+        raise UsageError(
+            "serve needs --config with the path of a cluster.toml, or --join HOST:PORT"
+        )
+    # Garbage collection during imports frees nothing, and takes a tenth of the start-up time.
+    gc.disable()
     from kvnode.runtime.lifecycle.serve import ServeOptions, run  # noqa: PLC0415 (slow)
 
     options = ServeOptions(
@@ -40,14 +42,14 @@ def serve(arguments: Arguments) -> NoReturn:
         restored=arguments.restored,
         log=arguments.log,
     )
-    _gone(run(options))
+    _exit_now(run(options))
 
 
-def _gone(status: int) -> NoReturn:
-    """End the process now: everything is durable and told.
+def _exit_now(status: int) -> NoReturn:
+    """Exit immediately. All data is durable and all log lines are written by now.
 
-    gRPC's threads can keep an interpreter from ending: of ten nodes that stopped cleanly after a
-    load, one hung for good (grpcio 1.85).
+    gRPC's threads can block interpreter shutdown: with grpcio 1.85, one of ten nodes hung forever
+    after a clean stop.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -55,17 +57,17 @@ def _gone(status: int) -> NoReturn:
 
 
 def config(arguments: Arguments) -> int:
-    """Print every setting of cluster.toml, or a cluster as it is now; or make a key."""
+    """Print the default settings or a running cluster's settings, or create a cluster.key."""
     if arguments.key is not None:
         return _make_key(arguments.key)
     if arguments.of is not None:
-        from kvnode.cli.cluster.description import show  # noqa: PLC0415 (slow)
+        from kvnode.cli.cluster.config_file import show  # noqa: PLC0415 (slow)
 
         return show(arguments.of)
     if not arguments.defaults:
         raise UsageError(
-            "kvnode config needs --defaults, which prints a cluster.toml, --of HOST:PORT, which "
-            "prints that of a cluster as it is now, or --key DIR, which makes a cluster.key"
+            "kvnode config needs --defaults (print the default settings), --of HOST:PORT "
+            "(print a running cluster's settings) or --key DIR (create a cluster.key)"
         )
     from kvnode.runtime.settings.config import render_defaults  # noqa: PLC0415 (slow)
 
@@ -79,10 +81,10 @@ def _make_key(folder: Path) -> int:
 
     file, settings = folder / cluster_key.FILE, folder / "cluster.toml"
     if file.exists():
-        raise CommandError(f"{file} is there already: whoever has another is of another cluster")
+        raise CommandError(f"{file} already exists; a new key would belong to a different cluster")
     nodes = [node.id for node in config.load_members(settings)[1]] if settings.exists() else []
     cluster_key.create(folder, nodes)
-    print(f"{file} is the id and the secret of a new cluster: copy it to each of its machines")
+    print(f"created {file}, the id and secret of a new cluster: copy it to every machine")
     if not nodes:
-        print(f"made without {settings}, so all nodes must be up at the cluster's first start")
+        print(f"{settings} was not found, so all nodes must be up at the cluster's first start")
     return 0

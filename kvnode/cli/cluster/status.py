@@ -1,9 +1,7 @@
-"""`status`, `ring`: what the cluster looks like.
+"""`kvnode status` and `kvnode ring`: show the state of a cluster.
 
-Decides what is put together from the answers of all nodes and from what this machine knows of their
-processes. Laws: every member is listed however many are dead; the JSON form keeps its fields. Held
-by tests/unit/cli/cluster/test_status.py. Leaves out the ring's picture:
-kvnode/cli/cluster/ring_picture.py.
+The status combines the responses of all nodes with local information about their processes. Every
+member is listed, however many are down. The fields of the JSON output are a stable interface.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from kvclient._admin.transfers import Transfers, transfers_of
-from kvnode.cli import ask, terminal
+from kvnode.cli import admin_rpc, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import ring_picture, target
 from kvnode.cli.cluster.job_warnings import JobWarnings
@@ -22,27 +20,29 @@ from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
 
 STARTING_S = 10.0
-"""A process this young that nobody answers for is starting; an older one is suspect."""
+"""An unresponsive process is "starting" up to this age, and "suspect" after it."""
 _COLUMNS = (
     "node", "address", "pid", "state", "epoch", "records", "disk", "conflicts", "hints", "unproven",
     "version",
 )  # fmt: skip
-"""hints: kept there for other nodes. unproven: partitions of which its answers do not count."""
+""""hints" counts hints stored for other nodes; "unproven" counts partitions that may lack
+writes.
+"""
 _STATES = {
-    "down": "nothing runs there; on this machine `kvnode start ID` starts it again",
-    "starting": "its process is there, and does not answer yet",
-    "suspect": "it does not answer, though its process is there, or no other node hears it",
-    "unproven": "it may lack writes, and does not count in reads until compared with the others",
+    "down": "the node is not running; if it is on this machine, `kvnode start ID` starts it",
+    "starting": "the process is running but does not respond yet",
+    "suspect": "the process is running but does not respond, or no other node can reach it",
+    "unproven": "it may be missing writes, and does not count in reads until it has caught up",
 }
-"""What is to be known of a node that is not up."""
-_TOLD = {"up", "starting", "refusing", "unproven"}
-"""States that a node may say that it is in, and is believed."""
+"""The explanation that is printed for each state other than "up"."""
+_REPORTED_STATES = {"up", "starting", "refusing", "unproven"}
+"""The states that are accepted as a node reports them. Any other is shown as "suspect"."""
 _RIGHT = "pid,epoch,records,disk,conflicts,hints,unproven"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Node:
-    """What is known of one member."""
+    """The state of one member, as `kvnode status` shows it."""
 
     id: str
     address: str
@@ -50,40 +50,42 @@ class Node:
     state: str
     """up | starting | refusing | suspect | down | unproven."""
     status: kv_pb2.Status | None
-    """What it says itself."""
+    """The node's own status report, or None if it did not respond."""
     why: str = ""
-    """It takes no requests, as far as it says so."""
+    """The node's reason for not accepting requests, if it gave one."""
 
     def as_json(self) -> dict[str, object]:
-        """Return its entry in `status --json`; null is what only it could tell."""
-        said = self.status
+        """Return the node's entry in `status --json`. Fields are null if it did not respond."""
+        response = self.status
         return {
             "id": self.id,
             "address": self.address,
             "pid": self.pid,
             "state": self.state,
             "why": self.why or None,
-            "epoch": None if said is None else said.epoch,
-            "records": None if said is None else said.records,
-            "bytes": None if said is None else said.bytes,
-            "open_conflicts": None if said is None else said.open_conflicts,
-            "pending_hints": None if said is None else said.pending_hints,
-            "unproven_partitions": None if said is None else said.unproven_partitions,
-            "incarnation": None if said is None else f"{said.incarnation:016x}",
-            "version": None if said is None else said.version,
-            "peers": None if said is None else {peer.node: peer.state for peer in said.peers},
-            "failed_jobs": None if said is None else [*map(_job_as_json, said.failed_jobs)],
+            "epoch": None if response is None else response.epoch,
+            "records": None if response is None else response.records,
+            "bytes": None if response is None else response.bytes,
+            "open_conflicts": None if response is None else response.open_conflicts,
+            "pending_hints": None if response is None else response.pending_hints,
+            "unproven_partitions": None if response is None else response.unproven_partitions,
+            "incarnation": None if response is None else f"{response.incarnation:016x}",
+            "version": None if response is None else response.version,
+            "peers": None
+            if response is None
+            else {peer.node: peer.state for peer in response.peers},
+            "failed_jobs": None if response is None else [*map(_job_as_json, response.failed_jobs)],
         }
 
     def as_row(self) -> list[str]:
         """Return its row of the table."""
-        said = self.status
+        response = self.status
         known = ["-"] * 7
-        if said is not None:
-            counts = (said.open_conflicts, said.pending_hints, said.unproven_partitions)
-            records = terminal.count(said.records)
-            known = [str(said.epoch), records, terminal.size(said.bytes)]
-            known += [*map(terminal.count, counts), said.version]
+        if response is not None:
+            counts = (response.open_conflicts, response.pending_hints, response.unproven_partitions)
+            records = terminal.count(response.records)
+            known = [str(response.epoch), records, terminal.size(response.bytes)]
+            known += [*map(terminal.count, counts), response.version]
         return [self.id, self.address, str(self.pid or "-"), self.state, *known]
 
 
@@ -101,14 +103,14 @@ def _job_as_json(failed: kv_pb2.FailedJob) -> dict[str, object]:
 
 def status(arguments: Arguments) -> int:
     """Show every node."""
-    name, nodes = _by_seeds(arguments) if arguments.seeds else _by_folder(arguments)
-    nodes = doubted(nodes)
+    name, nodes = _by_seeds(arguments) if arguments.seeds else _by_directory(arguments)
+    nodes = mark_isolated(nodes)
     epoch = max((node.status.epoch for node in nodes if node.status), default=None)
     moving = _transfers(nodes)
     if arguments.json:
         listed = [node.as_json() for node in nodes]
-        told = {"cluster": name, "epoch": epoch, "nodes": listed, "transfers": _counts(moving)}
-        print(json.dumps(told, indent=2))
+        reported = {"cluster": name, "epoch": epoch, "nodes": listed, "transfers": _counts(moving)}
+        print(json.dumps(reported, indent=2))
         return 0
     rows = [node.as_row() for node in nodes]
     terminal.table(_COLUMNS, rows, right=_RIGHT, spare="epoch,pid,unproven,hints,conflicts")
@@ -118,14 +120,14 @@ def status(arguments: Arguments) -> int:
         for note in notes(nodes):
             print(note)
         if moving and not moving.is_over:
-            print(f"copies on their way to other nodes: {moving}")
+            print(f"rebalancing: {moving}")
     JobWarnings().show(node.status for node in nodes if node.status is not None)
     return 0
 
 
 def _transfers(nodes: Sequence[Node]) -> Transfers | None:
-    """Return what moves, as the nodes say that answer; None: nobody does."""
-    known = ask.topology(node.address for node in nodes if node.status)
+    """Return the partition transfers, or None if no node responds."""
+    known = admin_rpc.topology(node.address for node in nodes if node.status)
     return None if known is None else transfers_of(known)
 
 
@@ -143,37 +145,44 @@ def _counts(moving: Transfers | None) -> dict[str, object] | None:
 
 
 def notes(nodes: Sequence[Node]) -> list[str]:
-    """Return what the table shows and does not explain, a line each."""
+    """Return the lines below the table that explain its states and hints."""
     lines = []
     for state, why in _STATES.items():
         if found := [node.id for node in nodes if node.state == state]:
             lines.append(f"{state} ({', '.join(found)}): {why}")
-    lines += [f"{node.id} takes no requests: {node.why}" for node in nodes if node.why]
+    lines += [f"{node.id} is not accepting requests: {node.why}" for node in nodes if node.why]
     if hints := sum(node.status.pending_hints for node in nodes if node.status):
         what = terminal.count(hints, "write")
-        lines.append(f"hints: {what} kept for nodes that were away; `kvnode hints` says for whom")
+        lines.append(
+            f"hints: {what} stored for nodes that were unreachable; `kvnode hints` shows details"
+        )
     return lines
 
 
-def _by_folder(arguments: Arguments) -> tuple[str, list[Node]]:
+def _by_directory(arguments: Arguments) -> tuple[str, list[Node]]:
     cluster = LocalCluster.open(arguments.data)
-    answers, own = ask.statuses(cluster.addresses), target.own_id(arguments.data)
+    answers, own = admin_rpc.statuses(cluster.addresses), target.own_id(arguments.data)
     is_copy = (
-        any(isinstance(said, kv_pb2.Status) for said in answers.values()) and cluster.is_copy()
+        any(isinstance(response, kv_pb2.Status) for response in answers.values())
+        and cluster.is_copy()
     )
     nodes = []
     for node in cluster.nodes.values():
-        said = answers[node.address]
-        is_foreign = own and isinstance(said, kv_pb2.Status) and said.cluster_id not in (b"", own)
+        response = answers[node.address]
+        is_foreign = (
+            own and isinstance(response, kv_pb2.Status) and response.cluster_id not in (b"", own)
+        )
         if is_foreign or is_copy:
-            said = ask.REFUSED  # nothing of ours listens there: who answers lives elsewhere
-        status = said if isinstance(said, kv_pb2.Status) and said.node == node.id else None
+            response = admin_rpc.REFUSED  # The responding node does not belong to this directory.
+        status = (
+            response if isinstance(response, kv_pb2.Status) and response.node == node.id else None
+        )
         running = node.process()
         pid = running.pid if running else (status.pid if status else None)
-        state = "down" if pid is None else judged(said, running.age_s() if running else 0.0)
+        state = "down" if pid is None else state_of(response, running.age_s() if running else 0.0)
         why = status.why if status else ""
-        if running and said == ask.REFUSED and (why := node.why_not_ready() or ""):
-            state = "starting"  # for long, perhaps: it opens its port last
+        if running and response == admin_rpc.REFUSED and (why := node.why_not_ready() or ""):
+            state = "starting"  # This can last long, because the node opens its request port last.
         nodes.append(
             Node(id=node.id, address=node.address, pid=pid, state=state, status=status, why=why)
         )
@@ -181,17 +190,20 @@ def _by_folder(arguments: Arguments) -> tuple[str, list[Node]]:
 
 
 def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
-    known = ask.topology(arguments.seeds)
+    known = admin_rpc.topology(arguments.seeds)
     if known is None:
-        raise CommandError(target.nobody(arguments.seeds, arguments))
-    answers = ask.statuses(member.address for member in known.members)
+        raise CommandError(target.unreachable_message(arguments.seeds, arguments))
+    answers = admin_rpc.statuses(member.address for member in known.members)
     nodes = []
     for member in known.members:
-        said = answers[member.address]
-        if isinstance(said, kv_pb2.Status) and said.cluster_id not in (b"", known.cluster_id):
-            said = ask.REFUSED  # a node of another cluster has the member's address
-        status = said if isinstance(said, kv_pb2.Status) else None
-        state = "down" if said == ask.REFUSED else judged(said, STARTING_S)
+        response = answers[member.address]
+        if isinstance(response, kv_pb2.Status) and response.cluster_id not in (
+            b"",
+            known.cluster_id,
+        ):
+            response = admin_rpc.REFUSED  # a node of another cluster has the member's address
+        status = response if isinstance(response, kv_pb2.Status) else None
+        state = "down" if response == admin_rpc.REFUSED else state_of(response, STARTING_S)
         pid, why = (status.pid, status.why) if status else (None, "")
         nodes.append(
             Node(id=member.id, address=member.address, pid=pid, state=state, status=status, why=why)
@@ -199,25 +211,25 @@ def _by_seeds(arguments: Arguments) -> tuple[str, list[Node]]:
     return known.name, nodes
 
 
-def judged(said: kv_pb2.Status | str, age_s: float) -> str:
-    """Return the state of a node whose process lives, from what it says or why it does not."""
-    if isinstance(said, kv_pb2.Status):
-        return said.state if said.state in _TOLD else "suspect"
-    return "starting" if said == ask.REFUSED and age_s < STARTING_S else "suspect"
+def state_of(response: kv_pb2.Status | str, age_s: float) -> str:
+    """Return the state of a node with a running process, given its status or the call's error."""
+    if isinstance(response, kv_pb2.Status):
+        return response.state if response.state in _REPORTED_STATES else "suspect"
+    return "starting" if response == admin_rpc.REFUSED and age_s < STARTING_S else "suspect"
 
 
-def doubted(nodes: Sequence[Node]) -> list[Node]:
-    """Return the nodes; one that says that it is up, and that no other hears, is suspect.
+def mark_isolated(nodes: Sequence[Node]) -> list[Node]:
+    """Mark a node as suspect if it reports "up" but all other nodes consider it down.
 
-    Said by one other node alone it may as well be that one's fault.
+    At least two nodes must agree, because a single node may itself be the one that is cut off.
     """
-    told: dict[str, list[str]] = {node.id: [] for node in nodes}
+    reported: dict[str, list[str]] = {node.id: [] for node in nodes}
     for node in nodes:
         for peer in node.status.peers if node.status is not None else ():
-            told.setdefault(peer.node, []).append(peer.state)
+            reported.setdefault(peer.node, []).append(peer.state)
     return [
         replace(node, state="suspect")
-        if node.state == "up" and len(told[node.id]) > 1 and set(told[node.id]) == {"down"}
+        if node.state == "up" and len(reported[node.id]) > 1 and set(reported[node.id]) == {"down"}
         else node
         for node in nodes
     ]
@@ -227,7 +239,7 @@ def doubted(nodes: Sequence[Node]) -> list[Node]:
 
 
 def ring(arguments: Arguments) -> int:
-    """Show who owns which part of the hash space."""
+    """Show how partitions are assigned to nodes."""
     known = target.topology(arguments)
     ring_picture.show(ring_picture.ring_of(known))
     return 0

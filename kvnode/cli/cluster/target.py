@@ -1,10 +1,12 @@
-"""Which cluster a command talks to, and whether anyone is there.
+"""Finds the cluster that a command targets, and checks that it is reachable.
 
-Decides the addresses: those of --seeds, else those of the cluster in --data. Laws: no server is
-told as such, at once, with how to start one; a halted or slow node is not "no server"; nodes of
-another cluster, at the ports of the one in --data, are neither asked nor changed, nor are those of
-which --data is a copy. Held by tests/unit/cli/cluster/test_target.py. Leaves out finding the other
-nodes from a seed: the client does it.
+The addresses come from --seeds, or else from the cluster in --data.
+
+Invariants:
+- If no node is listening, the command fails at once and says how to start the cluster.
+- A suspended or slow node is not reported as absent.
+- A command never uses another cluster that has taken the ports of the one in --data, or the cluster
+  of which --data is a copy.
 """
 
 from __future__ import annotations
@@ -18,8 +20,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvnode.cli import ask
-from kvnode.cli.arguments import Arguments, spelled
+from kvnode.cli import admin_rpc
+from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.errors import CommandError
 from kvproto import kv_pb2
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 _FIND_S = 5.0
 _PROBE_S = 1.0
-"""For a seed on another machine; on this one the answer is immediate."""
+"""The connect timeout for remote seeds. A local connection succeeds or fails immediately."""
 
 
 def addresses_of(arguments: Arguments) -> tuple[str, ...]:
@@ -41,65 +43,66 @@ def addresses_of(arguments: Arguments) -> tuple[str, ...]:
 
 
 def reachable(arguments: Arguments) -> tuple[str, ...]:
-    """Return the same addresses, once one of them is known to accept connections.
+    """Return the target addresses after checking that one of them accepts connections.
 
-    Raises: CommandError, if none does.
+    Raises:
+        CommandError: None does.
     """
     addresses = addresses_of(arguments)
-    if not is_anyone_there(addresses, timeout_s=_PROBE_S):
-        raise CommandError(nobody(addresses, arguments))
+    if not any_reachable(addresses, timeout_s=_PROBE_S):
+        raise CommandError(unreachable_message(addresses, arguments))
     return addresses
 
 
 @contextmanager
 def client(arguments: Arguments) -> Iterator[kvclient.Client]:
-    """Open a client for questions about the cluster. Raises: CommandError, when nobody is there."""
+    """Open a client for admin requests. Raises: CommandError, if no node is reachable."""
     import kvclient  # noqa: PLC0415 (slow, and most commands ask without it)
 
     with kvclient.Client(reachable(arguments), timeout=_FIND_S, session=False) as found:
-        refuse_another(found.topology.cluster_id, arguments)
+        check_cluster(found.topology.cluster_id, arguments)
         yield found
 
 
 def topology(arguments: Arguments) -> kv_pb2.Topology:
     """Return the newest topology that any node knows. Raises: CommandError, if none answers."""
-    known = ask.topology(reachable(arguments))
+    known = admin_rpc.topology(reachable(arguments))
     if known is None:
-        raise CommandError(nobody(addresses_of(arguments), arguments))
-    refuse_another(known.cluster_id, arguments)
+        raise CommandError(unreachable_message(addresses_of(arguments), arguments))
+    check_cluster(known.cluster_id, arguments)
     return known
 
 
-def refuse_another(cluster_id: bytes, arguments: Arguments) -> None:
-    """Raise CommandError if this is not the cluster of --data, whose addresses were asked.
+def check_cluster(cluster_id: bytes, arguments: Arguments) -> None:
+    """Raise CommandError if the responding cluster is not the one in --data.
 
-    Local clusters have the same ports unless told otherwise: where one is down another may answer.
+    Local clusters use the same ports by default, so another one may respond while this one is down.
     """
     if arguments.seeds:
         return
     if own_id(arguments.data) in (None, cluster_id):
         _refuse_copy(arguments.data)
         return
-    up = spelled("up", arguments.data)
+    up = command_line("up", arguments.data)
     raise CommandError(
-        f"the nodes that answer are another cluster's than the one in {arguments.data}, which is "
-        f"down: `{up}` starts it once those have stopped; --data or --seeds names the other"
+        f"the cluster in {arguments.data} is down, and another cluster is using its "
+        f"addresses: stop that cluster and run `{up}`, or select it with --data or --seeds"
     )
 
 
 def _refuse_copy(data: Path) -> None:
-    """Raise CommandError if the folder is a copy of that of the cluster which answers."""
+    """Raise CommandError if `data` is a copy of the running cluster's directory."""
     from kvnode.cli.cluster.local import LocalCluster  # noqa: PLC0415 (--seeds needs no file)
 
     if LocalCluster.open(data).is_copy():
         raise CommandError(
-            f"{data} is a copy of the folder of the cluster that answers, and nothing runs in it: "
-            "--data or --seeds names the one that runs"
+            f"{data} is a copy of the running cluster's directory, and no node runs from it: "
+            "select the running cluster with --data or --seeds"
         )
 
 
 def own_id(data: Path) -> bytes | None:
-    """Return the id of the cluster in a folder; None if this user may not read it."""
+    """Return the id of the cluster in a directory, or None if its cluster.key is unreadable."""
     from kvnode.runtime.lifecycle.cluster_key import ClusterKeyError, load  # noqa: PLC0415 (--seeds needs no file)
 
     try:
@@ -108,15 +111,15 @@ def own_id(data: Path) -> bytes | None:
         return None
 
 
-def nobody(addresses: Sequence[str], arguments: Arguments) -> str:
-    """Return what to say when no node answers."""
+def unreachable_message(addresses: Sequence[str], arguments: Arguments) -> str:
+    """Return the error message for when no node is reachable."""
     where = ", ".join(addresses[:3]) + (", …" if len(addresses) > 3 else "")
     if arguments.seeds:
         return f"no node answers at {where}: is the cluster up? `kvnode up` starts one here"
-    return f"no node answers at {where}: `{spelled('up', arguments.data)}` starts the cluster"
+    return f"no node answers at {where}: `{command_line('up', arguments.data)}` starts the cluster"
 
 
-def is_anyone_there(addresses: Sequence[str], *, timeout_s: float) -> bool:
+def any_reachable(addresses: Sequence[str], *, timeout_s: float) -> bool:
     """Return whether at least one address accepts a TCP connection."""
     deadline = time.monotonic() + timeout_s
     with selectors.DefaultSelector() as selector:
@@ -133,14 +136,14 @@ def _begin(selector: selectors.BaseSelector, address: str) -> None:
     host, _, port = address.rpartition(":")
     try:
         found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: no name is spelled so
+    except (OSError, UnicodeError):  # UnicodeError means an invalid host name.
         return
     for family, kind, protocol, _, where in found:
         probe = socket.socket(family, kind, protocol)
         probe.setblocking(False)
         if probe.connect_ex(where) in (0, errno.EINPROGRESS):
             selector.register(probe, selectors.EVENT_WRITE)
-        else:  # no way leads there
+        else:  # The connection failed immediately.
             probe.close()
 
 

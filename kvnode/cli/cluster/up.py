@@ -1,11 +1,10 @@
-"""`up`, `down`, `start`, `kill`: the commands that start and stop a local cluster's processes.
+"""`kvnode up`, `down`, `start` and `kill`: start and stop the nodes of a local cluster.
 
-Decides which configuration a new cluster gets and what the person sees meanwhile. Laws: a folder
-that holds a cluster wins over every flag, and a flag that contradicts it is refused; what runs
-already is left alone; Ctrl-C stops all nodes, a second one at once; a command that ends otherwise
-than it should leaves no node that it started. Held by
-tests/unit/cli/cluster/test_up.py. Leaves out how processes are started and found again:
-kvnode/cli/cluster/local.py.
+Invariants:
+- An existing cluster keeps its configuration. An option that contradicts it is an error.
+- Nodes that are already running are left alone.
+- Ctrl-C stops all nodes gracefully, and a second Ctrl-C kills them.
+- If `up` fails unexpectedly, it stops the nodes that it started.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from kvnode.cli import interrupts, terminal
-from kvnode.cli.arguments import Arguments, spelled
+from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import process
 from kvnode.cli.cluster.local import CONFIG_FILE, KILL_TIMEOUT_S, LocalCluster
-from kvnode.cli.cluster.place import ClusterError, refuse_taken_ports
+from kvnode.cli.cluster.node_files import ClusterError, refuse_taken_ports
 from kvnode.cli.errors import FAILED, INTERRUPTED, CommandError, UsageError, nearest
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import ClusterConfig
@@ -39,14 +38,14 @@ def up(arguments: Arguments) -> int:
     """Start a cluster, or the missing nodes of one, and stay until Ctrl-C unless detached."""
     interrupts.run_in_foreground()
     with interrupts.deferred():
-        cluster = _born_or_found(arguments)
+        cluster = _open_or_create(arguments)
         interrupts.set_outcome(functools.partial(_running_nodes, cluster))
     missing = set(cluster.nodes) - set(cluster.running())
     try:
         failed = _bring_up(cluster)
         if not cluster.running():
             return FAILED
-        # Before they are shown: a node that is killed as soon as it is seen is told of too.
+        # Read the pids before printing them, so that a node killed right afterwards is reported.
         known = cluster.pids()
         _show_nodes(cluster, arguments, known)
         return (FAILED if failed else 0) if arguments.detach else _watch(cluster, known)
@@ -55,7 +54,7 @@ def up(arguments: Arguments) -> int:
             interrupts.report()
         return 0 if interrupts.is_termination() else INTERRUPTED
     except Exception as error:
-        # An OSError: nobody reads what is printed. Detached nodes are wanted all the same.
+        # An OSError means that the output was closed. Detached nodes should keep running then.
         if not (arguments.detach and isinstance(error, OSError)):
             _stop(cluster, missing)
         raise
@@ -65,7 +64,7 @@ def _running_nodes(cluster: LocalCluster) -> str:
     """Describe which nodes are running at this moment."""
     if not (living := list(cluster.living())):
         return "no node is running"
-    return f"{_listed(living)} running; `{spelled('down', cluster.directory)}` stops all nodes"
+    return f"{_listed(living)} running; `{command_line('down', cluster.directory)}` stops all nodes"
 
 
 def down(arguments: Arguments) -> int:
@@ -82,7 +81,7 @@ def down(arguments: Arguments) -> int:
 
 
 def start(arguments: Arguments) -> int:
-    """Start one node again; return when it is ready."""
+    """Start one node and wait until it is ready."""
     cluster = LocalCluster.open(arguments.data)
     name = _known(cluster, arguments.id)
     began = time.monotonic()
@@ -99,7 +98,7 @@ def start(arguments: Arguments) -> int:
     if failed:
         raise CommandError(f"{name} {failed[name]}")
     pid = cluster.pids()[name]
-    how = "was halted, and goes on" if woken else "runs already"
+    how = "was suspended and has resumed" if woken else "is already running"
     if started:
         how = f"ready in {terminal.seconds(time.monotonic() - began)}"
     print(f"{name} {how} (pid {pid})")
@@ -107,21 +106,21 @@ def start(arguments: Arguments) -> int:
 
 
 def kill(arguments: Arguments) -> int:
-    """Send one node a signal; for one that ends it, wait for its end."""
+    """Send a signal to one node. After SIGKILL or SIGTERM, wait until it exits."""
     cluster = LocalCluster.open(arguments.data)
     name = _known(cluster, arguments.id)
     number = signal.Signals(arguments.signal)
     running = cluster.nodes[name].process()
     with interrupts.deferred():
         if running is None or not running.send(number):
-            again = spelled(f"start {name}", arguments.data)
+            again = command_line(f"start {name}", arguments.data)
             raise CommandError(f"{name} is not running: `{again}` starts it")
         if number == signal.SIGTERM:
-            running.send(signal.SIGCONT)  # one that was halted could not obey
+            running.send(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
         interrupts.set_outcome(f"{name} got {number.name}, and may still be running")
     wait_s = cluster.stop_timeout_s if number == signal.SIGTERM else KILL_TIMEOUT_S
     if number in {signal.SIGKILL, signal.SIGTERM} and not running.wait(wait_s):
-        raise CommandError(f"{name} (pid {running.pid}) still runs {wait_s:.0f} s later")
+        raise CommandError(f"{name} (pid {running.pid}) is still running after {wait_s:.0f} s")
     print(f"{name} (pid {running.pid}) got {number.name}")
     return 0
 
@@ -136,18 +135,18 @@ def _known(cluster: LocalCluster, name: str) -> str:
 # ---- which cluster ---------------------------------------------------------------------------
 
 
-def _born_or_found(arguments: Arguments) -> LocalCluster:
+def _open_or_create(arguments: Arguments) -> LocalCluster:
     if arguments.nodes is not None and arguments.config is not None:
-        raise UsageError("--nodes makes a configuration and --config names one: give one of them")
+        raise UsageError("--nodes and --config cannot be combined")
     if not (arguments.data / CONFIG_FILE).is_file():
-        return _born(arguments)
+        return _create_cluster(arguments)
     cluster = LocalCluster.open(arguments.data)
     _refuse_contradictions(cluster, arguments)
     return cluster
 
 
-def _born(arguments: Arguments) -> LocalCluster:
-    """Make the cluster that the flags describe, or ./cluster.toml, or the default one."""
+def _create_cluster(arguments: Arguments) -> LocalCluster:
+    """Create a cluster from the options, from ./cluster.toml, or with the default settings."""
     here, port, text = Path(CONFIG_FILE), arguments.base_port, None
     file = arguments.config or (here if arguments.nodes is None and here.is_file() else None)
     if file is None:
@@ -159,10 +158,10 @@ def _born(arguments: Arguments) -> LocalCluster:
         for warning in settings.warnings:
             print(f"kvnode: {file}: {warning}", file=sys.stderr)
     try:
-        # Before there is a folder: it would keep these ports.
+        # Check before creating the directory, which would record these ports.
         refuse_taken_ports(arguments.data, settings)
     except ClusterError as error:
-        raise CommandError(f"{error}; --base-port PORT takes others") from error
+        raise CommandError(f"{error}; choose other ports with --base-port PORT") from error
     if file is not None and settings.certs is not None:
         _link_certificates(file.parent, settings.certs, arguments.data)
     return LocalCluster.create(arguments.data, settings, text=text)
@@ -204,24 +203,24 @@ def _refuse_contradictions(cluster: LocalCluster, arguments: Arguments) -> None:
     have, where = len(cluster.nodes), arguments.data
     if arguments.nodes not in {None, have}:
         raise CommandError(
-            f"{where} holds a cluster of {terminal.count(have, 'node')}, not {arguments.nodes}: "
-            "leave --nodes out, or name another folder with --data"
+            f"{where} holds a cluster of {terminal.count(have, 'node')}, not "
+            f"{arguments.nodes}: omit --nodes, or choose another directory with --data"
         )
     first = next(iter(cluster.nodes.values())).port
     if arguments.base_port not in {None, first}:
         raise CommandError(
             f"{where} holds a cluster whose first port is {first}, not {arguments.base_port}: "
-            "leave --base-port out, or name another folder with --data"
+            "omit --base-port, or choose another directory with --data"
         )
     if arguments.config is not None:
         if _loaded(arguments.config, arguments.base_port) != cluster.settings:
             raise CommandError(
-                f"{where} holds a cluster with other settings than {arguments.config}: "
-                "leave --config out, or name another folder with --data"
+                f"{where} holds a cluster whose settings differ from {arguments.config}: omit "
+                "--config, or choose another directory with --data"
             )
     elif Path(CONFIG_FILE).is_file() and not _is_like(Path(CONFIG_FILE), cluster):
-        told = f"./{CONFIG_FILE} is not heeded: the settings of this cluster are in"
-        print(f"kvnode: {told} {where / CONFIG_FILE}", file=sys.stderr)
+        notice = f"./{CONFIG_FILE} is ignored: the settings of this cluster are in"
+        print(f"kvnode: {notice} {where / CONFIG_FILE}", file=sys.stderr)
 
 
 def _loaded(file: Path, base_port: int | None) -> ClusterConfig:
@@ -230,7 +229,7 @@ def _loaded(file: Path, base_port: int | None) -> ClusterConfig:
 
 
 def _is_like(file: Path, cluster: LocalCluster) -> bool:
-    """Say whether a cluster was made by this file, ports aside."""
+    """Return whether a cluster has the settings in `file`, apart from the ports."""
     first = next(iter(cluster.nodes.values())).port
     with suppress(config.ConfigError):
         return cluster.settings in (_loaded(file, None), _loaded(file, first))
@@ -247,15 +246,15 @@ def _bring_up(cluster: LocalCluster) -> dict[str, str]:
     if already and started:
         print(f"{_listed(already)} already running; starting only {', '.join(started)}", flush=True)
     elif already:
-        print(f"all {len(already)} nodes were running already")
+        print(f"all {len(already)} nodes were already running")
     if woken := cluster.wake(already):
-        print(f"halted, and woken now: {', '.join(woken)}", flush=True)
-    with _progress(cluster, started) as tell:
+        print(f"resumed suspended nodes: {', '.join(woken)}", flush=True)
+    with _progress(cluster, started) as show_state:
         failed = cluster.wait_ready(
-            cluster.nodes, on_ready=lambda name: tell(name, "ready", time.monotonic() - began)
+            cluster.nodes, on_ready=lambda name: show_state(name, "ready", time.monotonic() - began)
         )
         for name in failed:
-            tell(name, "down", time.monotonic() - began)
+            show_state(name, "down", time.monotonic() - began)
     for name, reason in failed.items():
         print(f"kvnode: {name} {reason}", file=sys.stderr)
     if not failed and started:
@@ -269,20 +268,20 @@ def _listed(names: Sequence[str]) -> str:
     return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'}"
 
 
-Tell = Callable[[str, str, float], None]
+ShowState = Callable[[str, str, float], None]
 
 
 @contextmanager
-def _progress(cluster: LocalCluster, names: Sequence[str]) -> Iterator[Tell]:
-    """Show each node's way to readiness: a line that changes on a terminal, else a line each."""
+def _progress(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState]:
+    """Show each node's start-up: as a live display on a terminal, or one line per node."""
     if terminal.is_terminal() and names:
-        with _live(cluster, names) as tell:
-            yield tell
+        with _live(cluster, names) as show_state:
+            yield show_state
     else:
-        yield functools.partial(_tell_line, cluster, names)
+        yield functools.partial(_print_state, cluster, names)
 
 
-def _tell_line(
+def _print_state(
     cluster: LocalCluster, names: Sequence[str], name: str, state: str, after_s: float
 ) -> None:
     if name in names and state == "ready":
@@ -291,7 +290,7 @@ def _tell_line(
 
 
 @contextmanager
-def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[Tell]:
+def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[ShowState]:
     from rich.live import Live  # noqa: PLC0415 (the nodes are starting: now there is time)
     from rich.spinner import Spinner  # noqa: PLC0415
     from rich.table import Table  # noqa: PLC0415
@@ -302,7 +301,7 @@ def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[Tell]:
     for name, spinner in spinners.items():
         grid.add_row(Text(name, "bold"), cluster.nodes[name].address, spinner)
 
-    def tell(name: str, state: str, after_s: float) -> None:
+    def show_state(name: str, state: str, after_s: float) -> None:
         if name not in spinners:
             return
         mark, style = ("✓", "green") if state == "ready" else ("✗", "red")
@@ -311,7 +310,7 @@ def _live(cluster: LocalCluster, names: Sequence[str]) -> Iterator[Tell]:
         spinners[name].update(text=Text(word, style), style=style)
 
     with Live(grid, console=terminal.console(), refresh_per_second=20):
-        yield tell
+        yield show_state
 
 
 def _show_nodes(cluster: LocalCluster, arguments: Arguments, pids: dict[str, int | None]) -> None:
@@ -334,30 +333,30 @@ def _from_here(path: Path) -> str:
 
 def _what_next(cluster: LocalCluster, arguments: Arguments) -> str:
     first, last = next(iter(cluster.nodes.values())), next(reversed(cluster.nodes))
-    death = (_typed(f"kill {last}", arguments), "then read it again")
+    death = (_runnable_command(f"kill {last}", arguments), "then read it again")
     tls = "" if cluster.certs is None else f', tls="{_from_here(cluster.certs)}"'
     tips = [
-        (_typed("put hello world", arguments), "store a value"),
-        (_typed("get hello", arguments), "read it back"),
-        *([death] if _outlives_any(cluster) else []),
-        (_typed("status", arguments), "who is up"),
-        (first.metrics.removesuffix("metrics"), "the cluster, in a browser"),
-        (f'kvclient.Client("{cluster.addresses[0]}"{tls})', "the same from Python"),
-        (_typed("down", arguments) if arguments.detach else "Ctrl-C", "stop all nodes"),
+        (_runnable_command("put hello world", arguments), "store a value"),
+        (_runnable_command("get hello", arguments), "read it back"),
+        *([death] if _tolerates_one_failure(cluster) else []),
+        (_runnable_command("status", arguments), "show the nodes"),
+        (first.metrics.removesuffix("metrics"), "open the web UI"),
+        (f'kvclient.Client("{cluster.addresses[0]}"{tls})', "connect from Python"),
+        (_runnable_command("down", arguments) if arguments.detach else "Ctrl-C", "stop all nodes"),
     ]
     width = max(len(tip) for tip, _ in tips)
     return "Next:\n" + "\n".join(f"  {tip:<{width}}   {why}" for tip, why in tips)
 
 
-def _outlives_any(cluster: LocalCluster) -> bool:
-    """Say whether reads go on when one node dies, whichever it is."""
+def _tolerates_one_failure(cluster: LocalCluster) -> bool:
+    """Return whether reads would still succeed after any one node is killed."""
     usual = next(one for one in cluster.settings.keyspaces if one.name == config.DEFAULT_KEYSPACE)
     return usual.r < usual.n and len(cluster.running()) == len(cluster.nodes)
 
 
-def _typed(words: str, arguments: Arguments) -> str:
-    """Return a command line that works from here, also where no `kvnode` is on the path."""
-    line = spelled(words, arguments.data)
+def _runnable_command(words: str, arguments: Arguments) -> str:
+    """Return a command line that works in this shell, even if `kvnode` is not on the PATH."""
+    line = command_line(words, arguments.data)
     called = Path(sys.argv[0])
     found = shutil.which("kvnode")
     if called.name != "kvnode" or (found is not None and Path(found).samefile(called)):
@@ -366,28 +365,28 @@ def _typed(words: str, arguments: Arguments) -> str:
 
 
 def _watch(cluster: LocalCluster, known: dict[str, int | None]) -> int:
-    """Tell of nodes that come and go, until none is left or a signal ends it."""
+    """Report nodes that start or exit, until none is running or a signal arrives."""
     clean: dict[str, bool] = {}
     while any(known.values()):
         time.sleep(_WATCH_S)
         # Not only the nodes that cluster.toml named at the start: `kvnode add` starts others.
         now = dict.fromkeys(known) | {name: one.pid for name, one in cluster.living().items()}
         if any(pid and not now[name] and process.observed(pid) for name, pid in known.items()):
-            # It lives, and the file that said so is gone.
-            raise CommandError(f"{cluster.directory} was removed: its nodes end by themselves")
+            # The process is running, but its pid file is gone.
+            raise CommandError(f"{cluster.directory} was removed: its nodes will stop on their own")
         for name in now:
             pid = known.get(name)
             if pid is not None and now[name] != pid:
-                clean[name] = _tell_end(cluster, name, pid)
+                clean[name] = _report_exit(cluster, name, pid)
             if now[name] is not None and now[name] != pid:
                 print(f"{name} started (pid {now[name]})", flush=True)
         known = now
-    print(f"no node is left running: `{spelled('up', cluster.directory)}` starts them again")
+    print(f"no node is left running: `{command_line('up', cluster.directory)}` starts them again")
     return 0 if all(clean.values()) else FAILED
 
 
-def _tell_end(cluster: LocalCluster, name: str, pid: int) -> bool:
-    """Print how a node ended; return whether it stopped as it was asked to."""
+def _report_exit(cluster: LocalCluster, name: str, pid: int) -> bool:
+    """Print how a node exited; return False if it is known to have crashed or been killed."""
     status = cluster.exit_status(pid)
     nodes = cluster.nodes
     with suppress(config.ConfigError):
@@ -398,29 +397,29 @@ def _tell_end(cluster: LocalCluster, name: str, pid: int) -> bool:
     how = "ended" if status is None else f"exited with {status}"
     if status is not None and status < 0:
         how = f"was killed by {signal.Signals(-status).name}"
-    again = spelled(f"start {name}", cluster.directory)
+    again = command_line(f"start {name}", cluster.directory)
     hint = f"`{again}` starts it again; its log is {nodes[name].log}"
     print(f"kvnode: {name} {how}: {hint}", file=sys.stderr, flush=True)
     return status is None
 
 
 def _stop(cluster: LocalCluster, only: Collection[str] | None) -> bool:
-    """Stop the nodes that are named, or all that run in the folder; return whether any ran."""
+    """Stop the nodes in `only`, or all nodes if it is None; return whether any was running."""
     try:
         count = sum(only is None or name in only for name in cluster.living())
         if not count:
             return False
-        _say(f"\nstopping {terminal.count(count, 'node')} …")
+        _try_print(f"\nstopping {terminal.count(count, 'node')} …")
         with cluster.lock():
             killed = cluster.stop(only)
     except KeyboardInterrupt:
         interrupts.ignore_further()
         killed = cluster.stop(only, timeout_s=0.0)
-    _say("stopped" if not killed else f"stopped, {killed} of them by force")
+    _try_print("stopped" if not killed else f"stopped, {killed} of them by force")
     return True
 
 
-def _say(text: str) -> None:
-    """Print, if anybody reads it: what is being done matters more."""
+def _try_print(text: str) -> None:
+    """Print a line and ignore errors, because stopping the nodes matters more."""
     with suppress(OSError, ValueError):
         print(text, flush=True)

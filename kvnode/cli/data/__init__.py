@@ -1,1 +1,1 @@
-"""Keys, values and files."""
+"""The commands that read and write keys, values and files."""

@@ -1,15 +1,14 @@
-"""`conflicts`: which keys have concurrent versions, and which of them have been settled.
+"""`kvnode conflicts`: lists keys with concurrent versions, both open and resolved.
 
-Laws: every node that answers is asked to its last page, and who does not is named; an open conflict
-is shown once, with what all its owners hold; so is a settled one.
-Tests: tests/unit/cli/data/test_conflicts.py.
+Every node is queried, and the nodes that do not respond are named. A conflict that several replicas
+report is shown once, with the versions from all of them.
 """
 
 from __future__ import annotations
 
 from kvclient._transport.conflict_merge import merged_conflicts
 from kvclient.results import Conflict, Sibling
-from kvnode.cli import ask, terminal
+from kvnode.cli import admin_rpc, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
@@ -40,14 +39,14 @@ def conflicts(arguments: Arguments) -> int:
     if terminal.is_terminal():
         print(f"{terminal.count(len(opened), 'open conflict')}, {len(settled):,} settled")
     if silent:
-        raise CommandError(f"not asked, since not reached: {', '.join(silent)}")
+        raise CommandError(f"the list may be incomplete: no response from {', '.join(silent)}")
     return 0
 
 
 def _pages(
     members: dict[str, str], request: kv_pb2.ListConflictsRequest, cluster_id: bytes
 ) -> tuple[list[list[kv_pb2.Conflict]], list[str]]:
-    """Return what each node lists, up to about the limit of each state, and who did not answer."""
+    """Return each node's conflicts, up to about twice the limit, and the unresponsive nodes."""
     found: dict[str, list[kv_pb2.Conflict]] = {address: [] for address in members}
     after = dict.fromkeys(members, b"")
     silent = []
@@ -71,7 +70,9 @@ def _page(
     request.CopyFrom(asked)
     request.after = start
     parse = kv_pb2.ListConflictsResponse.FromString
-    return ask.ask_all([address], "ListConflicts", request, parse, cluster_id=cluster_id)[address]
+    return admin_rpc.call_all([address], "ListConflicts", request, parse, cluster_id=cluster_id)[
+        address
+    ]
 
 
 def _open_rows(conflict: Conflict) -> list[list[str]]:

@@ -1,15 +1,15 @@
-"""`incr`: adds to a counter.
+"""`kvnode incr`: adds to a counter.
 
-Decides nothing: one node is asked, and counts for this command (a client of its own would be one
-more writer that the counter has to remember, for one increment). Laws: another node is asked only
-if the one before cannot have counted. Held by tests/unit/cli/data/test_counters.py.
+The command uses a node's Increment RPC. A new client would need its own writer id, which the
+counter would have to store for the sake of one increment. Another node is tried only if the
+previous one certainly did not apply the increment.
 """
 
 from __future__ import annotations
 
 import asyncio
 
-from kvnode.cli import ask, interrupts
+from kvnode.cli import admin_rpc, interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import CommandError
@@ -22,7 +22,7 @@ _METHOD = "/kvnode.v1.KV/Increment"
 
 
 def incr(arguments: Arguments) -> int:
-    """Add to a counter and print what it has come to."""
+    """Add to a counter and print its new value."""
     request = kv_pb2.IncrementRequest(
         keyspace=arguments.keyspace,
         by=arguments.by,
@@ -35,10 +35,10 @@ def incr(arguments: Arguments) -> int:
         request.entry.collection, request.entry.key = arguments.collection, arguments.key
     topology = target.topology(arguments)
     addresses = [member.address for member in topology.members]
-    data, refusal = request.SerializeToString(), target.nobody(addresses, arguments)
-    for address, status in ask.statuses(addresses).items():
+    data, refusal = request.SerializeToString(), target.unreachable_message(addresses, arguments)
+    for address, status in admin_rpc.statuses(addresses).items():
         if isinstance(status, str):
-            continue  # it is not there
+            continue  # The node did not respond.
         interrupts.set_outcome("the increment may or may not have been applied")
         try:
             asked = stream.ask(
@@ -65,10 +65,12 @@ def _ttl_ms(ttl: float | None) -> int:
 
 
 def _refusal(ended: StreamEnded) -> str:
-    """Return why a node has not counted. Raises: CommandError, if no other one need be asked."""
+    """Return why a node was unavailable. Raises: CommandError, if a retry is unsafe or futile."""
     code, details = ended.status
     if isinstance(ended, Unanswered) or code is Code.DEADLINE_EXCEEDED:
-        raise CommandError(f"{details}: it may count yet; look with `kvnode get`") from ended
+        raise CommandError(
+            f"{details}: the increment may still be applied; check with `kvnode get`"
+        ) from ended
     if code is not Code.UNAVAILABLE:
         raise CommandError(details) from ended
     return details

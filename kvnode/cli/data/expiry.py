@@ -1,6 +1,6 @@
-"""`touch` and `ttl`: when a value ends.
+"""`kvnode touch` and `kvnode ttl`: set and print a key's TTL.
 
-Laws: an absent key is exit 1 and a line on stderr. Held by tests/unit/cli/data/test_expiry.py.
+A missing key is reported on standard error, with exit status 1.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvnode.cli.errors import FAILED
 
 
 def touch(arguments: Arguments) -> int:
-    """Have a value live for --ttl from now on."""
+    """Set a key's TTL, counted from now, and print it."""
     with opened(arguments) as keys:
         expect_write("the new TTL")
         is_found = keys.touch(
@@ -29,19 +29,20 @@ def touch(arguments: Arguments) -> int:
             if (left := arguments.ttl) is None:
                 print(f"kvnode: the TTL was renewed, but cannot be read: {error}", file=sys.stderr)
                 return 0
-    return _tell(arguments.key, left)
+    return _print_ttl(arguments.key, left)
 
 
 def ttl(arguments: Arguments) -> int:
-    """Print for how many seconds a value lives yet."""
+    """Print a key's remaining TTL in seconds."""
     with opened(arguments) as keys:
         left = keys.ttl(arguments.key, r=arguments.r, timeout=arguments.timeout)
-    return _tell(arguments.key, left)
+    return _print_ttl(arguments.key, left)
 
 
-def _tell(key: bytes, left: float | None) -> int:
+def _print_ttl(key: bytes, left: float | None) -> int:
     if left is None:
-        print(f"kvnode: no value under {terminal.printable(key)}", file=sys.stderr)
+        print(f"kvnode: key '{terminal.printable(key)}' not found", file=sys.stderr)
         return FAILED
-    print("never" if left == math.inf else f"{left:.0f}")
+    never = "no expiry" if terminal.is_terminal() else "never"
+    print(never if left == math.inf else f"{left:.0f}")
     return 0

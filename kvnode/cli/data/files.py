@@ -1,12 +1,14 @@
-"""`load` and `verify`: a folder of files into the store, and back, byte by byte.
+"""`kvnode load` and `kvnode verify`: store a directory of files, and compare it with the store.
 
-Decides what counts as done, and how much is in flight: at most --jobs requests, each with at most
-one part, so that memory is bounded by jobs x 512 KiB however large the files are. Laws: a manifest
-is written after all its parts are acknowledged; a file that changed meanwhile is failed, not
-half-stored; every file is counted exactly once; a cluster that is gone ends the run soon, not after
-one time-out for each file. Held by tests/unit/cli/data/test_files.py. Leaves out the format
-(kvproto.parts), what becomes of parts that were replaced (kvnode.runtime.clients.orphaned_parts)
-and what a folder holds (kvnode/cli/data/walk.py).
+At most --jobs requests are in flight, each with at most one part of a file, so memory use is
+bounded by jobs x 512 KiB for files of any size. kvproto.parts defines the format of large values.
+
+Invariants:
+- A manifest is written only after all of its parts are acknowledged.
+- A file that changes while it is read counts as failed, and is not partly stored.
+- Every file is counted exactly once.
+- If the cluster becomes unreachable, the command gives up early instead of timing out on every
+  file.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import Any, Protocol, TypeVar
 
 import kvclient
 from kvclient._base.ttl import TTL
-from kvnode.cli import ask, interrupts, terminal
+from kvnode.cli import admin_rpc, interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
 from kvnode.cli.data.walk import Changed, File, Found, Reader, walk
@@ -32,15 +34,15 @@ from kvproto.parts import PART_BYTES, BadManifest, Card, Manifest, digest, manif
 
 SHOWN_MAX = 20
 GIVE_UP_AFTER = 100
-"""Failures in a row, with no success in between."""
+"""The command stops after this many consecutive failures."""
 
 FATAL = (kvclient.UnknownKeyspace, kvclient.Unauthenticated, kvclient.PermissionDenied)
-"""Failures that every further key would meet."""
+"""Errors that end the command, because every other key would fail in the same way."""
 _Answer = TypeVar("_Answer")
 
 
 class Store(Protocol):
-    """What loading and verifying need of a keyspace."""
+    """The keyspace operations that loading and verifying use."""
 
     async def get(self, key: bytes, /) -> bytes | None:
         """Return the value, or None."""
@@ -51,22 +53,22 @@ class Store(Protocol):
 
 @dataclass(slots=True)
 class Tally:
-    """What came of the files so far. Every file is in exactly one of these."""
+    """The results so far. Each file counts either as a success or as one problem."""
 
     files: int = 0
     size: int = 0
     problems: dict[str, list[tuple[bytes, str]]] = field(default_factory=dict)
-    """By kind ("failed", "missing", "differ"): key and reason."""
+    """The key and reason of each problem, by kind ("failed", "missing" or "differ")."""
     failures_in_a_row: int = 0
 
     def succeed(self, size: int) -> None:
-        """Count one of so many bytes that is as it should be."""
+        """Count a successful file of `size` bytes."""
         self.files += 1
         self.size += size
         self.failures_in_a_row = 0
 
     def note(self, kind: str, key: bytes, why: str) -> None:
-        """Count one that is not."""
+        """Record a problem with one file."""
         self.problems.setdefault(kind, []).append((key, why))
         self.failures_in_a_row = self.failures_in_a_row + 1 if kind == "failed" else 0
 
@@ -77,20 +79,22 @@ class Tally:
 
 def load(arguments: Arguments) -> int:
     """Store every regular file below a folder."""
-    return _work(arguments, Loading, "loaded", ("failed",))
+    return _work(arguments, Loader, "loaded", ("failed",))
 
 
 def verify(arguments: Arguments) -> int:
     """Read every file's value back and compare."""
-    return _work(arguments, Verifying, "verified", ("differ", "missing", "failed"))
+    return _work(arguments, Verifier, "verified", ("differ", "missing", "failed"))
 
 
-def _work(arguments: Arguments, kind: type[Work], verb: str, problems: tuple[str, ...]) -> int:
+def _work(
+    arguments: Arguments, kind: type[FileProcessor], verb: str, problems: tuple[str, ...]
+) -> int:
     found = walk(arguments.folder, arguments.prefix)
     addresses = target.reachable(arguments)
     began = time.monotonic()
     with progress(verb, files=len(found.files), size=found.size) as shown:
-        tally = asyncio.run(_through(arguments, addresses, kind, found, shown))
+        tally = asyncio.run(_process_files(arguments, addresses, kind, found, shown))
     report(tally, problems)
     outcome = ", ".join(f"{tally.count(problem):,} {problem}" for problem in problems)
     done = f"{terminal.count(tally.files, 'file')}, {terminal.size(tally.size)}"
@@ -99,10 +103,10 @@ def _work(arguments: Arguments, kind: type[Work], verb: str, problems: tuple[str
     return FAILED if any(map(tally.count, problems)) else 0
 
 
-async def _through(
+async def _process_files(
     arguments: Arguments,
     addresses: tuple[str, ...],
-    kind: type[Work],
+    kind: type[FileProcessor],
     found: Found,
     shown: Progress,
 ) -> Tally:
@@ -111,7 +115,7 @@ async def _through(
         timeout=arguments.timeout,
         session=False,  # no key is asked for twice
     ) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+        target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         value_bytes = await value_limit(addresses)
         work = kind(keyspace.stored(), jobs=arguments.jobs, shown=shown, value_bytes=value_bytes)
@@ -121,12 +125,12 @@ async def _through(
 
 async def value_limit(addresses: tuple[str, ...]) -> int:
     """Return the largest value that all of the nodes at `addresses` accept, in bytes."""
-    limits = await asyncio.to_thread(ask.limits, addresses)
+    limits = await asyncio.to_thread(admin_rpc.limits, addresses)
     return min(one.value_bytes for one in limits or [Limits()])
 
 
 def report(tally: Tally, kinds: tuple[str, ...]) -> None:
-    """Print what went wrong, the first of each kind."""
+    """Print the first few problems of each kind."""
     for kind in kinds:
         listed = sorted(tally.problems.get(kind, ()))
         for key, why in listed[:SHOWN_MAX]:
@@ -140,8 +144,8 @@ def _skipped(found: Found) -> str:
     return f"; skipped {', '.join(kinds)}" if kinds else ""
 
 
-class Work(ABC):
-    """Takes files one by one, several at a time, through `one`."""
+class FileProcessor(ABC):
+    """Processes files concurrently. A subclass defines what is done with each file."""
 
     def __init__(
         self, store: Store, *, jobs: int, shown: Progress, value_bytes: int = PART_BYTES
@@ -156,7 +160,7 @@ class Work(ABC):
         self._shown = shown
 
     async def run(self, found: Found) -> Tally:
-        """Work through all files; return what came of them."""
+        """Process all files and return the results."""
         for key, why in found.failed:
             self.tally.note("failed", key, why)
         self.tally.failures_in_a_row = 0
@@ -168,7 +172,7 @@ class Work(ABC):
         except ExceptionGroup as several:
             raise several.exceptions[0] from None
         for file in waiting:
-            self.tally.note("failed", file.key, "not tried: gave up")
+            self.tally.note("failed", file.key, "skipped after too many failures")
         return self.tally
 
     async def _worker(self, waiting: Iterator[File]) -> None:
@@ -180,7 +184,7 @@ class Work(ABC):
             self._shown.file_done()
 
     async def _guarded(self, file: File) -> None:
-        """Do one file; what goes wrong with it is its own matter."""
+        """Process one file, and record a non-fatal error as that file's failure."""
         try:
             await self.one(file)
         except FATAL:
@@ -198,10 +202,10 @@ class Work(ABC):
 
     @abstractmethod
     async def one(self, file: File) -> None:
-        """Do one file and count it."""
+        """Process one file and record the result."""
 
     async def in_slot(self, work: Callable[[], Awaitable[_Answer]]) -> _Answer:
-        """Do what holds at most one part in memory, when its turn has come."""
+        """Run `work`, which holds at most one part in memory, when a job slot is free."""
         async with self._slots:
             return await work()
 
@@ -211,7 +215,7 @@ class Work(ABC):
         key: bytes,
         work: Callable[[int, bytes], Coroutine[Any, Any, None]],
     ) -> None:
-        """Do `work(offset, key of the part)` for all parts; the first failure ends it."""
+        """Call `work(offset, part_key)` for every part, and stop at the first failure."""
         numbered = enumerate(manifest.keys(key))
         while window := [pair for _, pair in zip(range(self._jobs), numbered, strict=False)]:
             try:
@@ -222,7 +226,7 @@ class Work(ABC):
                 raise several.exceptions[0] from None
 
     def moved(self, size: int) -> None:
-        """Show that so many bytes are through."""
+        """Add `size` bytes to the progress display."""
         self._shown.bytes_done(size)
 
 
@@ -235,11 +239,11 @@ class Source(Protocol):
         """Return exactly `length` bytes."""
 
     def check(self) -> None:
-        """Raise Changed if it is not as it was."""
+        """Raise Changed if the value has changed since it was opened."""
 
 
-class _Held:
-    """A value in memory, as `Loading` reads one."""
+class _MemorySource:
+    """Presents an in-memory value as a `Source`."""
 
     def __init__(self, value: bytes) -> None:
         self._value = value
@@ -250,11 +254,11 @@ class _Held:
         return self._value[offset : offset + length]
 
     def check(self) -> None:
-        """Nobody changes it."""
+        """Do nothing, because the value is immutable."""
 
 
-class Loading(Work):
-    """Files into the store."""
+class Loader(FileProcessor):
+    """Stores files as values."""
 
     def describe_progress(self, total: int) -> str:
         """Describe how many files are stored."""
@@ -284,19 +288,20 @@ class Loading(Work):
         if self._fits(value):
             await self.store.put(key, whole(value), ttl=ttl)
         else:
-            await self.in_parts(key, _Held(value), ttl)
+            await self.in_parts(key, _MemorySource(value), ttl)
 
     def _fits(self, value: bytes) -> bool:
         return len(value) <= self._part_bytes and len(whole(value)) <= self._value_bytes
 
     async def in_parts(self, key: bytes, source: Source, ttl: TTL = None) -> None:
         """Store a value in parts. `ttl` is as in a put; the parts themselves never expire."""
-        manifest = await asyncio.to_thread(_summed, source, self._part_bytes)
+        manifest = await asyncio.to_thread(_compute_manifest, source, self._part_bytes)
 
         async def part(offset: int, name: bytes) -> None:
             await self.in_slot(lambda: self._part(source, offset, name))
 
-        # First: whatever becomes of this, nodes find the parts, and for what value they are.
+        # Write the card (the list of parts) first, so that nodes can find and clean up the parts if
+        # this write is never completed.
         card = Card(count=manifest.count, key=key).encoded()
         await self.in_slot(lambda: self.store.put(manifest.card(key), card, ttl=math.inf))
         await self.each_part(manifest, key, part)
@@ -310,8 +315,8 @@ class Loading(Work):
         self.moved(length)
 
 
-class Verifying(Work):
-    """Files against the store."""
+class Verifier(FileProcessor):
+    """Compares files with their stored values."""
 
     def describe_progress(self, total: int) -> str:
         """Describe how many files were compared."""
@@ -381,8 +386,8 @@ def _read(file: File) -> bytes:
     return data
 
 
-def _summed(reader: Source, part_bytes: int) -> Manifest:
-    """Return the manifest of a value: one pass over it."""
+def _compute_manifest(reader: Source, part_bytes: int) -> Manifest:
+    """Read a value once to compute its manifest."""
     running = digest()
     for offset in range(0, reader.size, PART_BYTES):
         running.update(reader.read(offset, min(PART_BYTES, reader.size - offset)))
@@ -397,4 +402,4 @@ def _difference(reader: Reader, offset: int, stored: bytes) -> str | None:
         return None
     pairs = zip(data, stored, strict=False)
     first = next((i for i, (a, b) in enumerate(pairs) if a != b), length)
-    return f"from byte {offset + first:,} on"
+    return f"first difference at byte {offset + first:,}"

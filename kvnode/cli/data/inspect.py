@@ -1,9 +1,7 @@
-"""`inspect`: what one stopped node's disk holds of one key.
+"""`kvnode inspect`: prints one key's record from a stopped node's disk.
 
-Decides nothing; reads. Laws: the store is opened read-only and stays as it was; a running node is
-left alone, since what it has in memory is not on the disk yet; a damaged record is told as damaged,
-never as absent. Held by tests/unit/cli/data/test_inspect.py. Leaves out what the cluster as a whole
-would answer: `get --explain`.
+The store is opened read-only. A running node is refused, because its latest writes may be only in
+memory. A corrupt record is reported as damaged, never as missing.
 """
 
 from __future__ import annotations
@@ -12,9 +10,9 @@ import sys
 from pathlib import Path
 
 from kvnode.cli import terminal
-from kvnode.cli.arguments import Arguments, spelled
+from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.cli.cluster.place import LocalNode
+from kvnode.cli.cluster.node_files import LocalNode
 from kvnode.cli.errors import FAILED, CommandError, UsageError, nearest
 from kvnode.core.batch import Family
 from kvnode.core.keys import StorageKey, encode_key, partition_of_key
@@ -30,12 +28,12 @@ from kvproto.expiry import stored_expiry
 
 
 def inspect(arguments: Arguments) -> int:
-    """Print the record of a key as it lies on one node's disk."""
+    """Print a key's record as it is stored on one node's disk."""
     cluster = LocalCluster.open(arguments.data)
     node = _stopped(cluster, arguments.id)
     key, data = _stored(node.folder, arguments.keyspace, arguments.key)
     if data is None:
-        print(f"kvnode: {node.id}'s disk holds nothing under this key", file=sys.stderr)
+        print(f"kvnode: key not found on {node.id}'s disk", file=sys.stderr)
         return FAILED
     try:
         record = decode(key, data)
@@ -55,31 +53,30 @@ def _stopped(cluster: LocalCluster, name: str) -> LocalNode:
     node = cluster.nodes[name]
     running = node.process()
     if running is not None:
-        stop = spelled(f"kill {name} --signal TERM", cluster.directory)
-        text = f"{name} is running (pid {running.pid}): `kvnode get --explain` asks it"
-        raise CommandError(f"{text}, and `{stop}` stops it")
+        stop = command_line(f"kill {name} --signal TERM", cluster.directory)
+        text = f"{name} is running (pid {running.pid}): use `kvnode get --explain`"
+        raise CommandError(f"{text}, or stop it first with `{stop}`")
     return node
 
 
 def _stored(folder: Path, keyspace: str, name: bytes) -> tuple[StorageKey, bytes | None]:
-    """Return a key as the store has it, and what is stored under it."""
+    """Return the storage key and the stored bytes, which are None if there is no record."""
     read_identity(folder)
     store = open_read_only(folder / "store")
     try:
-        if (life := _life(store, keyspace)) is None:
+        if (life := _generation(store, keyspace)) is None:
             return encode_key(keyspace, name), None
         key = encode_key(keyspace, name, life=life)
         (found,) = store.multi_get(Family.RECORDS, [key])
     finally:
         store.close()
     if isinstance(found, ReadFailure):
-        raise CommandError(f"the disk cannot read this key: {found.reason}")
+        raise CommandError(f"cannot read this key from disk: {found.reason}")
     return key, found
 
 
-def _life(store: Reader, name: str) -> int | None:
-    """Return which life of a keyspace this node knows; None: it is no more, though something of it
-    may be left."""
+def _generation(store: Reader, name: str) -> int | None:
+    """Return the keyspace's generation on this node, or None if the keyspace does not exist."""
     (found,) = store.multi_get(Family.META, [TOPOLOGY])
     if not isinstance(found, bytes):
         return 0

@@ -1,9 +1,8 @@
-"""`keys`, `collections` and `count`: what is there, in a keyspace or a collection.
+"""`kvnode keys`, `collections` and `count`: scan a keyspace or a collection.
 
-Decides how keys go out: one on each line, escaped where they are no text, or with --null as they
-are, each ended by a NUL. Laws: a page is in memory, however many there are; who ends it with Ctrl-C
-is told how far it has come, and how to go on. Held by tests/unit/cli/data/test_listing.py.
-Leaves out values: `kvnode get`, `kvnode export`.
+Keys are printed one per line with unprintable bytes escaped, or with --null raw and NUL-terminated.
+Only one page is held in memory. After Ctrl-C, a scan reports its progress and the cursor from which
+to continue.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from kvnode.cli.errors import INTERRUPTED, CommandError
 from kvnode.cli.progress import progress
 
 _FLUSH_S = 0.2
-"""Who reads a pipe sees keys so soon, however few there are."""
+"""The flush interval, so that the reader of a pipe sees keys promptly during a slow scan."""
 _AT_ONCE = 256
 
 
@@ -64,10 +63,10 @@ def _print_all(listing: Listing[bytes], noun: str, arguments: Arguments) -> int:
     except KeyboardInterrupt:
         out.flush()
         why = f"interrupted after {terminal.count(printed, noun)}"
-        raise CommandError(_how_to_go_on(why, listing.cursor), status=INTERRUPTED) from None
+        raise CommandError(_with_cursor_advice(why, listing.cursor), status=INTERRUPTED) from None
     out.flush()
     if printed == arguments.limit and listing.cursor:
-        print("kvnode:", _how_to_go_on("there may be more", listing.cursor), file=sys.stderr)
+        print("kvnode:", _with_cursor_advice("there may be more", listing.cursor), file=sys.stderr)
     return printed
 
 
@@ -110,7 +109,7 @@ def _count(place: kvclient.Keyspace | kvclient.Collection, arguments: Arguments)
 
 
 class _Output:
-    """Keys on their way out, some at a time: each write is a call of the system."""
+    """Buffers keys for standard output, to avoid one system call per key."""
 
     def __init__(self, *, is_raw: bool) -> None:
         self._is_raw = is_raw
@@ -118,13 +117,13 @@ class _Output:
         self._flushed = time.monotonic()
 
     def add(self, name: bytes) -> None:
-        """Take one more."""
+        """Add a key, and flush if the buffer is full or old."""
         self._names.append(name)
         if len(self._names) == _AT_ONCE or time.monotonic() - self._flushed > _FLUSH_S:
             self.flush()
 
     def flush(self) -> None:
-        """Write all."""
+        """Write the buffered keys."""
         names, self._names = self._names, []
         if self._is_raw:
             sys.stdout.buffer.write(b"".join([name + b"\0" for name in names]))
@@ -134,5 +133,5 @@ class _Output:
         self._flushed = time.monotonic()
 
 
-def _how_to_go_on(why: str, cursor: str) -> str:
-    return f"{why}; go on with the same command and --cursor {cursor}"
+def _with_cursor_advice(why: str, cursor: str) -> str:
+    return f"{why}; to continue, repeat the command with --cursor {cursor}"

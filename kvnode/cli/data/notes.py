@@ -3,7 +3,6 @@
 Collections and plain keys have separate names, so `keys`, `count` and `delete` do not see
 collections. These commands look for one afterwards. The search is limited in time and its errors
 are ignored, so it never changes a command's output or exit status.
-Tests: tests/unit/cli/data/test_listing.py.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from collections.abc import Callable, Iterator
 
 import kvclient
 from kvnode.cli import terminal
-from kvnode.cli.arguments import Arguments, spelled
+from kvnode.cli.arguments import Arguments, command_line
 
 SEARCH_S = 0.3
 """The time limit of the search for a collection, unless one of the next two allows more."""
@@ -96,7 +95,7 @@ def _command(words: str, arguments: Arguments) -> str:
         words += f" --keyspace {shlex.quote(arguments.keyspace)}"
     if arguments.seeds:
         return f"kvnode {words} --seeds {shlex.quote(','.join(arguments.seeds))}"
-    return spelled(words, arguments.data)
+    return command_line(words, arguments.data)
 
 
 def _quoted(name: bytes) -> str:

@@ -1,8 +1,7 @@
-"""`range`: the keys of a collection, with their values, in order; or the end of them.
+"""`kvnode range`: prints or deletes a range of a collection's entries, in key order.
 
-Decides how they go out: a line each, key and value with a tab between them, escaped where they are
-no text. Law: a page is in memory, however many there are. Held by
-tests/unit/cli/data/test_ranges.py. Leaves out keys alone: `kvnode keys --in`.
+Each line has a key, a tab and a value, with unprintable bytes escaped. Only one page is held in
+memory.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ if TYPE_CHECKING:
 def show(arguments: Arguments) -> int:
     """Print a range, or delete it."""
     with opened(arguments) as place:
-        room = cast("kvclient.Collection", place)  # its name is required
+        collection = cast("kvclient.Collection", place)  # The collection argument is required.
         bounds = (arguments.start, arguments.end)
         if arguments.delete:
             interrupts.set_outcome("some keys of the range may have been deleted")
-            deleted = _delete(room, arguments)
+            deleted = _delete(collection, arguments)
             print(f"deleted {terminal.count(deleted, 'key')}")
             return 0
-        listing = room.range(
+        listing = collection.range(
             *bounds,
             reverse=arguments.reverse,
             limit=arguments.limit,
@@ -39,11 +38,11 @@ def show(arguments: Arguments) -> int:
     return 0
 
 
-def _delete(room: kvclient.Collection, arguments: Arguments) -> int:
+def _delete(collection: kvclient.Collection, arguments: Arguments) -> int:
     """Delete the keys that the same command prints without --delete, and return their number."""
     if arguments.limit is None:
-        return room.delete_range(arguments.start, arguments.end, timeout=arguments.timeout)
-    keys = room.keys(
+        return collection.delete_range(arguments.start, arguments.end, timeout=arguments.timeout)
+    keys = collection.keys(
         arguments.start,
         arguments.end,
         reverse=arguments.reverse,
@@ -51,4 +50,4 @@ def _delete(room: kvclient.Collection, arguments: Arguments) -> int:
         r=arguments.r,
         timeout=arguments.timeout,
     )
-    return len(room.delete_many(keys))
+    return len(collection.delete_many(keys))

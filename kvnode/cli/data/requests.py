@@ -1,9 +1,8 @@
-"""`get`, `put`, `delete`: one request each.
+"""`kvnode get`, `put` and `delete`: single-key requests.
 
-Decides how a value comes in (a word, @FILE, or - for stdin) and how it goes out: raw bytes in a
-pipe, however many; escaped, with a newline, on a terminal. Laws: what was put from a file comes out
-of a pipe byte by byte; an absent key is exit 1 and a line on stderr, never an empty value. Held by
-tests/unit/cli/data/test_requests.py. Leaves out retries and routing: kvclient.
+A value comes from an argument, from @FILE or from standard input. It is written unchanged to a
+pipe, and escaped with a final newline on a terminal. A missing key is reported on standard error
+with exit status 1, so it cannot be confused with an empty value.
 """
 
 from __future__ import annotations
@@ -22,24 +21,25 @@ from kvnode.cli.data import notes
 from kvnode.cli.errors import FAILED, CommandError
 
 _INPUT_MAX = 64 * 1024 * 1024
-"""Far above what a cluster takes (it refuses with both sizes), so that @/dev/zero ends too."""
+"""The most input that is read, so that a source such as @/dev/zero cannot exhaust memory."""
 
 
 def get(arguments: Arguments) -> int:
-    """Print the value of a key, or with --explain how it came about."""
+    """Print a key's value, or with --explain the responses of its replicas."""
     how = {"r": arguments.r, "timeout": arguments.timeout}
     with opened(arguments) as keys:
         if arguments.explain:
             return _explain(keys.get_record(arguments.key, explain=True, **how))
         try:
             pieces = keys.get_pieces(arguments.key, **how)
-        except kvclient.MultipleValues as several:  # a pipe must not get just one of them
+        # Printing only one sibling would hide the others.
+        except kvclient.MultipleValues as several:
             raise CommandError(
-                f"{len(several.values)} concurrent values: this keyspace leaves it to its users to "
-                "merge them; `kvnode get --explain` shows them"
+                f"{len(several.values)} concurrent values: this keyspace keeps siblings for "
+                "the application to merge; `kvnode get --explain` shows them"
             ) from several
         if pieces is None:
-            print(f"kvnode: no value under {terminal.printable(arguments.key)}", file=sys.stderr)
+            print(f"kvnode: key '{terminal.printable(arguments.key)}' not found", file=sys.stderr)
             return FAILED
         terminal.show_value(pieces)
     return 0
@@ -77,13 +77,14 @@ def expect_write(subject: str) -> None:
 
 @contextmanager
 def opened(arguments: Arguments) -> Iterator[kvclient.Keyspace | kvclient.Collection]:
-    """Open the keyspace of --keyspace, or the collection of --in, for a command.
+    """Open the keyspace of --keyspace, or the collection of --in.
 
-    Raises: CommandError, when nobody is there at all (which Unavailable alone does not tell).
+    Raises:
+        CommandError: No node accepts connections.
     """
     addresses = target.reachable(arguments)
     with kvclient.Client(addresses, timeout=arguments.timeout) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+        target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         collection = arguments.collection
         yield keyspace if collection is None else keyspace.collection(collection)
@@ -100,7 +101,7 @@ def _value(word: str) -> bytes:
         with open(word[1:], "rb") as file:  # noqa: PTH123 (a path as typed, bytes and all)
             return _limited(file, word[1:])
     except FileNotFoundError:
-        text = f"file not found: {word[1:]}; with --raw the value is {word} itself"
+        text = f"file not found: {word[1:]}; pass --raw to store {word} literally"
         raise CommandError(text) from None
 
 
@@ -112,11 +113,11 @@ def _limited(source: BinaryIO, name: str) -> bytes:
     return value
 
 
-# ---- how it came about ----------------------------------------------------------------------
+# ---- get --explain ---------------------------------------------------------------------------
 
 
 def _explain(record: kvclient.Record | None) -> int:
-    assert record is not None  # also where there is no value
+    assert record is not None  # With explain=True, there is a record even for a missing key.
     _show_explanation(record)
     return 0 if record.value is not None else FAILED
 
@@ -129,7 +130,7 @@ def _show_explanation(record: kvclient.Record) -> None:
         print(f"written     {terminal.instant(record.timestamp)}")
     if record.explain is None:
         return
-    print(f"repaired    {', '.join(record.explain.repaired) or 'nobody: nothing to mend'}")
+    print(f"repaired    {', '.join(record.explain.repaired) or 'none needed'}")
     print()
     columns = ("replica", "part", "answer", "latency", "versions", "vote", "checksum", "proven")
     rows = [_replica(report) for report in record.explain.replicas]

@@ -1,9 +1,10 @@
-"""Which files a folder holds, and how one is read while somebody may be changing it.
+"""Lists the regular files in a directory tree, and reads files that may change meanwhile.
 
-Decides what is a file to load: regular files only, by relative path. Laws: nothing is passed over
-in silence (symbolic links and special files are counted as skipped, what cannot be read as failed);
-links are never followed, so a walk ends and stays inside; a file that changes while it is read is
-found out. Held by tests/unit/cli/data/test_walk.py.
+Invariants:
+- Nothing is skipped silently. Symbolic links and special files count as skipped, and unreadable
+  entries as failed.
+- Links are never followed, so a walk terminates and stays inside the directory.
+- A change to a file while it is read is detected.
 """
 
 from __future__ import annotations
@@ -27,24 +28,24 @@ class File:
     """One regular file, as it was when the folder was walked."""
 
     key: bytes
-    """Prefix and relative path, `/` between its parts: the very bytes of the names."""
+    """The prefix followed by the relative path, with `/` separators and the names' exact bytes."""
     path: bytes
     size: int
 
 
 @dataclass(slots=True)
 class Found:
-    """What a walk came across."""
+    """The result of walking a directory tree."""
 
     files: list[File] = field(default_factory=list)
     skipped: Counter[str] = field(default_factory=Counter)
-    """How many of each kind that is not loaded."""
+    """The number of skipped entries of each kind."""
     failed: list[tuple[bytes, str]] = field(default_factory=list)
-    """What should have been loaded and cannot be, and why."""
+    """The key and reason of each entry that cannot be loaded."""
 
     @property
     def size(self) -> int:
-        """All files' bytes."""
+        """The total size of the files, in bytes."""
         return sum(file.size for file in self.files)
 
 
@@ -52,7 +53,7 @@ def walk(folder: Path, prefix: bytes = b"") -> Found:
     """Return every file below `folder`, in the order of their keys."""
     root = os.fsencode(folder)
     if not os.path.isdir(root):  # noqa: PTH112 (names are bytes here)
-        what = "not a folder" if folder.exists() else "no such folder"
+        what = "not a directory" if folder.exists() else "no such directory"
         raise CommandError(f"{folder}: {what}")
     found = Found()
     waiting = [(root, prefix)]
@@ -63,7 +64,7 @@ def walk(folder: Path, prefix: bytes = b"") -> Found:
 
 
 def _look_into(folder: bytes, prefix: bytes, found: Found) -> list[tuple[bytes, bytes]]:
-    """Note what `folder` holds; return the folders in it."""
+    """Record the files in `folder`, and return its subdirectories."""
     folders: list[tuple[bytes, bytes]] = []
     try:
         with os.scandir(folder) as entries:
@@ -94,14 +95,16 @@ def _kind(mode: int) -> str:
 
 
 class Reader:
-    """One open file, read piece by piece; says whether it changed meanwhile."""
+    """Reads a file in pieces, and detects whether it changes meanwhile."""
 
     def __init__(self, file: File) -> None:
-        """Open it.
+        """Open the file.
 
-        Raises: OSError; Changed, if it is no longer the regular file that was found.
+        Raises:
+            OSError: The file cannot be opened.
+            Changed: It is no longer a regular file.
         """
-        # O_NOFOLLOW, O_NONBLOCK: what was a file may be a link or a pipe by now.
+        # The file may have been replaced by a symbolic link or a pipe since the walk.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         self._descriptor = os.open(file.path, flags)
         self._before = os.fstat(self._descriptor)
@@ -124,13 +127,13 @@ class Reader:
         return data
 
     def check(self) -> None:
-        """Raise Changed if it is not as it was when it was opened."""
+        """Raise Changed if the file's size or modification time has changed since it was opened."""
         now = os.fstat(self._descriptor)
         if (now.st_size, now.st_mtime_ns) != (self._before.st_size, self._before.st_mtime_ns):
             raise Changed
 
     def close(self) -> None:
-        """Close it."""
+        """Close the file."""
         os.close(self._descriptor)
 
     def __enter__(self) -> Reader:

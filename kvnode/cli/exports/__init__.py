@@ -1,1 +1,1 @@
-"""Data out of the store and back in: JSON Lines, CSV, files."""
+"""The commands that export and import data as JSON Lines, CSV or files."""

@@ -1,7 +1,6 @@
 """Reads the rows of an import on a thread, so that a slow pipe does not block the event loop.
 
 While the loop is blocked, the writes in flight run into their timeouts and Ctrl-C has no effect.
-Tests: tests/cluster/test_data_safety.py, tests/unit/cli/exports/test_importing.py.
 """
 
 from __future__ import annotations

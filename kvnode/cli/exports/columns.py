@@ -2,7 +2,7 @@
 
 Without --key and --value, a record has the fields of an export. With either, it belongs to an
 ordinary table, in which only the chosen columns and `expires` and `ttl` have a meaning. An error
-about a column lists the columns that were found. Tests: tests/unit/cli/exports/test_columns.py.
+about a column lists the columns that were found.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class Columns:
             raise BadRow(f"it has both {role} and {role}{BASE64}: leave one of them empty")
         try:
             return base64.b64decode("".join(_text(coded).split()), validate=True)
-        except ValueError:  # binascii.Error is one
+        except ValueError:  # This includes binascii.Error.
             raise BadRow(f"{role}{BASE64} is not base64") from None
 
     def _expiry(self, record: Record) -> tuple[int, float]:
@@ -170,4 +170,4 @@ def _utf8(cell: Any, role: str) -> bytes:
     try:
         return _text(cell).encode()
     except UnicodeEncodeError:
-        raise BadRow(f"its {role} has half of a character (an unpaired surrogate)") from None
+        raise BadRow(f"its {role} contains an unpaired surrogate") from None

@@ -2,7 +2,6 @@
 
 The header is the first line that has the required columns; a title may precede it. If no line has
 them, the error lists the columns of the line that looks most like a header.
-Tests: tests/unit/cli/exports/test_csv_table.py.
 """
 
 from __future__ import annotations

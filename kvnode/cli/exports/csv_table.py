@@ -2,8 +2,7 @@
 
 `read` inverts `Writer`, also after a spreadsheet or an editor has saved the file again with its
 own separator, line ends and quotes. No cell that `Writer` writes becomes a formula, whether a
-spreadsheet splits the file at commas, semicolons or tabs.
-Tests: tests/unit/cli/exports/test_csv_table.py. Source: RFC 4180.
+spreadsheet splits the file at commas, semicolons or tabs. See RFC 4180.
 """
 
 from __future__ import annotations
@@ -22,12 +21,12 @@ from kvnode.cli.exports.source import LINE_MAX
 from kvnode.cli.exports.spreadsheet import guarded, hides_formula, unguarded
 
 _CELL_MAX = 32_767
-"""Characters that a spreadsheet keeps of a cell; the others it drops in silence."""
+"""Spreadsheets silently truncate a cell to this many characters."""
 _HEAD_CHARACTERS = 1 << 20
 """The search for the header reads no further line after this much text."""
 _LOST = "\ufffd"
 _NOT_KEPT = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ufeff\ufffd-\uffff]|[ \t]\n")
-"""What programs drop, or change, when they save a text."""
+"""Matches text that editors and spreadsheets may drop or change when they save a file."""
 _ROW_COUNT = re.compile(r"\(([0-9]+) rows?\)")
 """The footer that psql prints."""
 
@@ -36,13 +35,13 @@ class Writer:
     """Writes rows to a text file that was opened with newline=""."""
 
     def __init__(self, file: IO[str], separator: str = ",") -> None:
-        file.write("\ufeff")  # without it Excel takes UTF-8 for something else
+        file.write("\ufeff")  # Without a byte order mark, Excel does not detect UTF-8.
         self._separator = separator
         self._table = csv.writer(file, delimiter=separator)
         self._table.writerow(FIELDS)
 
     def write(self, row: Row) -> None:
-        """Write one."""
+        """Write one row."""
         fields = fields_of(row, self._is_kept)
         self._table.writerow([guarded(fields.get(name, "")) for name in FIELDS])
 
@@ -156,7 +155,7 @@ class _Table:
     def _record(self, cells: list[str]) -> dict[str, str]:
         width = len(self._names)
         if any(map(str.strip, cells[width:])):
-            advice = "a text with a separator in it must be in quotes"
+            advice = "a cell that contains the separator must be in quotes"
             raise BadRow(f"it has {len(cells)} cells and the header {width}: {advice}")
         if len(cells) == 1 < width:
             found = f"it has 1 cell and the header {width}: {cells[0][:40]!r}"
@@ -195,5 +194,5 @@ def _damage(cell: str) -> str | None:
     if len(cell) == _CELL_MAX:
         return f"has {_CELL_MAX:,} characters, where spreadsheets cut a cell"
     if _LOST in cell:
-        return f"has a {_LOST} where a character was lost as it was saved"
+        return f"has a {_LOST} where a character was lost when the file was saved"
     return None

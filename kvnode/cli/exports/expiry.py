@@ -1,7 +1,7 @@
 """Writes and parses the `expires` and `ttl` columns.
 
 A time that `export` writes is parsed back to the same millisecond. A misread time would make data
-disappear, so an ambiguous one is refused. Tests: tests/unit/cli/exports/test_columns.py.
+disappear, so an ambiguous one is refused.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""`export`: a keyspace's keys and values as JSON Lines, CSV or TSV, to a file or a pipe.
+"""`kvnode export`: writes a keyspace as JSON Lines, CSV or TSV, to a file or a pipe.
 
-Laws: a file is whole or not there; each key stands in it once; what cannot be told in a line is
-named, and the others are there. Tests: tests/unit/cli/exports/test_exporting.py,
-tests/cluster/test_exports.py. Left out: what is listed (kvclient), and how a row looks (`rows`).
+An output file is written atomically and contains each key once. A key that cannot be exported is
+reported, and the export continues with the other keys.
 """
 
 from __future__ import annotations
@@ -37,36 +36,36 @@ _FINISHED = "the export had finished"
 
 
 class Missing(NamedTuple):
-    """A key that stands in no line, and why."""
+    """A key that could not be exported, and the reason."""
 
     key: bytes
     why: str
 
 
 def export(arguments: Arguments) -> int:
-    """Write all keys that begin with a prefix, and all in collections whose keys do."""
-    began, told, missing = time.monotonic(), 0, 0
+    """Export the keys with a prefix, and the entries of collections whose names have it."""
+    began, exported, missing = time.monotonic(), 0, 0
     with target.client(arguments) as client, _written(arguments.out) as file:
         kind = arguments.format or (arguments.out or "").casefold().rpartition(".")[2]
         keyspace = client.keyspace(arguments.keyspace)
         settings = client.topology.keyspaces.get(arguments.keyspace)
         # A row without an expiry would get the default TTL when it is imported here again.
         says_never = settings is not None and settings.ttl_ms > 0
-        sheet = Sheet(file, _SEPARATORS.get(kind))
+        sheet = RowWriter(file, _SEPARATORS.get(kind))
         with progress("exported", noun="keys") as shown, ExitStack() as stack:
             stack.callback(sheet.end)
             for row in rows_of(keyspace, arguments.prefix, arguments.timeout):
                 if isinstance(row, Row):
                     sheet.write(row._replace(ttl_s=math.inf) if says_never else row)
-                    told += 1
+                    exported += 1
                 else:
                     missing += 1
-                    _complain(row, missing)
+                    _report_failure(row, missing)
                 _show(row, shown)
     took = terminal.seconds(time.monotonic() - began)
-    done = f"exported {terminal.count(told, 'key')} in {took}: {missing:,} failed"
+    done = f"exported {terminal.count(exported, 'key')} in {took}: {missing:,} failed"
     print(done, file=sys.stderr)
-    if not told and not missing:
+    if not exported and not missing:
         notes.explain_wildcard(arguments.prefix)
     if (arguments.out or "").casefold().endswith(_COMPRESSED):
         advice = "to compress an export, pipe it into gzip or a similar program"
@@ -77,7 +76,7 @@ def export(arguments: Arguments) -> int:
 def rows_of(
     keyspace: kvclient.Keyspace, prefix: bytes, timeout_s: float
 ) -> Iterator[Row | Missing]:
-    """Yield what there is to tell; each page has so long to come."""
+    """Yield the rows to export. `timeout_s` applies to each page."""
     # Unlike a generator, `zip` continues after the listing has raised MultipleValues.
     yield from _listed(zip(repeat(b""), keyspace.rows(prefix, timeout=timeout_s)))
     yield from _listed(keyspace.collection_rows(prefix, timeout=timeout_s))
@@ -94,12 +93,12 @@ def _listed(listing: Iterator[tuple[bytes, kvclient.Row]]) -> Iterator[Row | Mis
             continue
         if len(value) > VALUE_MAX:
             size = terminal.size(len(value))
-            yield Missing(key, f"{size} are too large for a line: `kvnode save` makes a file of it")
+            yield Missing(key, f"a value of {size} is too large to export: use `kvnode save`")
         else:
             yield Row(key, value, expires_ms, collection)
 
 
-def _complain(row: Missing, number: int) -> None:
+def _report_failure(row: Missing, number: int) -> None:
     if number <= SHOWN_MAX:
         print(f"failed: {terminal.printable(row.key)}: {row.why}", file=sys.stderr)
     elif number == SHOWN_MAX + 1:
@@ -114,7 +113,7 @@ def _show(row: Row | Missing, shown: Progress) -> None:
 
 @contextmanager
 def _written(name: str | None) -> Iterator[BinaryIO]:
-    """Give a file to write to, which takes its name once it is whole; without one the output."""
+    """Yield the output stream: standard output, or a file that is replaced atomically."""
     if name is None or name == "-":
         sys.stdout.flush()
         interrupts.set_outcome(_INCOMPLETE)
@@ -135,7 +134,7 @@ def _written(name: str | None) -> Iterator[BinaryIO]:
                 interrupts.set_outcome(_FINISHED)
 
 
-class Sheet:
+class RowWriter:
     """Writes rows as a table with a separator, or without one as JSON Lines."""
 
     def __init__(self, file: BinaryIO, separator: str | None) -> None:
@@ -143,8 +142,8 @@ class Sheet:
         self.write = csv_table.Writer(self._text, separator).write if separator else self._as_json
 
     def _as_json(self, row: Row) -> None:
-        self._text.write(json_lines.spelled(row))
+        self._text.write(json_lines.encode_row(row))
 
     def end(self) -> None:
-        """Write all out; the file stays open."""
+        """Flush the output, and leave the file open."""
         self._text.detach()

@@ -3,7 +3,6 @@
 A file is checked completely before anything is stored; from a pipe, the rows above a bad line are
 stored. Many rows are written at once, but the last row of a key always wins. Memory is bounded by
 the writes in flight, plus 8 bytes per key. However the import ends, it reports what was stored.
-Tests: tests/unit/cli/exports/test_importing.py, tests/cluster/test_exports.py.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from kvclient._base.ttl import TTL
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.cluster import target
-from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loading, Store, Tally, report, value_limit
+from kvnode.cli.data.files import FATAL, GIVE_UP_AFTER, Loader, Store, Tally, report, value_limit
 from kvnode.cli.errors import FAILED, CommandError
 from kvnode.cli.exports import csv_table, json_lines
 from kvnode.cli.exports.background_reading import abandonable, read_in_background
@@ -32,16 +31,16 @@ from kvnode.cli.progress import Progress, progress
 
 _ROWS = 1_024
 _BYTES = 32 << 20
-"""Under way at once."""
+"""The limits on the rows and bytes in flight."""
 _PARTS = 16
-"""Of large values, under way at once."""
+"""The maximum number of parts of large values in flight."""
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.01, 1.0
 _FAILED = "failed"
 
 
 @dataclass(slots=True)
-class Imported(Tally):
-    """What came of the rows so far."""
+class ImportTally(Tally):
+    """The results of an import so far."""
 
     expired: int = 0
     """Rows whose expiry time had passed."""
@@ -77,14 +76,15 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
     count = 0
     if file.seekable():
         start = file.tell()
-        count = sum(1 for _ in _rows(file, arguments, Notes()))  # a bad line ends it here
+        # Raises BadLine before anything is stored.
+        count = sum(1 for _ in _rows(file, arguments, Notes()))
         file.seek(start)
     addresses = target.reachable(arguments)
     began = time.monotonic()
-    tally = Imported()
+    tally = ImportTally()
     try:
         with progress("imported", files=count, noun="rows") as shown:
-            asyncio.run(_through(arguments, addresses, file, tally, shown))
+            asyncio.run(_store_rows(arguments, addresses, file, tally, shown))
     except BaseException as error:
         _print_problems(tally)
         # An interrupt has its own last line, and a summary of nothing would read like a success.
@@ -96,20 +96,20 @@ def _import(file: BinaryIO, arguments: Arguments) -> int:
     return _print_summary(tally, began)
 
 
-def _describe_progress(tally: Imported) -> str:
+def _describe_progress(tally: ImportTally) -> str:
     return (
         f"the import is incomplete: at least {terminal.count(tally.files, 'key')} stored, "
         f"{tally.count(_FAILED):,} failed; import the whole input again to store all rows"
     )
 
 
-def _print_problems(tally: Imported) -> None:
+def _print_problems(tally: ImportTally) -> None:
     for note in tally.notes.texts:
         print(f"note: {note}", file=sys.stderr)
     report(tally, (_FAILED,))
 
 
-def _print_summary(tally: Imported, began: float) -> int:
+def _print_summary(tally: ImportTally, began: float) -> int:
     done = terminal.count(tally.files, "key")
     late = f", {tally.expired:,} had expired" if tally.expired else ""
     if tally.repeated:
@@ -119,21 +119,21 @@ def _print_summary(tally: Imported, began: float) -> int:
     return FAILED if tally.count(_FAILED) else 0
 
 
-async def _through(
+async def _store_rows(
     arguments: Arguments,
     addresses: tuple[str, ...],
     file: BinaryIO,
-    tally: Imported,
+    tally: ImportTally,
     shown: Progress,
 ) -> None:
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+        target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
         value_bytes = await value_limit(addresses)
-        loading = Loading(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
+        loading = Loader(keyspace.stored(), jobs=_PARTS, shown=shown, value_bytes=value_bytes)
         settings = client.topology.keyspaces.get(arguments.keyspace)
         default_ms = settings.ttl_ms if settings else 0  # The first write refuses an unknown one.
-        importing = Importing(keyspace, loading, tally, shown, timeout_s=arguments.timeout)
+        importing = Importer(keyspace, loading, tally, shown, timeout_s=arguments.timeout)
         interrupts.set_outcome(lambda: _describe_progress(tally))
         with abandonable(file) as source:
             rows = _rows(source, arguments, tally.notes)
@@ -160,20 +160,20 @@ def with_ttl(
 
 
 class Collections(Protocol):
-    """What importing needs of a keyspace beside a store of its keys."""
+    """The part of a keyspace's interface that an import uses to write to collections."""
 
     def collection(self, key: bytes, /) -> Store:
         """Return the keys in a collection."""
 
 
-class Importing:
-    """Stores rows, many at once."""
+class Importer:
+    """Stores rows concurrently."""
 
     def __init__(
         self,
         keyspace: Collections,
-        loading: Loading,
-        tally: Imported,
+        loading: Loader,
+        tally: ImportTally,
         shown: Progress,
         *,
         timeout_s: float,
@@ -184,14 +184,14 @@ class Importing:
         self._tally = tally
         self._shown = shown
         self._rows = self._bytes = 0
-        """Under way."""
-        self._room = asyncio.Event()
+        """The rows and bytes in flight."""
+        self._capacity = asyncio.Event()
         self._seen = SeenKeys()
         self._next: dict[tuple[bytes, bytes], Row | None] = {}
         """For each key that is being written, the latest row that waits for that write."""
 
     async def run(self, rows: Iterator[Row]) -> None:
-        """Store all of them. Raises: BadLine, once those above it are stored."""
+        """Store all rows. Raises: BadLine, after the rows above that line are stored."""
         bad = None
         try:
             async with asyncio.TaskGroup() as group:
@@ -226,11 +226,11 @@ class Importing:
         self._next[name] = row
 
     async def _enter(self, row: Row) -> None:
-        """Wait for room. Raises: CommandError, if nothing succeeds any more."""
+        """Wait for capacity. Raises: CommandError, after too many consecutive failures."""
         size = len(row.key) + len(row.value)
         while self._rows and (self._rows >= _ROWS or self._bytes + size > _BYTES):
-            self._room.clear()
-            await self._room.wait()
+            self._capacity.clear()
+            await self._capacity.wait()
         if self._tally.failures_in_a_row >= GIVE_UP_AFTER:
             raise CommandError(f"gave up after {GIVE_UP_AFTER} failures in a row")
         self._rows += 1
@@ -239,7 +239,7 @@ class Importing:
     def _leave(self, row: Row) -> None:
         self._rows -= 1
         self._bytes -= len(row.key) + len(row.value)
-        self._room.set()
+        self._capacity.set()
         self._shown.file_done()
 
     async def _write_key(self, row: Row, *, is_new: bool) -> None:

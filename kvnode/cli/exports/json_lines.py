@@ -1,8 +1,7 @@
 """Writes JSON Lines, and reads JSON objects: one per line, pretty-printed, or in an array.
 
-`read` inverts `spelled` for any bytes. It decodes one object at a time, so its memory depends on
-the largest object and not on the file, even if a whole array is on one line.
-Tests: tests/unit/cli/exports/test_json_lines.py. Source: jsonlines.org.
+`read` inverts `encode_row` for any bytes. It decodes one object at a time, so its memory depends on
+the largest object and not on the file, even if a whole array is on one line. See jsonlines.org.
 """
 
 from __future__ import annotations
@@ -20,22 +19,22 @@ from kvnode.cli.exports.rows import BadLine, BadRow, Row, fields_of
 from kvnode.cli.exports.source import LINE_MAX
 
 _NOISE = re.compile(r"[\x00-\x08\x0e-\x1f]")
-"""What no text has. Spelled in JSON it would take six times its room."""
+"""Control characters that indicate binary data. JSON would need six bytes for each."""
 _TOKEN = re.compile("[^ \t\r\n\ufeff]")
 """Concatenated files have byte order marks between their objects."""
 _LONGEST_TOKEN = len(r"\ud83d\ude00")
 """A syntax error this close to the end of the buffer may only mean that a token is cut in two."""
 
 
-def spelled(row: Row) -> str:
-    """Return a row as a line, with its end."""
-    # Its fields are texts: to spell each alone takes a third of the time of an object.
+def encode_row(row: Row) -> str:
+    """Encode a row as one line of JSON, including the newline."""
+    # All fields are strings, and encoding them separately is three times as fast as a dict.
     fields = [f'"{name}": {quoted(text)}' for name, text in fields_of(row, _is_text).items()]
     return f"{{{', '.join(fields)}}}\n"
 
 
 def _is_text(text: str) -> bool:
-    return text.isprintable() or not _NOISE.search(text)  # the former is soon told
+    return text.isprintable() or not _NOISE.search(text)  # The first check is much faster.
 
 
 def read(chunks: Iterable[str], options: Options, notes: Notes) -> Iterator[Row]:

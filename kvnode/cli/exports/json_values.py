@@ -1,7 +1,6 @@
 """Decodes and encodes JSON values without changing their numbers.
 
 A float would turn 1.10 into 1.1 and round a long id, so numbers stay the text that the file has.
-Tests: tests/unit/cli/exports/test_json_lines.py.
 """
 
 from __future__ import annotations

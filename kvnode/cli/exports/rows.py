@@ -1,7 +1,7 @@
 """A row of an export or an import: one key, its value and its expiry.
 
 This module decides which fields of a row are written as text and which as base64. `columns` reads
-them back. Tests: tests/unit/cli/exports/test_columns.py.
+them back.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class BadRow(Exception):
 
 
 class BadLine(CommandError):
-    """A line of a file that is not what it must be."""
+    """An invalid line in an import file."""
 
     def __init__(self, line: int, why: str) -> None:
         super().__init__(f"line {line:,}: {why}")
@@ -41,18 +41,18 @@ class Row(NamedTuple):
     expires_ms: int = 0
     """The expiry time in milliseconds since 1970, or 0 if the row has none."""
     collection: bytes = b""
-    """That the key is in; empty: none."""
+    """The collection that contains the key, or empty for a plain key."""
     ttl_s: float = 0.0
     """Seconds from the write, infinity for "never", or 0. `expires_ms` overrides it."""
 
 
 def fields_of(row: Row, is_text: Callable[[str], bool]) -> dict[str, str]:
-    """Return a row by the names of its fields; what is no text, or `is_text` denies, as base64."""
+    """Return a row's fields by name. Data that is not UTF-8 or fails `is_text` becomes base64."""
     fields = {}
-    told = [(KEY, row.key), (VALUE, row.value)]
+    raw = [(KEY, row.key), (VALUE, row.value)]
     if row.collection:
-        told.append((COLLECTION, row.collection))
-    for name, data in told:
+        raw.append((COLLECTION, row.collection))
+    for name, data in raw:
         text = _text(data)
         if text is not None and is_text(text):
             fields[name] = text

@@ -1,8 +1,9 @@
-"""`save`: the values of all keys with a prefix as files below a folder: the way back of `load`.
+"""`kvnode save`: writes the values of all keys with a prefix to files; the inverse of `load`.
 
-Laws: nothing is written outside of the folder, whatever keys are called; a file is whole or not
-there; memory is bounded by the number of jobs, however large the values are. Tests:
-tests/unit/cli/exports/test_saving.py, tests/cluster/test_exports.py.
+Invariants:
+- Nothing is written outside the destination directory, whatever the keys contain.
+- Each file is written atomically.
+- Memory use is bounded by the number of jobs, for values of any size.
 """
 
 from __future__ import annotations
@@ -27,17 +28,17 @@ _FAILED = "failed"
 
 
 class Keyspace(Protocol):
-    """What saving needs of one."""
+    """The keyspace operations that saving uses."""
 
     def keys(self, prefix: bytes = b"", /) -> AsyncIterator[bytes]:
         """List keys."""
 
     async def get_pieces(self, key: bytes, /) -> AsyncIterator[bytes] | None:
-        """Return a value piece by piece; None: there is none."""
+        """Return a value as a stream of pieces, or None if the key does not exist."""
 
 
-class Unfit(Exception):
-    """No file can be called like this key."""
+class InvalidPath(Exception):
+    """A key cannot be used as a file path."""
 
 
 def save(arguments: Arguments) -> int:
@@ -52,7 +53,7 @@ def save(arguments: Arguments) -> int:
     )
     try:
         with progress("saved", noun="files") as shown:
-            asyncio.run(_through(arguments, addresses, tally, shown))
+            asyncio.run(_save_files(arguments, addresses, tally, shown))
     except BaseException as error:
         report(tally, (_FAILED,))
         # An interrupt has its own last line, and a summary of nothing would read like a success.
@@ -71,17 +72,17 @@ def _print_summary(tally: Tally, began: float) -> None:
     print(f"saved {done} in {took}: {tally.count(_FAILED):,} failed")
 
 
-async def _through(
+async def _save_files(
     arguments: Arguments, addresses: tuple[str, ...], tally: Tally, shown: Progress
 ) -> None:
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+        target.check_cluster(client.topology.cluster_id, arguments)
         keyspace = client.keyspace(arguments.keyspace)
-        saving = Saving(keyspace, os.fsencode(arguments.folder), tally, shown)
+        saving = Saver(keyspace, os.fsencode(arguments.folder), tally, shown)
         await saving.run(arguments.prefix, jobs=arguments.jobs)
 
 
-class Saving:
+class Saver:
     """Writes files, several at a time."""
 
     def __init__(self, keyspace: Keyspace, folder: bytes, tally: Tally, shown: Progress) -> None:
@@ -91,7 +92,7 @@ class Saving:
         self._shown = shown
 
     async def run(self, prefix: bytes, *, jobs: int) -> None:
-        """Save all keys that begin with a prefix, each under what follows it."""
+        """Save all keys with a prefix. The rest of each key is its file's relative path."""
         make_folder(self._root)
         slots = asyncio.Semaphore(jobs)
         try:
@@ -109,25 +110,25 @@ class Saving:
         try:
             place = self._place(name)
             pieces = await self._keyspace.get_pieces(key)
-            if pieces is not None:  # else it was deleted meanwhile
+            if pieces is not None:  # None means that the key was deleted after the scan.
                 self._tally.succeed(await self._written(place, pieces))
         except FATAL:
             raise
-        except (kvclient.KVError, Unfit) as error:
+        except (kvclient.KVError, InvalidPath) as error:
             self._tally.note(_FAILED, key, str(error))
         except OSError as error:
             self._tally.note(_FAILED, key, f"cannot be written: {error.strerror}")
         self._shown.file_done()
 
     def _place(self, name: bytes) -> bytes:
-        """Return where a file goes; its folder is made. Raises: Unfit, OSError."""
+        """Return a file's path, and create its directory. Raises: Unfit, OSError."""
         parts = name.split(b"/")
         if b"\0" in name or any(part in (b"", b".", b"..") for part in parts):
-            raise Unfit("no file can be called so")
+            raise InvalidPath("the key is not a valid file name")
         folder = os.path.join(self._root, *parts[:-1])  # noqa: PTH118
         place = os.path.join(folder, parts[-1])  # noqa: PTH118
         if os.path.commonpath([self._root, os.path.realpath(place)]) != self._root:
-            raise Unfit("a link leads out of the folder there")
+            raise InvalidPath("a symbolic link leads outside the destination directory")
         make_folder(folder)
         return place
 

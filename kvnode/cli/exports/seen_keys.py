@@ -1,7 +1,7 @@
 """Remembers which keys an import has met, in 8 bytes per key.
 
 A Python set would need about ten times as much. Keys are compared by an 80-bit hash, which makes a
-false match negligible for any file. Tests: tests/unit/cli/exports/test_importing.py.
+false match negligible for any file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decodes an import file, and recognises from its first bytes whether it is JSON or a table.
 
 UTF-8, UTF-16 and UTF-32 give the same text. A byte that is invalid in the encoding is refused with
-its line number. Tests: tests/unit/cli/exports/test_source.py.
+its line number.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from kvnode.cli.errors import CommandError
 from kvnode.cli.exports.rows import BadLine
 
 VALUE_MAX = 64 << 20
-"""A larger value is no matter for a line of text: `kvnode save` writes it as a file."""
+"""The largest value that is exported. `kvnode save` writes larger ones as files."""
 LINE_MAX = 2 * VALUE_MAX + (1 << 20)
-"""Characters."""
+"""The longest line that is imported, in characters."""
 
 _MARKS = {
     codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, whose mark it begins with
+    codecs.BOM_UTF32_LE: "utf-32-le",  # Before UTF-16, whose mark is a prefix of this one.
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
@@ -41,7 +41,7 @@ _CHUNK_CHARACTERS = 1 << 16
 _JSON = re.compile(r'\s*(\{|\[\s*([]["{0-9-]|\Z))')
 """A table can begin with a bracket too, as in `[id],[name]`."""
 _FOREIGN = re.compile("[\udc80-\udcff]")
-"""What stands for a byte that has no meaning in the encoding."""
+"""Matches the surrogates to which "surrogateescape" decodes invalid bytes."""
 
 
 class Source:
@@ -92,7 +92,9 @@ class Source:
 
     def _invalid_byte(self, escaped: str, line: int) -> BadLine:
         what = f"byte {ord(escaped) - 0xDC00:02X} is not {self._encoding.upper()}"
-        return BadLine(line, f"{what}: save it as UTF-8, or name what it is (--encoding cp1252)")
+        return BadLine(
+            line, f"{what}: save the file as UTF-8, or specify its encoding (--encoding cp1252)"
+        )
 
     def _undecodable(self, line: int) -> BadLine:
         return BadLine(line, f"this or a later line is not valid {self._encoding}")

@@ -1,10 +1,8 @@
-"""What a spreadsheet would make of a text when it opens a CSV file, and how a text is kept from it.
+"""Protects text in a CSV file from a spreadsheet's automatic conversions.
 
-It takes `007` for 7, `MARCH1` and `1-2` for days, `=1+1` for something to compute, and saves what
-it made of them. So such a text gets an apostrophe before it, and loses that on its way back in.
-
-Laws: `unguarded` inverts `guarded`; a guarded text is text to Excel, LibreOffice and Google Sheets.
-Tests: tests/unit/cli/exports/test_spreadsheet.py. Source: OWASP, "CSV Injection".
+A spreadsheet reads `007` as 7, `MARCH1` and `1-2` as dates, and `=1+1` as a formula, and saves the
+converted values. An export therefore puts an apostrophe before such text, which keeps it text in
+Excel, LibreOffice and Google Sheets. An import removes the apostrophe. See OWASP, "CSV Injection".
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ import unicodedata
 
 _MARK = "'"
 _NUMBER = re.compile(r"(0|-?[1-9][0-9]{0,9})\Z")
-"""Written as a spreadsheet writes it. Longer ones it may show, and save, as 1.2E+11."""
+"""Integers that a spreadsheet preserves. It may show and save longer ones as 1.2E+11."""
 _LETTERS = re.compile(r"[^\W\d_]+")
 _MONTH = re.compile(
     "jan|gen|ene|feb|fév|fev|mar|mär|mrt|apr|avr|abr|may|mai|maj|mag|jun|jui|giu|jul|lug|aug|aoû|ago"
@@ -23,7 +21,7 @@ _MONTH = re.compile(
 )
 _TRUTH = re.compile("true|false|wahr|falsch|vrai|faux|vero|falso|verdadero", re.IGNORECASE)
 _PLAIN = frozenset('_{}[]<>/"!&*\\|;:~`^?')
-"""Characters besides letters that no number, day or formula begins with."""
+"""Characters other than letters that cannot start a number, a date or a formula."""
 _FORMULA_AFTER = re.compile(r"""([,;\t\n])[ "]*[-=+@\uff0d\uff1d\uff0b\uff20]""")
 """A possible end of a cell, and then a sign that begins a formula, also in its full-width form."""
 
@@ -38,17 +36,17 @@ def hides_formula(text: str, separator: str) -> bool:
 
 
 def guarded(text: str) -> str:
-    """Return a text as a cell that stays text."""
+    """Prepend an apostrophe to text that a spreadsheet might convert."""
     return _MARK + text if _is_risky(text) else text
 
 
 def unguarded(cell: str) -> str:
-    """Return the text that a cell was made of."""
+    """Remove the apostrophe that `guarded` added, if any."""
     return cell[1:] if cell.startswith(_MARK) and _is_risky(cell) else cell
 
 
 def _is_risky(text: str) -> bool:
-    """Say so of what might be changed, whatever apostrophes stand before it."""
+    """Return whether a spreadsheet might convert the text, ignoring leading apostrophes."""
     bare = text.lstrip(_MARK)
     if not bare or _NUMBER.match(bare):
         return False
@@ -63,7 +61,7 @@ def _is_risky(text: str) -> bool:
 
 
 def _begins_a_number(first: str) -> bool:
-    """Say so of what is no letter, and may begin a number, a sum of money or a formula."""
+    """Return whether a non-letter can start a number, an amount of money or a formula."""
     if first.isascii():
         return first not in _PLAIN
     return unicodedata.category(first) in {"Sc", "Nd"}

@@ -1,1 +1,1 @@
-"""Loads on a cluster: how fast it answers, and what faults do to it."""
+"""The commands that put a cluster under load: benchmarks and fault injection."""

@@ -1,10 +1,9 @@
-"""`kvnode bench`: a load on a cluster that runs already, and how fast it was answered.
+"""`kvnode bench`: measures the throughput and latency of a running cluster.
 
-Decides which runs there are, and how it ends: 0 if every operation succeeded, 1 if any failed, 130
-if it was interrupted. Laws: what cannot be is told in a line before any load; Ctrl-C ends the run
-and gives the sum so far; figures go to stdout, the course of things to stderr. Held by
-tests/unit/cli/load/test_bench.py and tests/cluster/test_bench.py. Leaves out the load itself:
-kvnode/bench.
+The exit status is 0 if every operation succeeded, 1 if any failed, and 130 after an interrupt.
+Invalid settings are reported before the load starts. Ctrl-C ends the run and prints the results so
+far. Results go to standard output and progress to standard error. The load generator is in
+kvnode.bench.
 """
 
 from __future__ import annotations
@@ -36,19 +35,19 @@ _COLUMNS = ("workload", "operation", "operations", "ops/s", *(f"{n} ms" for n in
 
 
 def bench(arguments: Arguments) -> int:
-    """Load the keys, run the workloads, and tell how it went."""
+    """Load the keys, run the workloads and print the results."""
     jobs = planned(arguments)
     where = ",".join(target.reachable(arguments))
     options = {key: getattr(arguments, key) for key in ("keyspace", "r", "w")}
     options = {key: value for key, value in options.items() if value is not None}
     interrupts.set_outcome("the run is incomplete; keys that begin with bench: stay in the cluster")
     for job in populations(jobs):
-        _refuse_what_cannot_be(where, options, job, arguments)
+        _check_settings(where, options, job, arguments)
     if arguments.json is not None and not arguments.json.is_fifo():
         with arguments.json.open("a"):
-            """It can be written: better told now than after an hour."""
+            """Fail now if the file is not writable, rather than after a long run."""
     try:
-        done = _carry_out(Generator(where=where, options=options, processes=arguments.processes),
+        done = _run_jobs(Generator(where=where, options=options, processes=arguments.processes),
                           jobs, arguments)  # fmt: skip
     except WorkerDied as error:
         raise CommandError(str(error)) from error
@@ -57,11 +56,11 @@ def bench(arguments: Arguments) -> int:
         write_file(arguments.json, summary.text(document(arguments, done)))
     if len(done) < len(jobs) or not done[-1].is_whole:
         interrupts.report()
-        return INTERRUPTED  # a run that is missing was stopped while it warmed up
+        return INTERRUPTED  # A missing run was interrupted during its warm-up.
     return FAILED if any(one.tally.faults for one in done) else 0
 
 
-# ---- what is to happen -----------------------------------------------------------------------
+# ---- planning --------------------------------------------------------------------------------
 
 
 def planned(arguments: Arguments) -> list[Job]:
@@ -69,7 +68,9 @@ def planned(arguments: Arguments) -> list[Job]:
     for name in arguments.workload:
         if name not in WORKLOADS:
             hint = nearest(name, WORKLOADS) if len(name) > 1 else ""
-            raise UsageError(f"no workload {name!r}{hint or ': there are ' + ', '.join(WORKLOADS)}")
+            raise UsageError(
+                f"unknown workload {name!r}{hint or ': choose from ' + ', '.join(WORKLOADS)}"
+            )
     jobs = [_job(name, arguments) for name in arguments.workload]
     loads = [replace(job, is_load=True, rate=None, seconds=0.0) for job in populations(jobs)]
     match arguments.only:
@@ -95,35 +96,36 @@ def _job(name: str, arguments: Arguments) -> Job:
     )
 
 
-def _refuse_what_cannot_be(where: str, options: Options, job: Job, arguments: Arguments) -> None:
-    """Do one operation of each kind, so that a wrong keyspace, r, w or size is told in a line.
+def _check_settings(where: str, options: Options, job: Job, arguments: Arguments) -> None:
+    """Try one operation of each kind, so that an invalid keyspace, r, w or size fails early.
 
-    Raises: kvclient.KVError.
+    Raises:
+        kvclient.KVError: An operation failed.
     """
     key = key_at(0, job.value_bytes)
     thread = thread_of(0, job.value_bytes, WORKLOADS[job.workload].thread)
     with kvclient.Client(where, keyspace=arguments.keyspace, timeout=TIMEOUT_S) as db:
-        target.refuse_another(db.topology.cluster_id, arguments)
+        target.check_cluster(db.topology.cluster_id, arguments)
         keys = db.collection(thread) if thread else db
         if job.is_load:
             keys.put(key, bytes(job.value_bytes), w=options.get("w"))
         if keys.get(key, r=options.get("r")) is None:
-            raise CommandError("the keys are not there: --only run needs --only load before it")
+            raise CommandError("the keys are not loaded: run with --only load before --only run")
 
 
 # ---- the runs --------------------------------------------------------------------------------
 
 
-def _carry_out(generator: Generator, jobs: Sequence[Job], arguments: Arguments) -> list[RunMetrics]:
+def _run_jobs(generator: Generator, jobs: Sequence[Job], arguments: Arguments) -> list[RunMetrics]:
     done: list[RunMetrics] = []
     with workers.working(generator) as load, _stopped_by_ctrl_c(load):
         for job in jobs:
-            _say(_about(job))
+            _print_progress(_about(job))
             if not job.is_load:
                 warm = replace(job, seconds=arguments.warm, tag=f"{job.tag}w")
                 if not load.run(warm).is_whole:
                     break
-            done.append(load.run(job, _Course(job)))
+            done.append(load.run(job, _ProgressPrinter(job)))
             if not done[-1].is_whole:
                 break
     return done
@@ -131,7 +133,7 @@ def _carry_out(generator: Generator, jobs: Sequence[Job], arguments: Arguments) 
 
 @contextmanager
 def _stopped_by_ctrl_c(load: Workers) -> Iterator[None]:
-    """Have the first Ctrl-C end the run; a second one ends the command."""
+    """Make the first Ctrl-C end the run, and a second one end the command."""
 
     def stop(_number: int, _frame: FrameType | None) -> None:
         signal.signal(signal.SIGINT, before)
@@ -144,8 +146,8 @@ def _stopped_by_ctrl_c(load: Workers) -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
 
 
-class _Course:
-    """Tells every second how a run goes."""
+class _ProgressPrinter:
+    """Prints a run's progress every second."""
 
     def __init__(self, job: Job) -> None:
         self._job, self._done, self._failed, self._second = job, 0, 0, 0
@@ -155,11 +157,11 @@ class _Course:
         fresh, worse = done - self._done, failed - self._failed
         self._done, self._failed = done, failed
         of = f" of {self._job.keys:,}" if self._job.is_load else ""
-        said = f"{self._second:>5} s {fresh:>9,} ops/s{f'  {done:,}{of} keys' if of else ''}"
-        _say(said + (f"  {terminal.count(worse, 'operation')} failed" if worse else ""))
+        line = f"{self._second:>5} s {fresh:>9,} ops/s{f'  {done:,}{of} keys' if of else ''}"
+        _print_progress(line + (f"  {terminal.count(worse, 'operation')} failed" if worse else ""))
 
 
-def _say(line: str) -> None:
+def _print_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
@@ -169,16 +171,16 @@ def _about(job: Job) -> str:
         return f"loading {terminal.count(job.keys, 'key')} of {size}"
     pace = f"{job.in_flight:,} in flight"
     if job.rate is not None:
-        pace = f"{job.rate:,.0f} a second, at most {pace}"
+        pace = f"{job.rate:,.0f} per second, at most {pace}"
     about = WORKLOADS[job.workload].about
     return f"{job.workload} ({about}), {job.draw} keys, {size}: {pace}, {job.seconds:g} s"
 
 
-# ---- what came of it -------------------------------------------------------------------------
+# ---- results ---------------------------------------------------------------------------------
 
 
 def show(done: Sequence[RunMetrics]) -> None:
-    """Print a row for each kind of operation of each run, and what failed below."""
+    """Print a row for each operation type of each run, followed by the failures."""
     rows = [_cells(figures, row) for figures in done for row in summary.rows(figures)]
     if rows:
         terminal.table(
@@ -189,11 +191,16 @@ def show(done: Sequence[RunMetrics]) -> None:
         if not figures.is_whole:
             print(f"{name}: interrupted after {terminal.seconds(figures.elapsed_s)}")
         if figures.tally.faults:
-            told = ", ".join(f"{n:,} {reason}" for reason, n in figures.tally.faults.most_common())
-            print(f"{name}: failed: {told}")
+            reasons = ", ".join(
+                f"{n:,} {reason}" for reason, n in figures.tally.faults.most_common()
+            )
+            print(f"{name}: failed: {reasons}")
         if figures.tally.late.total:
             late = summary.latency_ms(figures.tally.late)
-            print(f"{name}: began late by {late['p50']:.2f} ms (p50), {late['p99']:.2f} ms (p99)")
+            print(
+                f"{name}: operations started late by {late['p50']:.2f} ms (p50), "
+                f"{late['p99']:.2f} ms (p99)"
+            )
 
 
 def _cells(figures: RunMetrics, row: dict[str, Any]) -> list[str]:
@@ -212,7 +219,7 @@ def _name(job: Job) -> str:
 
 
 def document(arguments: Arguments, done: Sequence[RunMetrics]) -> dict[str, Any]:
-    """Return everything about the runs, to be kept as JSON."""
+    """Return the settings and full results of the runs, for the --json file."""
     settings = {name: value for name, value in vars(arguments).items() if name != "json"}
     return {
         "format": FORMAT,

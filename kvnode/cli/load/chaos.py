@@ -1,13 +1,16 @@
-"""`kvnode chaos`: a load on a new local cluster while faults happen to it, and a verdict.
+"""`kvnode chaos`: runs a load on a new local cluster, injects faults and checks the history.
 
-Decides which faults a run has, and how it ends: 0 if its history is sound and complete, and the
-faults that were asked for have happened; 1 if not. Laws: nothing is started before all that was
-asked for makes sense; unless --hard says so, no more happens at once than the quorums survive; the
-same seed makes the same faults; the history holds all that was answered, also of a run that was cut
-short; SIGTERM and SIGHUP end it as Ctrl-C does, and no process or folder is left, however it ends,
-but of a run that was not sound the cluster's folder is, and the verdict says where.
-Held by tests/unit/cli/load/test_chaos.py and tests/cluster/test_chaos.py. Leaves out the kit itself
-(kvclient.testing) and how it looks (kvnode/cli/load/chaos_view.py). For people: docs/chaos.md.
+The exit status is 0 if the history is consistent and complete and the requested faults were
+injected, and 1 otherwise. The test kit is in kvclient.testing.
+
+Invariants:
+- All options are validated before anything starts.
+- Without --hard, simultaneous faults never exceed what the quorums tolerate.
+- The same seed injects the same faults.
+- The history contains every response, even if the run is interrupted.
+- SIGTERM and SIGHUP act like Ctrl-C, and no process is left running.
+- The temporary cluster directory is removed unless the check fails. The output then says where it
+  is.
 """
 
 from __future__ import annotations
@@ -40,37 +43,37 @@ from kvclient.testing.workloads import KEYSPACES, WORKLOADS, Load, Tally
 from kvnode.cli import interrupts
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.errors import FAILED, UsageError, nearest
-from kvnode.cli.load.chaos_view import Left, View, show_outcome, show_verdict, view
+from kvnode.cli.load.chaos_view import KeptFiles, View, show_outcome, show_verdict, view
 
 DEFAULT_FAULTS = ("kill", "pause", "wipe", "isolate", "cut", "halves", "slow", "slow-disk", "skew")
 _N = 3
-"""Replicas of a key, in a cluster that has so many nodes."""
+"""The replication factor, if the cluster has that many nodes."""
 _TICK_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a run is to be."""
+    """The nodes, load and faults of a run."""
 
     ids: tuple[str, ...]
     load: Load
     faults: tuple[Fault, ...]
     is_exact: bool = False
-    """The faults were named one by one."""
+    """Whether the faults come from a --schedule file rather than being random."""
 
     def is_tried(self, outcome: Outcome) -> bool:
-        """Return whether enough happened for a verdict: all that was named, or any of chance."""
+        """Return whether enough faults were injected: all scheduled ones, or any random one."""
         return not outcome.missed or (not self.is_exact and bool(outcome.faults))
 
 
 def chaos(arguments: Arguments) -> int:
-    """Run a load under faults, or judge a history; return 0 if it is sound."""
+    """Run a load under faults, or check a saved history; return 0 if it is consistent."""
     if arguments.judge is not None:
         return _judge(arguments.judge)
     plan = planned(arguments)
     interrupts.run_in_foreground()
     with (
-        # Opened before anything starts: it may be nowhere to write to.
+        # Open the history first, so that an unwritable path fails before the cluster starts.
         _lines(arguments.history) if arguments.history else nullcontext() as named,
         view(plan.ids, plan.load, plan.faults) as shown,
     ):
@@ -87,13 +90,16 @@ def _judge(path: Path) -> int:
     return 0 if verdict.is_sound and verdict.is_complete else FAILED
 
 
-# ---- what is to happen -----------------------------------------------------------------------
+# ---- planning --------------------------------------------------------------------------------
 
 
 def planned(arguments: Arguments) -> Plan:
-    """Return what the flags ask for.
+    """Return the run that the options describe.
 
-    Raises: UsageError, KitError for a schedule that cannot be, OSError for one that cannot be read.
+    Raises:
+        UsageError: The options are invalid.
+        KitError: The schedule is invalid.
+        OSError: The schedule cannot be read.
     """
     ids = tuple(f"n{number}" for number in range(1, arguments.nodes + 1))
     _refuse_unknown(arguments.workload, tuple(WORKLOADS), "workload")
@@ -114,11 +120,11 @@ def planned(arguments: Arguments) -> Plan:
 def _schedule(arguments: Arguments, ids: tuple[str, ...], seed: int) -> list[Fault]:
     if arguments.schedule is not None:
         if arguments.faults is not None:
-            raise UsageError("--schedule names the faults and --faults too: give one of them")
+            raise UsageError("--schedule and --faults cannot be combined")
         faults = parse(arguments.schedule.read_text(), ids)
         _refuse_late(faults, arguments.seconds)
     else:
-        faults = _by_chance(arguments, ids, seed)
+        faults = _random_faults(arguments, ids, seed)
     replicas = min(_N, len(ids))
     too_much = excess(faults, missing=replicas - (replicas // 2 + 1))
     if too_much is not None and not arguments.hard:
@@ -127,16 +133,16 @@ def _schedule(arguments: Arguments, ids: tuple[str, ...], seed: int) -> list[Fau
 
 
 def _refuse_late(faults: Sequence[Fault], seconds: float) -> None:
-    last = faults[-1]  # they are in order
+    last = faults[-1]  # The faults are sorted by time.
     if last.at_s >= seconds:
         ends = math.ceil(max(fault.end_s for fault in faults))
         raise UsageError(
-            f"{last} at {last.at_s:g} s would never begin: the load lasts {seconds:g} s; "
-            f"--seconds {ends} lasts as long as the schedule"
+            f"{last} at {last.at_s:g} s would never start, because the load lasts {seconds:g} "
+            f"s; pass --seconds {ends} to cover the schedule"
         )
 
 
-def _by_chance(arguments: Arguments, ids: Sequence[str], seed: int) -> list[Fault]:
+def _random_faults(arguments: Arguments, ids: Sequence[str], seed: int) -> list[Fault]:
     kinds = DEFAULT_FAULTS if arguments.faults is None else arguments.faults
     _refuse_unknown(kinds, KINDS, "fault")
     try:
@@ -152,15 +158,15 @@ def _by_chance(arguments: Arguments, ids: Sequence[str], seed: int) -> list[Faul
     except (KitError, ValueError) as error:
         raise UsageError(str(error)) from error
     if arguments.faults is not None and not faults:
-        raise UsageError(f"no fault fits into {arguments.seconds:g} s: give more --seconds")
+        raise UsageError(f"no fault fits into {arguments.seconds:g} s: increase --seconds")
     return faults
 
 
 def _refuse_unknown(words: Sequence[str], known: Sequence[str], what: str) -> None:
     for word in words:
         if word not in known:
-            hint = nearest(word, known) or f": there are {', '.join(known)}"
-            raise UsageError(f"no {what} {word!r}{hint}")
+            hint = nearest(word, known) or f": choose from {', '.join(known)}"
+            raise UsageError(f"unknown {what} {word!r}{hint}")
 
 
 # ---- the run ---------------------------------------------------------------------------------
@@ -168,15 +174,15 @@ def _refuse_unknown(words: Sequence[str], known: Sequence[str], what: str) -> No
 
 @contextmanager
 def _lines(path: Path) -> Iterator[TextIO]:
-    # By lines, which costs 4 us each: who is killed leaves whole ones, up to the last.
+    # Line buffering costs 4 us per line, and leaves complete lines if the process is killed.
     with path.open("w", buffering=1, encoding="utf-8") as lines:
         yield lines
 
 
 def _run(
     arguments: Arguments, plan: Plan, named: TextIO | None, shown: View
-) -> tuple[Outcome, Left | None]:
-    """Return what became of the run, and where to look if that was not sound."""
+) -> tuple[Outcome, KeptFiles | None]:
+    """Return the run's outcome, and the files to inspect if the check failed."""
     more = NEWCOMERS if any(fault.kind in CHANGES for fault in plan.faults) else 0
     with (
         Cluster(
@@ -190,14 +196,14 @@ def _run(
     ):
         try:
             outcome = asyncio.run(_watched(cluster, plan, Recorder(lines), shown))
-        except KitError as error:  # as when a node has ended by itself
+        except KitError as error:  # For example, a node exited unexpectedly.
             cluster.keep()
             raise KitError(f"{error}; logs and history are kept in {cluster.directory}") from error
         if outcome.is_sound:
             return outcome, None
         cluster.keep()
         logs = [cluster.node(name).log for name in (*plan.ids, *cluster.newcomers)]
-        return outcome, Left(Path(lines.name), [log for log in logs if log.exists()])
+        return outcome, KeptFiles(Path(lines.name), [log for log in logs if log.exists()])
 
 
 async def _watched(cluster: Cluster, plan: Plan, recorder: Recorder, shown: View) -> Outcome:

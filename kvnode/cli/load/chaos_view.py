@@ -1,9 +1,8 @@
-"""What a person sees of `kvnode chaos`: the faults and the load while they last, and the verdict.
+"""The output of `kvnode chaos`: faults and load during the run, and then the verdict.
 
-Decides wording and pictures. On a terminal a table of the nodes that changes, with the load beside
-it; elsewhere a line for each fault and one for the load every few seconds, then the verdict as
-lines of a name, a tab and a value. Laws: it decides nothing about the run; what is shown of a
-history is escaped. Held by tests/unit/cli/load/test_chaos_view.py.
+A terminal shows a live table of the nodes and the load. Other output gets one line per fault, a
+progress line every few seconds, and the verdict as tab-separated names and values. Text from a
+history is escaped.
 """
 
 from __future__ import annotations
@@ -32,23 +31,23 @@ FINDINGS_SHOWN = 10
 _EVENTS_SHOWN = 8
 _PHASES: dict[Phase, str] = {
     "load": "under load",
-    "undoing": "the load is over; undoing changes of the cluster",
-    "converging": "faults are over; waiting until nothing differs",
+    "undoing": "load finished; undoing cluster changes",
+    "converging": "faults ended; waiting for replicas to converge",
     "reading": "reading every key",
 }
 
 
 class View(Protocol):
-    """Is told what happens."""
+    """Receives the events of a run in order to display them."""
 
     def on_event(self, event: Event) -> None:
-        """A fault has begun or ended."""
+        """Handle the start or end of a fault."""
 
     def on_phase(self, phase: Phase) -> None:
-        """The run is at something else now."""
+        """Handle the start of a new phase of the run."""
 
     def on_tick(self, tally: Tally) -> None:
-        """A moment has passed."""
+        """Handle a periodic update of the load's counters."""
 
 
 @contextmanager
@@ -65,14 +64,14 @@ def view(ids: Sequence[str], load: Load, faults: Sequence[Fault]) -> Iterator[Vi
 
 
 def headline(ids: Sequence[str], load: Load, faults: Sequence[Fault]) -> str:
-    """Return what is about to happen, in a line, with the seed that repeats it."""
-    what = f"{', '.join(load.workloads)} at up to {load.rate:,.0f} operations a second"
+    """Return a one-line summary of the planned run, with the seed that reproduces it."""
+    what = f"{', '.join(load.workloads)} at up to {load.rate:,.0f} operations per second"
     how_long = f"{terminal.seconds(load.seconds)} and {terminal.count(len(faults), 'fault')}"
     return f"{terminal.count(len(ids), 'node')}, {what}, {how_long}, seed {load.seed}"
 
 
 class _Clock:
-    """Since when, and how fast of late."""
+    """Measures the elapsed time and the recent operation rate."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -84,23 +83,23 @@ class _Clock:
         return self._now() - self._began
 
     def rate(self, done: int) -> float:
-        """Note how many are done now; return how many a second lately."""
+        """Record the number of completed operations; return the recent rate per second."""
         now = self._now()
         self._past.append((now, done))
         then, before = self._past[0]
         return (done - before) / (now - then) if now > then else 0.0
 
 
-def told(tally: Tally, rate: float) -> str:
-    """Return how the load does, as words."""
+def load_summary(tally: Tally, rate: float) -> str:
+    """Return a one-line summary of the load's progress."""
     return (
         f"{terminal.count(tally.done, 'operation')} ({rate:,.0f}/s), {tally.failed:,} failed, "
-        f"worst {tally.worst_ms:,.0f} ms, lately {tally.latest_worst_ms:,.0f} ms"
+        f"worst {tally.worst_ms:,.0f} ms, recent worst {tally.latest_worst_ms:,.0f} ms"
     )
 
 
 class Lines:
-    """For logs and pipes."""
+    """Displays a run as plain lines, for logs and pipes."""
 
     def __init__(
         self, now: Callable[[], float] = time.monotonic, *, every_s: float = LINE_EVERY_S
@@ -110,19 +109,19 @@ class Lines:
         self._next_s = every_s
 
     def on_event(self, event: Event) -> None:
-        """Print it."""
+        """Print the start or end of a fault."""
         self._say(f"{event.fault} {event.what}")
 
     def on_phase(self, phase: Phase) -> None:
-        """Print it."""
+        """Print the new phase."""
         self._say(_PHASES[phase])
 
     def on_tick(self, tally: Tally) -> None:
-        """Print how the load does, now and then."""
+        """Print the load's progress if the interval has passed."""
         rate = self._clock.rate(tally.done)
         if self._clock.elapsed_s >= self._next_s:
             self._next_s += self._every_s
-            self._say(told(tally, rate))
+            self._say(load_summary(tally, rate))
             tally.latest_worst_ms = 0.0
 
     def _say(self, text: str) -> None:
@@ -130,7 +129,7 @@ class Lines:
 
 
 class Picture:
-    """For terminals: the nodes with what they suffer, what happened last, and the load."""
+    """Displays a run on a terminal: each node's active faults, recent events and the load."""
 
     def __init__(
         self, ids: Sequence[str], live: Live, now: Callable[[], float] = time.monotonic
@@ -145,7 +144,7 @@ class Picture:
         self._since_s = 0.0
 
     def on_event(self, event: Event) -> None:
-        """Show it."""
+        """Show the start or end of a fault."""
         if event.what == "begun":
             self._active.append(event.fault)
         elif event.fault in self._active:
@@ -154,20 +153,22 @@ class Picture:
         self._live.update(self.drawn())
 
     def on_phase(self, phase: Phase) -> None:
-        """Show it."""
+        """Show the new phase."""
         self._phase = phase
         self._live.update(self.drawn())
 
     def on_tick(self, tally: Tally) -> None:
-        """Show how the load does."""
-        self._load = told(tally, self._clock.rate(tally.done))
+        """Show the load's progress."""
+        self._load = load_summary(tally, self._clock.rate(tally.done))
         if self._clock.elapsed_s - self._since_s >= LINE_EVERY_S:
             self._since_s = self._clock.elapsed_s
             tally.latest_worst_ms = 0.0
         self._live.update(self.drawn())
 
     def _style(self, name: str) -> str:
-        """Return a colour for a node: whether it suffers, or only changes."""
+        """Return a node's colour: red during a fault, yellow during a cluster change, else
+        green.
+        """
         kinds = {each.kind for each in self._active if name in each.nodes or not each.nodes}
         return "red" if kinds - {*CHANGES} else "yellow" if kinds else "green"
 
@@ -180,9 +181,9 @@ class Picture:
         nodes = Table.grid(padding=(0, 2))
         joined = {name for each in self._active for name in each.nodes} - {*self._ids}
         for name in (*self._ids, *sorted(joined)):
-            suffers = [str(each) for each in self._active if name in each.nodes or not each.nodes]
+            faults = [str(each) for each in self._active if name in each.nodes or not each.nodes]
             style = self._style(name)
-            nodes.add_row(Text("●", style), Text(name, "bold"), Text(", ".join(suffers), style))
+            nodes.add_row(Text("●", style), Text(name, "bold"), Text(", ".join(faults), style))
         at = f"{self._clock.elapsed_s:7.1f} s  {_PHASES[self._phase]}"
         events = [Text(line, "dim") for line in self._events]
         return Group(nodes, *events, Text(at, "bold"), Text(f"           {self._load}"))
@@ -192,19 +193,19 @@ class Picture:
 
 
 @dataclass(frozen=True, slots=True)
-class Left:
-    """Where to look after a run that was not sound."""
+class KeptFiles:
+    """The files that are kept for inspection after a failed check."""
 
     history: Path
     logs: Sequence[Path]
 
 
 def show_outcome(
-    outcome: Outcome, load: Load, *, is_tried: bool = True, left: Left | None = None
+    outcome: Outcome, load: Load, *, is_tried: bool = True, left: KeptFiles | None = None
 ) -> None:
-    """Print what became of a run, and what is left of it.
+    """Print a run's outcome and the files that were kept.
 
-    `is_tried`: enough faults happened for a verdict.
+    `is_tried` says whether enough faults were injected for a verdict.
     """
     converged = "not in time"
     if outcome.converge_s is not None:
@@ -229,7 +230,7 @@ def _faults(outcome: Outcome) -> str:
 
 
 def show_verdict(verdict: Verdict) -> None:
-    """Print what a history proves."""
+    """Print the result of checking a history."""
     _show(rows_of(verdict), verdict)
 
 

@@ -1,1 +1,1 @@
-"""After failures: hints, repairs, and whether all is at rest."""
+"""The commands for recovery after failures: hints, repair, convergence and tombstones."""

@@ -1,9 +1,7 @@
-"""`hints`, `wait-converged`: what nodes keep for others, and whether the cluster is at rest.
+"""`kvnode hints` and `kvnode wait-converged`: show pending hints and wait for convergence.
 
-Decides how the ledgers of all nodes are shown together, and what is told while one waits. Laws:
-every member is listed however many are dead; progress goes to stderr; what is still outstanding at
-the time-out is named. Held by tests/unit/cli/repair/test_hints.py. Leaves out what rest means:
-kvclient.
+Every member is listed, however many are down. Progress goes to standard error, and a timeout
+reports what is still outstanding. kvclient defines when a cluster has converged.
 """
 
 from __future__ import annotations
@@ -31,11 +29,11 @@ _COLUMNS = ("node", "for", "pending", "bytes", "oldest", "delivered", "dropped",
 
 
 def hints(arguments: Arguments) -> int:
-    """Show what every node keeps for others."""
+    """Show the hints that each node stores for other nodes."""
     with target.client(arguments) as client:
         ledgers = client.hints()
     if all(kept is None for kept in ledgers.values()):
-        raise CommandError("no node answered: is the cluster busy, or halted?")
+        raise CommandError("no node responded: the cluster may be overloaded or suspended")
     if arguments.json:
         print(json.dumps({"nodes": _as_json(ledgers)}, indent=2))
         return 0
@@ -100,33 +98,37 @@ def _ledger_json(each: kvclient.HintLedger) -> dict[str, object]:
 
 
 def wait(arguments: Arguments) -> int:
-    """Wait until no hint is pending, nothing is unproven and all owners hold the same."""
+    """Wait until no hints are pending, no partition is unproven and all replicas agree."""
     began = time.monotonic()
-    with target.client(arguments) as client, told() as tell, warning_of_failed_jobs(arguments):
-        client.wait_converged(arguments.timeout, watch=tell)
+    with (
+        target.client(arguments) as client,
+        progress_display() as show_progress,
+        warning_of_failed_jobs(arguments),
+    ):
+        client.wait_converged(arguments.timeout, watch=show_progress)
     print(f"converged in {terminal.seconds(time.monotonic() - began)}")
     return 0
 
 
 @contextmanager
-def told() -> Iterator[Callable[[kvclient.Convergence], None]]:
-    """Show what is outstanding: in place on a terminal, else as a line now and then."""
+def progress_display() -> Iterator[Callable[[kvclient.Convergence], None]]:
+    """Show the outstanding work: as a live line on a terminal, and as periodic lines otherwise."""
     if not terminal.is_terminal(sys.stderr):
         yield Lines()
         return
-    with terminal.console(stderr=True).status("asking all nodes") as shown:
+    with terminal.console(stderr=True).status("querying all nodes") as shown:
         yield lambda found: shown.update(str(found))
 
 
 class Lines:
-    """A line of text now and then, for logs and pipes."""
+    """Prints progress as periodic lines, for logs and pipes."""
 
     def __init__(self, *, every_s: float = _LINE_EVERY_S) -> None:
         self._every_s = every_s
         self._next = time.monotonic() + every_s
 
     def __call__(self, found: kvclient.Convergence) -> None:
-        """Tell, if it is time."""
+        """Print a line if the interval has passed."""
         if (now := time.monotonic()) >= self._next:
             self._next = now + self._every_s
             print(f"waiting: {found}", file=sys.stderr, flush=True)

@@ -1,10 +1,8 @@
-"""`repair`: has every node compare what it holds with the other owners, and shows how far that is.
+"""`kvnode repair`: starts a full anti-entropy repair on every node and shows its progress.
 
-Decides what of all nodes' progress is shown, and when there is nothing left to wait for. Laws: a
-repair goes on in the nodes whether or not anyone watches; interrupted and called again, it goes on
-where it was; exit 0 only if every pair of owners was compared. Held by
-tests/unit/cli/repair/test_repair.py. Leaves out the comparing: the nodes do it, at their rate
-limit.
+The nodes compare their replicas at their own rate limit, and continue whether or not the command is
+watching. Running the command again resumes an interrupted repair. The exit status is 0 only if
+every pair of replicas was compared.
 """
 
 from __future__ import annotations
@@ -16,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from kvnode.cli import ask, interrupts, terminal
-from kvnode.cli.arguments import Arguments, spelled
+from kvnode.cli import admin_rpc, interrupts, terminal
+from kvnode.cli.arguments import Arguments, command_line
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.job_warnings import warning_of_failed_jobs
 from kvnode.cli.errors import CommandError, UsageError
@@ -28,14 +26,13 @@ if TYPE_CHECKING:
 
 POLL_S = 0.25
 LINE_EVERY_S = 5.0
-APART_S = 5.0
-"""Nodes that have not reached each other for so long are not waited for: a link may break, and be
-there again at once."""
+RECONNECT_WAIT_S = 5.0
+"""How long to wait for two disconnected nodes, since a broken connection often recovers at once."""
 _ROWS_MAX = 20
 
 Answers = Mapping[str, "kv_pb2.Repair | None"]
-"""By node; None for one that did not answer."""
-Show = Callable[["View"], None]
+"""The repair state of each node, or None for a node that did not respond."""
+Show = Callable[["RepairProgress"], None]
 
 
 class _Message(Protocol):
@@ -43,38 +40,37 @@ class _Message(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class View:
-    """The repairs of all nodes, put together."""
+class RepairProgress:
+    """The combined repair progress of all nodes."""
 
     lines: tuple[tuple[str, kv_pb2.RepairLine], ...]
-    """With the node that compares."""
+    """Each comparison, with the node that performs it."""
     silent: tuple[str, ...]
     states: Mapping[str, str]
 
     @classmethod
-    def of(cls, answers: Answers) -> View:
-        """Put together what nodes answered."""
-        said = {node: answer for node, answer in answers.items() if answer is not None}
+    def of(cls, answers: Answers) -> RepairProgress:
+        """Combine the responses of the nodes."""
+        responses = {node: answer for node, answer in answers.items() if answer is not None}
         return cls(
-            tuple((node, line) for node, answer in said.items() for line in answer.lines),
-            tuple(node for node in answers if node not in said),
-            {node: answer.state for node, answer in said.items()},
+            tuple((node, line) for node, answer in responses.items() for line in answer.lines),
+            tuple(node for node in answers if node not in responses),
+            {node: answer.state for node, answer in responses.items()},
         )
 
     @property
     def left(self) -> list[tuple[str, kv_pb2.RepairLine]]:
-        """What is not done."""
+        """The comparisons that have not finished."""
         return [(node, line) for node, line in self.lines if line.state != "done"]
 
     @property
     def done(self) -> int:
-        """How many pairs of owners were compared and are equal."""
+        """The number of replica pairs that have been compared and now agree."""
         return len(self.lines) - len(self.left)
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more will happen: what is left was cancelled, or waits for the silent, or
-        for nodes that do not reach each other."""
+        """Whether every remaining comparison is cancelled or blocked by an unreachable node."""
         return not any(
             self.states[node] == "running"
             and line.peer not in self.silent
@@ -84,7 +80,7 @@ class View:
 
     @property
     def apart(self) -> list[str]:
-        """The nodes that answer and do not reach each other, in pairs."""
+        """The pairs of nodes that respond to the CLI but cannot reach each other."""
         pairs = {
             " and ".join(sorted((node, line.peer)))
             for node, line in self.left
@@ -93,18 +89,18 @@ class View:
         return sorted(pairs)
 
     def total(self, column: str) -> int:
-        """Return a sum over all lines."""
+        """Return the sum of one field over all comparisons."""
         return sum(getattr(line, column) for _, line in self.lines)
 
 
 def repair(arguments: Arguments) -> int:
-    """Begin a repair and show it until it is over; or only show, or cancel, what is going on."""
+    """Start a repair and show its progress, or watch or cancel the running one."""
     known = target.topology(arguments)
     for number in arguments.partition:
         if number >= known.partitions:
-            raise UsageError(f"--partition: this cluster has 0 to {known.partitions - 1:,}")
+            raise UsageError(f"--partition must be between 0 and {known.partitions - 1:,}")
     members = {member.address: member.id for member in known.members}
-    watch = f"`{spelled('repair --watch', arguments.data)}` shows its state"
+    watch = f"`{command_line('repair --watch', arguments.data)}` shows its state"
     if arguments.cancel:
         interrupts.set_outcome(f"the repair may not have been cancelled on every node; {watch}")
         return _cancel(known.cluster_id, members)
@@ -116,9 +112,12 @@ def repair(arguments: Arguments) -> int:
         known.cluster_id, members, "GetRepair" if arguments.watch else "StartRepair", start
     )
     if arguments.watch and all(one is None or one.state == "none" for one in answers.values()):
-        raise CommandError("no repair is going on: `kvnode repair` begins one")
+        raise CommandError("no repair is running: `kvnode repair` starts one")
     interrupts.set_outcome(f"the repair continues on the nodes; {watch}")
-    with _shown(len(View.of(answers).lines)) as show, warning_of_failed_jobs(arguments):
+    with (
+        _progress_display(len(RepairProgress.of(answers).lines)) as show,
+        warning_of_failed_jobs(arguments),
+    ):
         view = _watched(
             known.cluster_id, members, answers, show, None if arguments.watch else start
         )
@@ -131,16 +130,16 @@ def _watched(
     answers: Answers,
     show: Show,
     start: kv_pb2.StartRepairRequest | None,
-) -> View:
-    """Look again and again until it is over. A node that has restarted meanwhile is asked anew."""
+) -> RepairProgress:
+    """Poll until the repair ends. Start it again on any node that has restarted."""
     linked_at = time.monotonic()
     while True:
-        view = View.of(answers)
+        view = RepairProgress.of(answers)
         show(view)
         fresh = [a for a, node in members.items() if start and view.states.get(node) == "none"]
         if not view.apart:
             linked_at = time.monotonic()
-        is_apart = time.monotonic() > linked_at + APART_S
+        is_apart = time.monotonic() > linked_at + RECONNECT_WAIT_S
         if view.is_over and not fresh and (is_apart or not view.apart):
             return view
         time.sleep(POLL_S)
@@ -151,53 +150,61 @@ def _watched(
 
 def _cancel(cluster_id: bytes, members: dict[str, str]) -> int:
     answers = _ask(cluster_id, members, "CancelRepair", kv_pb2.CancelRepairRequest())
-    view = View.of(answers)
+    view = RepairProgress.of(answers)
     broken = [node for node, state in view.states.items() if state == "cancelled"]
     if not broken:
-        print("nothing to cancel: no repair is going on")
+        print("nothing to cancel: no repair is running")
     else:
         print(f"cancelled: {view.done:,} of {len(view.lines):,} comparisons were done")
     if view.silent:
-        raise CommandError(f"not reached: {', '.join(view.silent)}")
+        raise CommandError(f"no response from {', '.join(view.silent)}")
     return 0
 
 
 def _ask(cluster_id: bytes, members: dict[str, str], method: str, request: _Message) -> Answers:
-    answers = ask.ask_all(members, method, request, kv_pb2.Repair.FromString, cluster_id=cluster_id)
-    said = {members[address]: answer for address, answer in answers.items()}
-    return {node: None if isinstance(one, str) else one for node, one in said.items()}
+    answers = admin_rpc.call_all(
+        members, method, request, kv_pb2.Repair.FromString, cluster_id=cluster_id
+    )
+    responses = {members[address]: answer for address, answer in answers.items()}
+    return {node: None if isinstance(one, str) else one for node, one in responses.items()}
 
 
-# ---- what is shown ---------------------------------------------------------------------------
+# ---- output ----------------------------------------------------------------------------------
 
 
-def _end(view: View, took_s: float, arguments: Arguments) -> int:
-    """Tell how it ended. Raises: CommandError, unless all was compared."""
+def _end(view: RepairProgress, took_s: float, arguments: Arguments) -> int:
+    """Print the result. Raises: CommandError, unless every comparison finished."""
     _show_lines(view)
     found = f"{terminal.count(view.total('differing'), 'key')} differed"
     took = terminal.seconds(took_s)
-    print(f"{_progress(view)} in {took}: {found}, {view.total('mended'):,} mended")
+    print(f"{_progress(view)} in {took}: {found}, {view.total('mended'):,} repaired")
     if "cancelled" in view.states.values():
-        raise CommandError(f"cancelled: `{spelled('repair', arguments.data)}` goes on with it")
+        raise CommandError(
+            f"the repair was cancelled: `{command_line('repair', arguments.data)}` resumes it"
+        )
     if view.silent:
         names = ", ".join(view.silent)
-        raise CommandError(f"not reached: {names}; it is compared once it is back")
+        raise CommandError(
+            f"no response from {names}; the repair of its replicas continues when it is back"
+        )
     if view.apart:
         names = ", ".join(view.apart)
-        raise CommandError(f"{names} do not reach each other, and are compared once they do")
+        raise CommandError(
+            f"{names} cannot reach each other; their replicas are compared when they reconnect"
+        )
     return 0
 
 
-def _progress(view: View) -> str:
-    pairs = terminal.count(len(view.lines), "pair of copies", "pairs of copies")
+def _progress(view: RepairProgress) -> str:
+    pairs = terminal.count(len(view.lines), "replica pair", "replica pairs")
     return f"compared {view.done:,} of {pairs}"
 
 
-def _show_lines(view: View) -> None:
-    """Show the partitions in which something was found or is left."""
-    told = [(node, line) for node, line in view.lines if line.differing or line.state != "done"]
-    told.sort(key=lambda entry: (entry[1].partition, entry[0], entry[1].peer))
-    shown = told[:_ROWS_MAX] if terminal.is_terminal() else told
+def _show_lines(view: RepairProgress) -> None:
+    """Print the comparisons that found differences or have not finished."""
+    notable = [(node, line) for node, line in view.lines if line.differing or line.state != "done"]
+    notable.sort(key=lambda entry: (entry[1].partition, entry[0], entry[1].peer))
+    shown = notable[:_ROWS_MAX] if terminal.is_terminal() else notable
     rows = [
         [str(line.partition), f"{node}, {line.peer}", line.state, f"{line.differing:,}",
          f"{line.mended:,}"]
@@ -205,39 +212,41 @@ def _show_lines(view: View) -> None:
     ]  # fmt: skip
     if rows:
         columns = ("partition", "between", "state", "differing", "mended")
-        terminal.table(columns, rows, right="partition,differing,mended")
-    if len(told) > len(shown):
-        print(f"and {len(told) - len(shown):,} more")
+        terminal.table(
+            columns, rows, right="partition,differing,mended", headings={"mended": "repaired"}
+        )
+    if len(notable) > len(shown):
+        print(f"and {len(notable) - len(shown):,} more")
 
 
 @contextmanager
-def _shown(pairs: int) -> Iterator[Show]:
-    """Show progress: a bar on a terminal, else a line now and then."""
+def _progress_display(pairs: int) -> Iterator[Show]:
+    """Show progress as a bar on a terminal, and as periodic lines otherwise."""
     if not terminal.is_terminal(sys.stderr):
         yield Lines()
         return
     with _bar() as bar:
         task = bar.add_task("comparing", total=pairs, mended="")
 
-        def show(view: View) -> None:
-            mended = f"{view.total('mended'):,} of {view.total('differing'):,} mended"
+        def show(view: RepairProgress) -> None:
+            mended = f"{view.total('mended'):,} of {view.total('differing'):,} repaired"
             bar.update(task, total=len(view.lines), completed=view.done, mended=mended)
 
         yield show
 
 
 class Lines:
-    """A line of text now and then, for logs and pipes."""
+    """Prints progress as periodic lines, for logs and pipes."""
 
     def __init__(self, *, every_s: float = LINE_EVERY_S) -> None:
         self._every_s = every_s
         self._next = time.monotonic() + every_s
 
-    def __call__(self, view: View) -> None:
-        """Tell, if it is time."""
+    def __call__(self, view: RepairProgress) -> None:
+        """Print a line if the interval has passed."""
         if (now := time.monotonic()) >= self._next:
             self._next = now + self._every_s
-            text = f"{_progress(view)}, {view.total('mended'):,} keys mended"
+            text = f"{_progress(view)}, {view.total('mended'):,} keys repaired"
             print(text, file=sys.stderr, flush=True)
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.arguments import COMMANDS, parse, spelled
+from kvnode.cli.arguments import command_line, parse
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import UsageError
 
 
@@ -24,16 +25,16 @@ def refused(*words: str) -> str:
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        ("get k --explian", "get has no flag --explian: did you mean '--explain'?"),
-        ("get k -r 2", "get has no flag -r: did you mean '--r'?"),
+        ("get k --explian", "unknown option --explian for get: did you mean '--explain'?"),
+        ("get k -r 2", "unknown option -r for get: did you mean '--r'?"),
         (
             "get -key",
-            "no flag -key; what begins with a dash and is no flag goes after --",
+            "option -key for get; put -- before an argument that starts with a dash",
         ),
-        ("put k --keyspce carts v", "no flag --keyspce: did you mean '--keyspace'?"),
-        ("put k --foo", "put has no flag --foo; what begins with a dash and is no flag goes after"),
-        ("put k --explian", "put has no flag --explian; what begins"),
-        ("get --keyspce", "did you mean '--keyspace'?; what begins with a dash"),
+        ("put k --keyspce carts v", "option --keyspce for put: did you mean '--keyspace'?"),
+        ("put k --foo", "unknown option --foo for put; put -- before an argument"),
+        ("put k --explian", "unknown option --explian for put; put --"),
+        ("get --keyspce", "did you mean '--keyspace'?; put -- before an argument"),
         ("up --nodes two", "--nodes: expected a whole number of nodes from 1 to 200, got 'two'"),
         ("up --nodes 0", "got '0'"),
         ("get k --r two", "--r: expected a whole number of replicas from 1 to 200, got 'two'"),
@@ -78,17 +79,17 @@ def test_every_command_has_what_carries_it_out(name: str) -> None:
 
 
 def test_a_command_without_words_of_its_own_speaks_of_no_dashes() -> None:
-    assert refused("status", "--jsn") == "status has no flag --jsn: did you mean '--json'?"
-    assert refused("status", "--foo") == "status has no flag --foo"
+    assert refused("status", "--jsn") == "unknown option --jsn for status: did you mean '--json'?"
+    assert refused("status", "--foo") == "unknown option --foo for status"
 
 
 def test_a_command_line_that_is_suggested_can_be_typed() -> None:
-    assert spelled("up", Path("a b")) == "kvnode up --data 'a b'"
-    assert spelled("up", Path(".kvnode")) == "kvnode up"
+    assert command_line("up", Path("a b")) == "kvnode up --data 'a b'"
+    assert command_line("up", Path(".kvnode")) == "kvnode up"
 
 
 def test_flags_are_never_abbreviated() -> None:
-    assert "no flag --expl" in refused("get", "k", "--expl")
+    assert "unknown option --expl " in refused("get", "k", "--expl")
 
 
 def test_words_after_two_dashes_are_words() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import kvclient.errors
-from kvnode.cli.cluster.place import ClusterError
-from kvnode.cli.errors import CommandError, UsageError, complain, nearest, told
+from kvnode.cli.cluster.node_files import ClusterError
+from kvnode.cli.errors import CommandError, UsageError, describe_error, nearest, print_error
 from kvnode.runtime.settings.toml import ConfigError
 from kvnode.storage.data_directory import DataDirectoryError
 
@@ -30,14 +30,14 @@ from kvnode.storage.data_directory import DataDirectoryError
 def test_every_known_failure_has_its_line_and_status(
     error: Exception, line: str, status: int
 ) -> None:
-    assert told(error) == (line, status)
+    assert describe_error(error) == (line, status)
 
 
 def test_an_unknown_failure_is_one_line_too_and_names_the_switch() -> None:
-    line, status = told(ZeroDivisionError("division by zero"))
+    line, status = describe_error(ZeroDivisionError("division by zero"))
     assert status == 1
     assert line == (
-        "internal error (ZeroDivisionError: division by zero); KVNODE_DEBUG=1 shows where"
+        "internal error (ZeroDivisionError: division by zero); set KVNODE_DEBUG=1 for a traceback"
     )
 
 
@@ -45,7 +45,7 @@ def test_a_complaint_is_one_line_whatever_the_error_says(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KVNODE_DEBUG", raising=False)
-    assert complain(CommandError("a\n  b\n")) == 1
+    assert print_error(CommandError("a\n  b\n")) == 1
     assert capsys.readouterr().err == "kvnode: a b\n"
 
 
@@ -56,7 +56,7 @@ def test_the_traceback_is_there_for_those_who_ask(
     try:
         raise KeyError("x")
     except KeyError as error:
-        complain(error)
+        print_error(error)
     assert "Traceback" in capsys.readouterr().err
 
 

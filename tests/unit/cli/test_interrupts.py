@@ -10,7 +10,7 @@ import textwrap
 import pytest
 
 from kvnode.cli import dispatch
-from kvnode.cli.arguments import COMMANDS
+from kvnode.cli.commands import COMMANDS
 from tests.unit.cli.test_main import environment
 
 PROGRAM = """

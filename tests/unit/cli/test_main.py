@@ -14,6 +14,7 @@ import pytest
 
 from kvnode import __version__
 from kvnode.cli import dispatch as program
+from kvnode.cli.commands import COMMANDS, GROUPS, all_parsers
 from tests.unit.cli.conftest import Run
 
 COMMAND = [sys.executable, "-m", "kvnode.cli.main"]
@@ -31,7 +32,7 @@ def called(words: Sequence[str], **more: str) -> subprocess.CompletedProcess[str
 
 def test_an_unknown_command_is_wrong_usage_and_names_the_nearest(run: Run) -> None:
     assert run("stauts") == (
-        2, "", "kvnode: no command 'stauts': did you mean 'status'? (see `kvnode --help`)\n",
+        2, "", "kvnode: unknown command 'stauts': did you mean 'status'? (see `kvnode --help`)\n",
     )  # fmt: skip
 
 
@@ -44,7 +45,14 @@ def test_what_other_stores_call_a_put_names_ours(run: Run) -> None:
 def test_an_unknown_flag_is_wrong_usage_and_names_the_nearest(run: Run) -> None:
     status, _, said = run("--verson")
     assert (status, "did you mean '--version'?" in said) == (2, True)
-    assert "no flag --seeds here; flags stand" in run("--seeds", "x", "get")[2]
+    assert "unknown option --seeds; options go after" in run("--seeds", "x", "get")[2]
+
+
+def test_help_lists_every_command_once_under_a_heading(run: Run) -> None:
+    grouped = [name for names in GROUPS.values() for name in names]
+    assert sorted(grouped) == sorted(COMMANDS)
+    assert list(all_parsers()) == grouped
+    assert "\n\nManage keyspaces:\n  keyspace list " in run("--help")[1]
 
 
 def test_help_is_asked_for_in_either_way(run: Run) -> None:
@@ -56,7 +64,9 @@ def test_a_command_of_two_words_is_explained_word_by_word(run: Run) -> None:
     status, out, _ = run("keyspace", "--help")
     assert (status, "keyspace drop " in out, "verify" in out) == (0, True, False)
     assert run("help", "keyspace", "drop") == run("keyspace", "drop", "--help")
-    known = "after keyspace comes list, create, alter or drop (see `kvnode keyspace --help`)"
+    known = (
+        "keyspace needs a subcommand: list, create, alter or drop (see `kvnode keyspace --help`)"
+    )
     assert run("keyspace") == (2, "", f"kvnode: {known}\n")
     assert "got 'creat': did you mean 'create'?" in run("keyspace", "creat", "carts")[2]
 
@@ -150,7 +160,7 @@ def _fill(descriptor: int) -> None:
 
 def test_importing_the_command_imports_nothing_slow() -> None:
     code = (
-        "import sys, kvnode.cli.main;"
+        "import sys, kvnode.cli.main, kvnode.cli.dispatch;"
         "print(*sorted({'grpc', 'rich', 'rocksdict', 'kvclient', 'asyncio', 'google', 'uvloop',"
         " 'http', 'subprocess'} & set(sys.modules)))"
     )

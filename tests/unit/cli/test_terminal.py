@@ -33,7 +33,7 @@ def test_one_of_many_versions_is_told_in_a_few_words() -> None:
     assert [told(b"\x07"), told(b"v" * 99, 9)] == ["\\x07", "v" * 60]
     assert [told(None), told(None, 9)] == ["deleted", "expired"]
     left_out = Sibling("1:1", None, 0, False, 9, False)
-    assert terminal.brief_value(left_out) == "(too large to be told)"
+    assert terminal.brief_value(left_out) == "(too large to show)"
 
 
 def test_a_value_goes_raw_into_a_pipe(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
@@ -136,3 +136,13 @@ def test_a_table_on_a_terminal_has_columns_and_colours(
     shown = output()
     assert "\x1b[32m" in shown
     assert "[red]down" in shown  # no markup of ours in what others say
+
+
+def test_headings_change_on_a_terminal_but_not_in_a_pipe(on_terminal, capsys):
+    terminal.table(["mended"], [["7"]], right="mended", headings={"mended": "repaired"})
+    assert capsys.readouterr().out == "mended\n7\n"
+    shown = on_terminal()
+    terminal.table(["mended"], [["7"]], right="mended", headings={"mended": "repaired"})
+    heading, row = shown().splitlines()
+    assert "repaired" in heading
+    assert row.rstrip() == "       7"

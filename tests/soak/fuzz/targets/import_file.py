@@ -43,5 +43,5 @@ def check(data):
         rows = _rows(data[1:], _OPTIONS[sum(data[:1]) % len(_OPTIONS)])
     except CommandError:
         return
-    exported = "".join(map(json_lines.spelled, rows)).encode()
+    exported = "".join(map(json_lines.encode_row, rows)).encode()
     assert [row[:4] for row in _rows(exported, Options())] == [row[:4] for row in rows]

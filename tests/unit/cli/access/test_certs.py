@@ -50,7 +50,7 @@ def test_one_command_makes_all_that_a_cluster_needs(home, capsys):
     assert names(home) == {"ca.crt", *every}
     said = capsys.readouterr().out
     assert "n1.crt  until" in said
-    assert "stays on this machine" in said
+    assert "keep it on this machine" in said
     assert "accepts only TLS from its next start on" in said
     settings = config.load(home / "cluster.toml")
     assert settings.certs == "certs"
@@ -103,12 +103,12 @@ def test_without_the_secret_nobody_signs(home):
     (home / "ca.key").unlink()
     certs.issue(home)  # nothing is due
     for each in certs.issue(home, is_renewing=True):
-        assert "where `kvnode certs` was run first" in each.problem
+        assert "where `kvnode certs` was first run" in each.problem
 
 
 def test_without_a_cluster_it_says_what_to_do(tmp_path, capsys):
     assert main(["certs", "--data", str(tmp_path)]) == 1
-    assert "write one with your nodes" in capsys.readouterr().err
+    assert "write one that lists your nodes" in capsys.readouterr().err
 
 
 def run(home: Path, *words: str) -> int:
@@ -262,7 +262,7 @@ def test_an_open_key_and_a_certificate_without_a_key_cause_warnings(home, capsys
     (home / "certs/ada.key").unlink()
     assert run(home) == 0
     warnings = capsys.readouterr().err
-    assert "n1.key is open to every user" in warnings
+    assert "n1.key is accessible to every user" in warnings
     assert "ada.crt has no key" in warnings
 
 

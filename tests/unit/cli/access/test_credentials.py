@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.access.credentials import shown
+from kvnode.cli.access.credentials import in_environment
 from kvnode.cli.main import main
 from kvproto.tls import usual
 from tests.support.certificates import Authority
@@ -26,7 +26,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def certs_of(**words: object) -> str | None:
     """Return the folder that is in use while a command runs."""
     asked = Namespace(**{"certs": None, "user": None, "seeds": None, "data": Path("none")} | words)
-    with shown(asked):
+    with in_environment(asked):
         tls = usual()
         return None if tls is None else str(tls.files[0].parent)
 
@@ -44,7 +44,7 @@ def test_flags_come_first_then_the_clusters_own_then_the_environment(tmp_path):
 
 
 def test_a_user_is_named_or_the_administrator(monkeypatch):
-    with shown(Namespace(certs=Path("c"), user="ada", seeds=None, data=Path())):
+    with in_environment(Namespace(certs=Path("c"), user="ada", seeds=None, data=Path())):
         assert usual().files[1].name == "ada.crt"
     assert usual().files[1].name == "admin.crt"
     monkeypatch.setenv("KVNODE_PASSWORD", "secret")

@@ -8,7 +8,8 @@ import pytest
 
 from kvclient import Right
 from kvnode.cli.access import users
-from kvnode.cli.arguments import COMMANDS, parse
+from kvnode.cli.arguments import parse
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError, UsageError
 
 
@@ -22,7 +23,7 @@ def test_rights_are_for_all_a_keyspace_or_keys_that_begin_so():
     assert rights("--read", "--write", "carts", "cart:", "--write", "logs") == [
         Right("read"), Right("write", "carts", b"cart:"), Right("write", "logs"),
     ]  # fmt: skip
-    with pytest.raises(UsageError, match="a keyspace and a prefix at most"):
+    with pytest.raises(UsageError, match="at most a keyspace and a prefix"):
         rights("--read", "a", "b", "c")
 
 
@@ -35,14 +36,14 @@ def test_a_password_is_read_from_a_pipe(monkeypatch):
     monkeypatch.setattr("sys.stdin", io.StringIO("secret word\nmore\n"))
     assert users._password("ada") == "secret word"
     monkeypatch.setattr("sys.stdin", io.StringIO("\n"))
-    with pytest.raises(CommandError, match="at least one character"):
+    with pytest.raises(CommandError, match="no password given"):
         users._password("ada")
 
 
 def test_whoever_is_added_may_do_something():
-    with pytest.raises(UsageError, match="say what ada may"):
+    with pytest.raises(UsageError, match="specify the permissions of ada"):
         users.add(parse("user add", COMMANDS["user add"], ["ada"]))
-    with pytest.raises(UsageError, match="say what is to change"):
+    with pytest.raises(UsageError, match="nothing to change: pass"):
         users.alter(parse("user alter", COMMANDS["user alter"], ["ada"]))
 
 

@@ -71,7 +71,7 @@ def test_snapshots_come_back_the_latest_first(folder: BackupFolder, tmp_path: Pa
 
     assert latest(folder) == snapshot("2026-01-02", "00" * 32)
     assert folder.load("2026-01-01").name == "2026-01-01"
-    with pytest.raises(CommandError, match="there are: 2026-01-01, 2026-01-02"):
+    with pytest.raises(CommandError, match="available: 2026-01-01, 2026-01-02"):
         folder.load("2025")
     place = tmp_path / "backups" / "snapshots" / "2026-01-02.json"
     place.write_text(place.read_text().replace("carts", "cards"))
@@ -156,7 +156,7 @@ def test_the_backups_of_a_new_cluster_do_not_hide_those_of_the_old_one(folder):
     with pytest.raises(CommandError, match=r"--from-cluster aa .* or --from-cluster bb"):
         latest(folder)
     assert (latest(folder, cluster="a").name, latest(folder, cluster="bb").name) == ("1", "3")
-    with pytest.raises(CommandError, match="is of cluster bb"):
+    with pytest.raises(CommandError, match="is a backup of cluster bb"):
         catalog.choose(folder, "3", [], "aa")
 
 

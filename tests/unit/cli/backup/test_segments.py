@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup import segments
-from kvnode.cli.backup.segments import Cutter, DamagedSegment, keys_of, packed
+from kvnode.cli.backup.segments import DamagedSegment, Segmenter, keys_of, packed
 
 keys = st.builds(SavedRecord, st.binary(), st.binary(min_size=1), st.binary())
 
@@ -28,7 +28,7 @@ def test_what_is_cut_short_is_refused(key: SavedRecord, data: st.DataObject) -> 
 
 
 def cut(several: list[SavedRecord]) -> list[bytes]:
-    cutter = Cutter()
+    cutter = Segmenter()
     ended = [cutter.add(key) for key in several]
     return [each.data for each in (*ended, cutter.end()) if each is not None]
 

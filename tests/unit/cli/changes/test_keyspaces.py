@@ -9,8 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvnode.cli import change_arguments
-from kvnode.cli.changes import keyspaces
+from kvnode.cli.changes import commands, keyspaces
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.topology import Durability, Resolve
 from kvnode.runtime.lifecycle.cluster_key import load
@@ -113,8 +112,10 @@ def test_another_n_is_agreed_to_once_its_plan_was_shown(run: Run, far: Changing)
     )
     words = ("keyspace", "alter", "default", "--n", "3", "--ttl", "60", "--seeds", far.node.address)
     status, out, said = run(*words)
-    assert (status, far.asked, "--yes does it" in said) == (2, [], True)
-    assert out.splitlines()[-1].startswith("256 of 768 copies move, 1.0 GB: about 60 s")
+    assert (status, far.asked, "pass --yes" in said) == (2, [], True)
+    assert out.splitlines()[-1].startswith(
+        "256 of 768 partition replicas to move, 1.0 GB: about 60 s"
+    )
     status, out, said = run(*words, "--yes")
     assert (status, said) == (0, "")
     numbers, others = far.asked
@@ -133,7 +134,7 @@ def test_one_that_becomes_strict_is_waited_for(run: Run, far: Changing) -> None:
     far.kept = [7, 3, 0]
     status, out, _ = run("keyspace", "alter", "default", "--strict", "--seeds", far.node.address)
     assert (status, far.kept) == (0, [0])
-    assert out.splitlines()[1] == "keyspace default is strict: no node keeps hints any more"
+    assert out.splitlines()[1] == "keyspace default is strict: all hints are delivered"
 
 
 def test_one_that_is_not_strict_yet_is_told_with_who_keeps_hints(run: Run, far: Changing) -> None:
@@ -141,7 +142,7 @@ def test_one_that_is_not_strict_yet_is_told_with_who_keeps_hints(run: Run, far: 
     flags = ("--strict", "--timeout", "0.2", "--seeds", far.node.address)
     status, out, said = run("keyspace", "alter", "default", *flags)
     assert (status, out.startswith("changed keyspace default: ")) == (1, True)
-    assert "is strict once no node keeps hints: n1 keeps hints: 7 for n2" in said
+    assert "is not strict until all hints are delivered: n1 keeps hints: 7 for n2" in said
 
 
 def test_dropping_shows_what_goes_and_needs_a_yes(
@@ -153,10 +154,10 @@ def test_dropping_shows_what_goes_and_needs_a_yes(
     status, out, said = run("keyspace", "drop", "carts", *where)
     assert (status, len(far.asked)) == (2, 1)
     assert out.splitlines() == [
-        "keyspace carts goes with all that is in it, and cannot be brought back",
-        "(all nodes together hold 12,345 records, in 2 keyspaces)",
+        "This permanently deletes keyspace carts and all its data",
+        "(the cluster stores 12,345 records in 2 keyspaces, counting every replica)",
     ]
-    assert "--yes does it" in said
+    assert "pass --yes" in said
     assert run("keyspace", "drop", "carts", "--yes", *where) == (0, "dropped keyspace carts\n", "")
     assert far.asked[1].drop_keyspace == "carts"
 
@@ -202,7 +203,7 @@ def test_a_change_is_made_though_the_file_cannot_say_so(run: Run, cluster: Local
     with own.node:
         status, _, said = run("keyspace", "create", "carts", "--data", cluster.directory)
     assert (status, len(own.asked)) == (0, 1)
-    assert f"{file} says how the cluster was before: " in said
+    assert f"could not update {file}, which is now out of date: " in said
     assert 'did you mean "value_bytes"?' in said
 
 
@@ -212,5 +213,5 @@ def test_nobody_there_is_told(run: Run) -> None:
 
 
 def test_the_words_are_those_of_cluster_toml() -> None:
-    assert tuple(Resolve) == change_arguments.RESOLVE
-    assert tuple(Durability) == change_arguments.DURABILITY
+    assert tuple(Resolve) == commands.RESOLVE
+    assert tuple(Durability) == commands.DURABILITY

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import kvclient
-from kvnode.cli.changes import newcomers, transfers
+from kvnode.cli.changes import new_nodes, transfers
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.runtime.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
@@ -28,7 +28,7 @@ def far() -> Iterator[Moving]:
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfers, "POLL_S", 0.001)
     # Fake nodes speak HTTP alone.
-    monkeypatch.setattr(newcomers, "_is_there", lambda node: node.why_not_ready() is not None)
+    monkeypatch.setattr(new_nodes, "_is_responding", lambda node: node.why_not_ready() is not None)
 
 
 def test_a_plan_is_shown_and_nothing_changed(run: Run, far: Moving) -> None:
@@ -40,8 +40,8 @@ def test_a_plan_is_shown_and_nothing_changed(run: Run, far: Moving) -> None:
         ["n1", "154 -> 154", "-", "81.0 GB"],
         ["n2", "153 -> 0", "-", "-"],
         ["n6", "0 -> 153", "12.4 GB", "66.0 GB"],
-        ["153 of 768 copies move, 12.4 GB: about 8 min, 2 h while clients are served"],
-        ["A node that receives takes up to 167.8 MB more of memory"],
+        ["153 of 768 partition replicas to move, 12.4 GB: about 8 min idle, 2 h under load"],
+        ["Each receiving node needs up to 167.8 MB of additional memory"],
         ["one node may die meanwhile"],
     ]
     assert [each.WhichOneof("what") for each in far.planned[0].changes] == [
@@ -53,7 +53,7 @@ def test_what_was_shown_is_done_and_waited_for(run: Run, far: Moving) -> None:
     where = ("--seeds", far.node.address, "--yes")
     status, out, said = run("add", "n6", "10.0.0.6:7001", "--rack", "b", *where)
     assert (status, said) == (0, "")
-    assert out.splitlines()[-1].startswith("moved 1 copy of partitions in 0.")
+    assert out.splitlines()[-1].startswith("moved 1 partition replica in 0.")
     (asked,) = far.asked
     assert (asked.epoch, asked.changes[0].add_node.rack) == (1, "b")
 
@@ -63,27 +63,32 @@ def test_without_a_yes_nothing_is_done(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     status, out, said = run("remove", "n2", "--seeds", far.node.address)
-    assert (status, "copies move" in out, "--yes does it" in said, far.asked) == (2, True, True, [])
+    assert (status, "replicas to move" in out, "pass --yes" in said, far.asked) == (
+        2,
+        True,
+        True,
+        [],
+    )
 
 
 def test_a_plan_that_is_out_of_date_is_made_anew_and_shown(run: Run, far: Moving) -> None:
     far.stale = 1
     status, out, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
-    assert (status, out.count("copies move,"), len(far.asked)) == (0, 2, 2)
-    assert said == "kvnode: the cluster has changed meanwhile: another plan\n"
+    assert (status, out.count("replicas to move,"), len(far.asked)) == (0, 2, 2)
+    assert said == "kvnode: the cluster has changed since that plan was made; planning again\n"
 
 
 def test_detached_it_returns_once_it_is_agreed_on(run: Run, far: Moving) -> None:
     far.looks = 10**6
     status, out, _ = run("remove", "n2", "--yes", "--detach", "--seeds", far.node.address)
     assert (status, len(far.asked)) == (0, 1)
-    assert out.splitlines()[-1].startswith("agreed on; `kvnode transfers --watch")
+    assert out.splitlines()[-1].startswith("change accepted; `kvnode transfers --watch")
 
 
 def test_joining_twice_is_joining_once(run: Run, far: Moving) -> None:
     where = ("--seeds", far.node.address, "--yes")
     assert run("add", "n1", far.node.address, *where) == (
-        0, "nothing to do: a member already, at that place\n", "",
+        0, "nothing to do: the node is already a member at that address\n", "",
     )  # fmt: skip
     assert far.planned == far.asked == []
 
@@ -91,7 +96,7 @@ def test_joining_twice_is_joining_once(run: Run, far: Moving) -> None:
 def test_what_was_cancelled_by_others_is_no_success(run: Run, far: Moving) -> None:
     far.is_forgetful = True
     status, _, said = run("add", "n6", "h:1", "--yes", "--seeds", far.node.address)
-    assert (status, "or this was cancelled" in said) == (1, True)
+    assert (status, "it was cancelled or superseded" in said) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -99,7 +104,7 @@ def test_what_was_cancelled_by_others_is_no_success(run: Run, far: Moving) -> No
     [
         ("remove", "write it as remove ID"),
         ("remove n2 and ad n6 h:1", "did you mean 'add'?"),
-        ("remove n2 --lots", "remove has no flag --lots: did you mean '--lost'?"),
+        ("remove n2 --lots", "unknown option --lots for remove: did you mean '--lost'?"),
         ("set n2 --weight much", "--weight must be a number"),
         ("add", "with --seeds, name the node"),
         ("replace n2 --lost", "with --seeds, name the node"),

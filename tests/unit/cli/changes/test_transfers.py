@@ -37,7 +37,11 @@ def _unknown_host(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_at_rest_nothing_moves(run: Run, far: Moving) -> None:
     for flags in ([], ["--watch"]):
-        assert run("transfers", *flags, "--seeds", far.node.address) == (0, "nothing moves\n", "")
+        assert run("transfers", *flags, "--seeds", far.node.address) == (
+            0,
+            "no rebalancing in progress\n",
+            "",
+        )
 
 
 def test_each_partition_that_moves_is_listed(run: Run, far: Moving) -> None:
@@ -78,7 +82,7 @@ def test_orders_reach_the_nodes(run: Run, far: Moving, flag: str, order: int) ->
 
 def test_with_nothing_to_cancel_nothing_is_asked(run: Run, far: Moving) -> None:
     status, out, _ = run("transfers", "--cancel", "--seeds", far.node.address)
-    assert (status, out, far.asked) == (0, "nothing to cancel: nothing moves\n", [])
+    assert (status, out, far.asked) == (0, "nothing to cancel: no rebalancing in progress\n", [])
 
 
 def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
@@ -89,11 +93,11 @@ def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[s
     transfers.Lines(every_s=3600)(found)
     assert capsys.readouterr().err == ""
     transfers.Lines(every_s=0)(found)
-    said = "1 copy left to move: n2 does not answer\n"
+    said = "1 partition replica left to move: n2 does not answer\n"
     assert capsys.readouterr().err == said
 
 
 @pytest.mark.parametrize(("after_s", "told"), [(3600, ""), (0, "n2 does not answer")])
 def test_beside_the_bar_stands_what_holds_copies_up(after_s: int, told: str) -> None:
     found = kvclient.Transfers(partitions=(), waits=("n2 does not answer",))
-    assert transfers.Stall(after_s=after_s).why(found) == told
+    assert transfers.StallDetector(after_s=after_s).why(found) == told

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.arguments import COMMANDS, parse
+from kvnode.cli.arguments import parse
 from kvnode.cli.cluster.joining import prepare
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError, UsageError
 from kvnode.runtime.settings import config
 from kvnode.runtime.topology_codec import encode_topology

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.cli.cluster.place import ClusterError
+from kvnode.cli.cluster.node_files import ClusterError
 from kvnode.runtime.settings.config import default_config
 from tests.support.nodes import until
 from tests.unit.cli.fakes import FAKE
@@ -99,8 +99,8 @@ def test_the_end_of_an_earlier_life_is_not_told_of_a_later_one(cluster: LocalClu
         cluster.start(["n2"])
         said = ready(cluster, "n2")["n2"]
         (node.folder / way).unlink()
-    assert said == f"died without a word; its log is {node.log}"
-    assert "not mine" in Path(f"{node.complaints}.1").read_text()
+    assert said == f"died without an error message; see {node.log}"
+    assert "not mine" in Path(f"{node.stderr_file}.1").read_text()
 
 
 def test_the_log_is_the_nodes_alone(cluster: LocalCluster) -> None:

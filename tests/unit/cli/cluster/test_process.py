@@ -89,16 +89,16 @@ def test_a_halted_process_is_told_from_one_that_runs() -> None:
     child = subprocess.Popen(_WAITING, stdin=subprocess.PIPE)
     seen = process.observed(child.pid)
     assert seen is not None
-    assert not seen.is_halted()
+    assert not seen.is_suspended()
     seen.send(signal.SIGSTOP)
     os.waitid(os.P_PID, child.pid, os.WSTOPPED)
-    assert seen.is_halted()
+    assert seen.is_suspended()
     by_ps = process._seen_by_ps(child.pid)
     assert by_ps is not None
     assert by_ps.state == "T"
     seen.send(signal.SIGCONT)
     child.communicate()
-    assert not seen.is_halted()
+    assert not seen.is_suspended()
 
 
 def test_waiting_for_one_that_lives_on_ends_in_time() -> None:

@@ -55,7 +55,7 @@ def test_what_moves_is_marked_around_the_ring_and_counted(
     assert ("*" in above, "*" in below) == (True, False)
     show(ring)
     out = capsys.readouterr().out
-    assert "* around it: copies move, or are to. 1 partition moving\n" in out
+    assert "* marks partitions that are moving or waiting to move. 1 partition moving\n" in out
     header, *rows = (line.split("\t") for line in out.splitlines()[-4:])
     assert header[2:5] == ["first owner", "any owner", "then"]
     assert [row[3:5] for row in rows] == [["4", "3"], ["4", "4"], ["0", "1"]]

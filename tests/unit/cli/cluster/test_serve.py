@@ -63,11 +63,11 @@ def test_a_node_lives_where_its_cluster_says(tmp_path: Path) -> None:
 
 def test_a_key_for_several_machines_is_made_once(run: Run, tmp_path: Path) -> None:
     status, out, _ = run("config", "--key", tmp_path)
-    assert (status, out.startswith(f"{tmp_path}/cluster.key is ")) == (0, True)
+    assert (status, out.startswith(f"created {tmp_path}/cluster.key, ")) == (0, True)
     assert "all nodes must be up at the cluster's first start" in out
     made = load(tmp_path)
     status, _, said = run("config", "--key", tmp_path)
-    assert (status, "is there already" in said) == (1, True)
+    assert (status, "already exists" in said) == (1, True)
     assert load(tmp_path) == made
 
 

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvnode.cli.cluster import status as show
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.runtime.lifecycle.cluster_key import load
@@ -113,16 +113,16 @@ def test_a_process_that_nobody_answers_for_is_starting_and_later_suspect(
         ("unproven", 1.0, "unproven"),
         ("refusing", 1.0, "refusing"),
         ("stopping", 1.0, "suspect"),
-        (ask.REFUSED, 1.0, "starting"),
-        (ask.REFUSED, 99.0, "suspect"),
-        (ask.SILENT, 1.0, "suspect"),
+        (admin_rpc.REFUSED, 1.0, "starting"),
+        (admin_rpc.REFUSED, 99.0, "suspect"),
+        (admin_rpc.TIMED_OUT, 1.0, "suspect"),
         ("INTERNAL: odd", 1.0, "suspect"),
     ],
 )
 def test_the_state_of_a_living_process(said: str, age_s: float, state: str) -> None:
     words = {"up", "starting", "unproven", "refusing", "stopping"}
     answer = kv_pb2.Status(state=said) if said in words else said
-    assert show.judged(answer, age_s) == state
+    assert show.state_of(answer, age_s) == state
 
 
 def test_what_is_not_as_it_should_be_is_explained() -> None:
@@ -132,15 +132,15 @@ def test_what_is_not_as_it_should_be_is_explained() -> None:
         for name, state in states.items()
     ]
     down, unproven = show.notes(nodes)
-    assert down.startswith("down (n2, n4): nothing runs there")
-    assert unproven.startswith("unproven (n3): it may lack writes")
+    assert down.startswith("down (n2, n4): the node is not running")
+    assert unproven.startswith("unproven (n3): it may be missing writes")
     assert show.notes(nodes[:1]) == []
 
 
 def test_a_node_that_refuses_says_why() -> None:
     status = kv_pb2.Status(state="refusing", why="its disk is full")
     node = show.Node(id="n1", address="x:1", pid=1, state="refusing", status=status, why=status.why)
-    assert show.notes([node]) == ["n1 takes no requests: its disk is full"]
+    assert show.notes([node]) == ["n1 is not accepting requests: its disk is full"]
     assert node.as_json()["why"] == "its disk is full"
 
 
@@ -154,7 +154,9 @@ def test_a_node_that_starts_for_long_is_no_suspect(
     cluster.start(["n1"])
     until(cluster.nodes["n1"].why_not_ready, what="saying why")
     monkeypatch.setattr(show, "STARTING_S", 0.0)
-    monkeypatch.setattr(ask, "statuses", lambda asked: dict.fromkeys(asked, ask.REFUSED))
+    monkeypatch.setattr(
+        admin_rpc, "statuses", lambda asked: dict.fromkeys(asked, admin_rpc.REFUSED)
+    )
     shown = json.loads(run("status", "--data", cluster.directory, "--json")[1])
     assert [(node["state"], node["why"]) for node in shown["nodes"]] == [
         ("starting", "it is slow"), ("down", None), ("down", None),
@@ -164,7 +166,7 @@ def test_a_node_that_starts_for_long_is_no_suspect(
 def test_hints_are_explained_by_where_to_look() -> None:
     node = show.Node(id="n1", address="x:1", pid=1, state="up", status=status_of("n1"))
     assert show.notes([node]) == [
-        "hints: 1,200 writes kept for nodes that were away; `kvnode hints` says for whom"
+        "hints: 1,200 writes stored for nodes that were unreachable; `kvnode hints` shows details"
     ]
 
 
@@ -201,7 +203,7 @@ def seen_by(**others: list[str]) -> list[show.Node]:
     ids=["nobody", "one does", "one doubts", "one against one"],
 )
 def test_a_node_that_nobody_hears_is_suspect(nodes: list[show.Node], states: str) -> None:
-    first, *others = show.doubted(nodes)
+    first, *others = show.mark_isolated(nodes)
     assert (first.id, first.state) == ("n1", states)
     assert {node.state for node in others} == {"up"}
 

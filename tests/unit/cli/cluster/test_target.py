@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.arguments import COMMANDS, Arguments, parse
+from kvnode.cli.arguments import Arguments, parse
 from kvnode.cli.cluster import target
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.cli.cluster.place import ClusterError
+from kvnode.cli.cluster.node_files import ClusterError
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import CommandError
 from kvnode.runtime.lifecycle.cluster_key import load
 from tests.support.nodes import free_base
@@ -41,8 +42,8 @@ def test_one_listening_seed_is_enough() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         live = f"127.0.0.1:{server.getsockname()[1]}"
         dead = f"127.0.0.1:{free_base(1)}"
-        assert target.is_anyone_there([dead, "no..such.host:1", live], timeout_s=5)
-        assert not target.is_anyone_there([dead], timeout_s=5)
+        assert target.any_reachable([dead, "no..such.host:1", live], timeout_s=5)
+        assert not target.any_reachable([dead], timeout_s=5)
 
 
 def test_any_address_of_a_name_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,20 +54,20 @@ def test_any_address_of_a_name_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
             *socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM),
         ]
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
-        assert target.is_anyone_there([f"localhost:{port}"], timeout_s=5)
+        assert target.any_reachable([f"localhost:{port}"], timeout_s=5)
 
 
 def test_a_name_that_cannot_be_one_is_nobody_s() -> None:
-    assert not target.is_anyone_there(["node1..local:7001"], timeout_s=5)
+    assert not target.any_reachable(["node1..local:7001"], timeout_s=5)
 
 
 def test_another_cluster_at_the_same_ports_is_left_alone(cluster: LocalCluster) -> None:
     own = load(cluster.directory).cluster_id
-    target.refuse_another(own, arguments("--data", cluster.directory))
-    target.refuse_another(b"another", arguments("--data", cluster.directory, "--seeds", "a:1"))
+    target.check_cluster(own, arguments("--data", cluster.directory))
+    target.check_cluster(b"another", arguments("--data", cluster.directory, "--seeds", "a:1"))
     with pytest.raises(CommandError) as caught:
-        target.refuse_another(b"another", arguments("--data", cluster.directory))
-    assert f"another cluster's than the one in {cluster.directory}" in str(caught.value)
+        target.check_cluster(b"another", arguments("--data", cluster.directory))
+    assert f"{cluster.directory} is down, and another cluster" in str(caught.value)
 
 
 def test_no_folder_is_told_with_how_to_make_one(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@ def test_up_again_leaves_what_runs_alone_and_starts_the_rest(
     )  # fmt: skip
     after = LocalCluster.open(data).pids()
     assert (after["n1"], after["n3"]) == (before["n1"], before["n3"])
-    assert run(*up)[1].splitlines()[0] == "all 3 nodes were running already"
+    assert run(*up)[1].splitlines()[0] == "all 3 nodes were already running"
     assert LocalCluster.open(data).pids() == after
 
 
@@ -94,13 +94,13 @@ def test_what_contradicts_the_folder_is_refused(
     status, _, said = run(*up, "--nodes", "3")
     assert status == 1
     assert said == (
-        f"kvnode: {data} holds a cluster of 2 nodes, not 3: leave --nodes out, or name another "
-        "folder with --data\n"
+        f"kvnode: {data} holds a cluster of 2 nodes, not 3: omit --nodes, or choose another "
+        "directory with --data\n"
     )
     assert "whose first port is" in run("up", "--data", data, "--base-port", "9")[2]
     other = tmp_path / "other.toml"
     other.write_text('[[node]]\nid = "a"\naddress = "127.0.0.1:9"\n')
-    assert "with other settings than" in run("up", "--data", data, "--config", other)[2]
+    assert "whose settings differ from" in run("up", "--data", data, "--config", other)[2]
     assert run("up", "--nodes", "2", "--config", other)[0] == 2
 
 
@@ -143,7 +143,7 @@ def test_taken_ports_are_told_before_a_folder_keeps_them(
     assert (status, data.exists()) == (1, False)
     assert said == (
         f"kvnode: port {base_port + 1} (for n2's requests) is in use by another program; "
-        "--base-port PORT takes others\n"
+        "choose other ports with --base-port PORT\n"
     )
 
 
@@ -164,7 +164,7 @@ def test_a_file_at_hand_that_is_not_heeded_is_told(
     monkeypatch.chdir(tmp_path)
     for text in ('[[node]]\nid = "a"\naddress = "127.0.0.1:9"\n', "[cluster\n"):
         Path("cluster.toml").write_text(text)
-        told = f"./cluster.toml is not heeded: the settings of this cluster are in {data}"
+        told = f"./cluster.toml is ignored: the settings of this cluster are in {data}"
         assert run(*up)[::2] == (0, f"kvnode: {told}/cluster.toml\n")
 
 
@@ -186,7 +186,7 @@ def test_start_returns_when_the_node_is_ready_and_again_when_it_runs_already(
     status, out, _ = run("start", "n1", "--data", data)
     assert (status, out.startswith("n1 ready in ")) == (0, True)
     pid = LocalCluster.open(data).pids()["n1"]
-    assert run("start", "n1", "--data", data) == (0, f"n1 runs already (pid {pid})\n", "")
+    assert run("start", "n1", "--data", data) == (0, f"n1 is already running (pid {pid})\n", "")
 
 
 def test_kill_sends_the_signal_and_waits_for_the_end(
@@ -217,12 +217,14 @@ def test_a_halted_node_is_woken_to_end_and_by_what_wants_it_to_run(
         run("kill", "n2", "--signal", "STOP", "--data", data)
         process = LocalCluster.open(data).nodes["n2"].process()
         assert process is not None
-        wait_until(process.is_halted)
+        wait_until(process.is_suspended)
 
     halt()
-    assert run("start", "n2", "--data", data)[1] == f"n2 was halted, and goes on (pid {pid})\n"
+    assert (
+        run("start", "n2", "--data", data)[1] == f"n2 was suspended and has resumed (pid {pid})\n"
+    )
     halt()
-    assert "halted, and woken now: n2\n" in run(*up)[1]
+    assert "resumed suspended nodes: n2\n" in run(*up)[1]
     halt()
     assert run("kill", "n2", "--signal", "TERM", "--data", data)[::2] == (0, "")
     assert LocalCluster.open(data).running() == ("n1",)
@@ -440,7 +442,7 @@ def test_up_uses_the_certificates_next_to_the_configuration(run, data, base_port
     home.mkdir()
     (home / "cluster.toml").write_text(render(default_config(2, base_port)))
     assert run("certs", "--data", home)[0] == 0
-    cluster = program._born(
+    cluster = program._create_cluster(
         SimpleNamespace(config=home / "cluster.toml", base_port=None, data=data)
     )
     assert (cluster.certs / "n1.crt").samefile(home / "certs" / "n1.crt")

@@ -54,7 +54,7 @@ def test_a_node_that_was_not_asked_is_told(run: Run) -> None:
         code, out, said = run("conflicts", "--seeds", node.address)
     assert code == 1
     assert len(out.splitlines()) == 3
-    assert said == "kvnode: not asked, since not reached: n2\n"
+    assert said == "kvnode: the list may be incomplete: no response from n2\n"
 
 
 def settled(key: bytes, lost: int, *, ms: int = SETTLED_MS, won: int = 1) -> kv_pb2.Conflict:

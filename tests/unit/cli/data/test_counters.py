@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvnode.cli.cluster import target
 from kvnode.cli.data import counters
 from kvnode.cli.errors import CommandError
@@ -43,7 +43,9 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
         return kv_pb2.Topology(members=[kv_pb2.Member(address=each) for each in answers])
 
     monkeypatch.setattr(target, "topology", topology)
-    monkeypatch.setattr(ask, "statuses", lambda all_: {each: kv_pb2.Status() for each in all_})
+    monkeypatch.setattr(
+        admin_rpc, "statuses", lambda all_: {each: kv_pb2.Status() for each in all_}
+    )
     monkeypatch.setattr(stream, "ask", answer)
     return answers
 
@@ -62,7 +64,7 @@ def test_another_node_is_asked_only_if_the_first_cannot_have_counted(
     assert counters.incr(WANTED) == 0
     assert capsys.readouterr().out == "7\n"
     nodes |= {"a:1": Unanswered(Code.UNAVAILABLE, "the connection was lost"), "b:1": 8}
-    with pytest.raises(CommandError, match="lost: it may count yet"):
+    with pytest.raises(CommandError, match="lost: the increment may still be applied"):
         counters.incr(WANTED)
     assert list(nodes) == ["b:1"]
 

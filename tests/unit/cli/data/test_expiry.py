@@ -53,7 +53,7 @@ def test_both_print_how_long_a_value_lives(keys: Keys, capsys: pytest.CaptureFix
 def test_an_absent_key_is_a_failure(keys: Keys, capsys: pytest.CaptureFixture[str]) -> None:
     keys.left = None
     assert expiry.touch(WANTED) == expiry.ttl(WANTED) == 1
-    assert capsys.readouterr().err == "kvnode: no value under session:1\n" * 2
+    assert capsys.readouterr().err == "kvnode: key 'session:1' not found\n" * 2
 
 
 @pytest.mark.parametrize("error", [kvclient.PermissionDenied("denied"), kvclient.Timeout("late")])

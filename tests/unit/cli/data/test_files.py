@@ -11,7 +11,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.data import files
-from kvnode.cli.data.files import GIVE_UP_AFTER, Loading, Tally, Verifying, Work
+from kvnode.cli.data.files import GIVE_UP_AFTER, FileProcessor, Loader, Tally, Verifier
 from kvnode.cli.data.walk import walk
 from kvnode.cli.progress import Lines
 from kvproto import parts
@@ -20,7 +20,7 @@ from tests.unit.cli.memory_store import Memory
 BIG = parts.PART_BYTES * 2 + 100
 
 
-def worked(kind: type[Work], folder: Path, store: Memory, jobs: int = 4) -> Tally:
+def worked(kind: type[FileProcessor], folder: Path, store: Memory, jobs: int = 4) -> Tally:
     async def run() -> Tally:
         found = walk(folder)
         return await kind(store, jobs=jobs, shown=Lines("x", 1)).run(found)
@@ -46,18 +46,18 @@ def folder(tmp_path: Path) -> Path:
 
 def test_what_was_loaded_verifies_byte_by_byte(folder: Path) -> None:
     store = Memory()
-    loaded = worked(Loading, folder, store)
+    loaded = worked(Loader, folder, store)
     assert (loaded.files, loaded.problems) == (24, {})
     assert loaded.size == walk(folder).size
     assert store.values[b"small7"] == b"7"
     assert store.values[b"empty"] == b""
-    verified = worked(Verifying, folder, store)
+    verified = worked(Verifier, folder, store)
     assert (verified.files, verified.size, verified.problems) == (24, loaded.size, {})
 
 
 def test_a_manifest_is_written_after_all_its_parts(folder: Path) -> None:
     store = Memory()
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     order = list(store.values)
     written = [key for key in order if key.startswith(b"\0")]
     assert len(written) == 4
@@ -69,7 +69,7 @@ def test_a_manifest_is_written_after_all_its_parts(folder: Path) -> None:
 def test_no_manifest_is_written_when_a_part_failed(folder: Path) -> None:
     store = Memory()
     store.failing = {(1).to_bytes(4)}
-    assert listed(worked(Loading, folder, store)) == {"failed": [(b"sub/big", "nobody is there")]}
+    assert listed(worked(Loader, folder, store)) == {"failed": [(b"sub/big", "nobody is there")]}
     assert b"sub/big" not in store.values
 
 
@@ -77,7 +77,7 @@ def test_no_manifest_outlives_its_parts(folder: Path) -> None:
     store = Memory()
 
     async def run() -> None:
-        work = Loading(store, jobs=2, shown=Lines("x", 1))
+        work = Loader(store, jobs=2, shown=Lines("x", 1))
         await work.run(walk(folder))
 
     asyncio.run(run())
@@ -88,44 +88,44 @@ def test_no_manifest_outlives_its_parts(folder: Path) -> None:
 def test_what_is_loaded_again_shares_no_part_with_what_it_replaces(folder: Path) -> None:
     """So the old parts can go at any time."""
     store = Memory()
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     first = {key for key in store.values if key.startswith(b"\0")}
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     assert len({key for key in store.values if key.startswith(b"\0")}) == 2 * len(first)
-    assert worked(Verifying, folder, store).problems == {}
+    assert worked(Verifier, folder, store).problems == {}
 
 
 def test_an_old_manifest_keeps_its_parts_while_a_new_file_is_loaded(folder: Path) -> None:
     store = Memory()
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     before = dict(store.values)
     (folder / "sub" / "big").write_bytes(os.urandom(BIG))
     store.failing = {b"sub/big"}  # the new manifest never arrives
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     assert before.items() <= store.values.items()
 
 
 @pytest.mark.parametrize("jobs", [1, 3])
 def test_no_more_is_in_flight_than_was_allowed(folder: Path, jobs: int) -> None:
     store = Memory()
-    worked(Loading, folder, store, jobs)
-    worked(Verifying, folder, store, jobs)
+    worked(Loader, folder, store, jobs)
+    worked(Verifier, folder, store, jobs)
     assert store.most == jobs
 
 
 def test_every_kind_of_difference_is_found(folder: Path) -> None:
     store = Memory()
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     del store.values[b"small1"]
     store.values[b"small2"] = b"3"
     store.values[b"small3"] = b"33"
     store.values[b"small4"] = parts.MARK + b"?"
     store.failing = {b"small5"}
     store.values[b"exact"] = store.values[b"exact"][:1000] + b"x" + store.values[b"exact"][1001:]
-    assert listed(worked(Verifying, folder, store)) == {
+    assert listed(worked(Verifier, folder, store)) == {
         "differ": [
-            (b"exact", "from byte 1,000 on"),
-            (b"small2", "from byte 0 on"),
+            (b"exact", "first difference at byte 1,000"),
+            (b"small2", "first difference at byte 0"),
             (b"small3", "2 bytes stored, 1 in the file"),
         ],
         "failed": [
@@ -140,7 +140,7 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
     ("part", "damaged", "told"),
     [
         (1, None, ("missing", f"the part at byte {parts.PART_BYTES:,}")),
-        (2, bytes(100), ("differ", f"from byte {2 * parts.PART_BYTES:,} on")),
+        (2, bytes(100), ("differ", f"first difference at byte {2 * parts.PART_BYTES:,}")),
         (2, b"", ("differ", f"0 bytes in the part at {2 * parts.PART_BYTES:,}")),
     ],
 )
@@ -149,7 +149,7 @@ def test_a_damaged_part_is_found(
 ) -> None:
     store = Memory()
     (folder / "sub" / "big").write_bytes(b"\1" * BIG)
-    worked(Loading, folder, store)
+    worked(Loader, folder, store)
     manifest = parts.split(store.values[b"sub/big"])
     assert isinstance(manifest, parts.Manifest)
     key = list(manifest.keys(b"sub/big"))[part]
@@ -158,7 +158,7 @@ def test_a_damaged_part_is_found(
     else:
         store.values[key] = damaged
     kind, why = told
-    assert listed(worked(Verifying, folder, store)) == {kind: [(b"sub/big", why)]}
+    assert listed(worked(Verifier, folder, store)) == {kind: [(b"sub/big", why)]}
 
 
 def test_a_file_that_vanishes_or_changes_is_failed_and_the_rest_is_loaded(folder: Path) -> None:
@@ -168,7 +168,7 @@ def test_a_file_that_vanishes_or_changes_is_failed_and_the_rest_is_loaded(folder
     (folder / "empty").write_bytes(bytes(parts.PART_BYTES + 1))
 
     async def run() -> Tally:
-        return await Loading(Memory(), jobs=2, shown=Lines("x", 1)).run(found)
+        return await Loader(Memory(), jobs=2, shown=Lines("x", 1)).run(found)
 
     tally = asyncio.run(run())
     assert listed(tally) == {
@@ -185,10 +185,10 @@ def test_a_cluster_that_is_gone_ends_the_run_soon(tmp_path: Path) -> None:
         (tmp_path / f"{i}").touch()
     store = Memory()
     store.failing = {b"*"}
-    tally = worked(Loading, tmp_path, store, jobs=1)
+    tally = worked(Loader, tmp_path, store, jobs=1)
     assert store.calls == GIVE_UP_AFTER
     assert tally.count("failed") == GIVE_UP_AFTER + 50
-    assert (b"99", "not tried: gave up") in tally.problems["failed"]
+    assert (b"99", "skipped after too many failures") in tally.problems["failed"]
 
 
 def test_what_no_file_can_get_past_ends_the_run_at_once(folder: Path) -> None:
@@ -196,7 +196,7 @@ def test_what_no_file_can_get_past_ends_the_run_at_once(folder: Path) -> None:
     store.failing = {b"*"}
     store.error = kvclient.UnknownKeyspace("no keyspace 'x'")
     with pytest.raises(kvclient.UnknownKeyspace):
-        worked(Loading, folder, store)
+        worked(Loader, folder, store)
 
 
 def test_only_the_first_differences_are_listed(capsys: pytest.CaptureFixture[str]) -> None:

@@ -64,7 +64,7 @@ def test_nothing_stored_is_failure(run: Run, disk: Path) -> None:
     for words in (["other"], ["k", "--keyspace", "carts"]):
         status, out, said = run("inspect", "n1", *words, "--data", disk)
         assert (status, out) == (1, "")
-        assert said == "kvnode: n1's disk holds nothing under this key\n"
+        assert said == "kvnode: key not found on n1's disk\n"
 
 
 def test_of_a_keyspace_with_several_lives_only_the_present_one_is_shown(
@@ -98,8 +98,8 @@ def test_a_running_node_is_left_alone(run: Run, disk: Path, cluster: LocalCluste
     pid = cluster.pids()["n1"]
     assert status == 1
     assert said == (
-        f"kvnode: n1 is running (pid {pid}): `kvnode get --explain` asks it, "
-        f"and `kvnode kill n1 --signal TERM --data {disk}` stops it\n"
+        f"kvnode: n1 is running (pid {pid}): use `kvnode get --explain`, "
+        f"or stop it first with `kvnode kill n1 --signal TERM --data {disk}`\n"
     )
 
 

@@ -57,7 +57,7 @@ class Listed(Fake):
 def fake(monkeypatch: pytest.MonkeyPatch) -> Listed:
     made = Listed()
     monkeypatch.setattr(kvclient, "Client", made)
-    monkeypatch.setattr("kvnode.cli.cluster.target.is_anyone_there", lambda *_, **__: True)
+    monkeypatch.setattr("kvnode.cli.cluster.target.any_reachable", lambda *_, **__: True)
     return made
 
 

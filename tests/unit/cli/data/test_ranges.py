@@ -27,7 +27,7 @@ class Ranged(Fake):
 def fake(monkeypatch: pytest.MonkeyPatch) -> Ranged:
     made = Ranged()
     monkeypatch.setattr(kvclient, "Client", made)
-    monkeypatch.setattr("kvnode.cli.cluster.target.is_anyone_there", lambda *_, **__: True)
+    monkeypatch.setattr("kvnode.cli.cluster.target.any_reachable", lambda *_, **__: True)
     return made
 
 

@@ -80,7 +80,7 @@ class Fake:
 def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
     made = Fake()
     monkeypatch.setattr(kvclient, "Client", made)
-    monkeypatch.setattr(target, "is_anyone_there", lambda *_, **__: True)
+    monkeypatch.setattr(target, "any_reachable", lambda *_, **__: True)
     return made
 
 
@@ -112,7 +112,7 @@ def test_flags_reach_the_client(run: Run, fake: Fake) -> None:
 
 def test_an_absent_key_is_failure_and_never_an_empty_value(run: Run, fake: Fake) -> None:
     fake.record = None
-    assert run("get", "k\x07", *SEEDS) == (1, "", "kvnode: no value under k\\x07\n")
+    assert run("get", "k\x07", *SEEDS) == (1, "", "kvnode: key 'k\\x07' not found\n")
     fake.record = kvclient.Record(b"", b"", STAMP)
     assert run("get", "k", *SEEDS) == (0, "", "")
 
@@ -137,7 +137,7 @@ def test_a_write_tells_who_holds_it(run: Run, fake: Fake) -> None:
 
 def test_a_missing_file_is_told_before_anyone_is_asked(run: Run, fake: Fake) -> None:
     assert run("put", "k", "@missing", *SEEDS) == (
-        1, "", "kvnode: file not found: missing; with --raw the value is @missing itself\n",
+        1, "", "kvnode: file not found: missing; pass --raw to store @missing literally\n",
     )  # fmt: skip
     assert fake.asked == []
 

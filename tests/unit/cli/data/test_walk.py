@@ -67,9 +67,9 @@ def test_a_folder_that_cannot_be_read_is_failed(
 
 def test_what_is_no_folder_is_told(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(CommandError, match="file: not a folder"):
+    with pytest.raises(CommandError, match="file: not a directory"):
         walk(tmp_path / "file")
-    with pytest.raises(CommandError, match="none: no such folder"):
+    with pytest.raises(CommandError, match="none: no such directory"):
         walk(tmp_path / "none")
 
 

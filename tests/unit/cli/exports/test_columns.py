@@ -62,7 +62,7 @@ def test_an_expiry_may_name_any_zone() -> None:
         ({"key": "k", "value": "v", "value_base64": "dg=="}, "both value and value_base64"),
         ({"key": "k", "value_base64": "v"}, "value_base64 is not base64"),
         ({"key": "k", "value_base64": "ä"}, "value_base64 is not base64"),
-        ({"key": "k", "value": "\ud800"}, "half of a character"),
+        ({"key": "k", "value": "\ud800"}, "unpaired surrogate"),
         ({"key": "k", "value": "v", "expires": "31.12.2026"}, "'31.12.2026' must look like"),
         ({"key": "k", "value": "v", "expires": "2026-12-31T23:59:59"}, "--time-zone"),
         ({"key": "k", "value": "v", "expires": 3600}, "name the column ttl"),

@@ -10,7 +10,7 @@ import pytest
 
 import kvclient
 from kvnode.cli.exports import exporting
-from kvnode.cli.exports.exporting import Missing, Sheet, rows_of
+from kvnode.cli.exports.exporting import Missing, RowWriter, rows_of
 from kvnode.cli.exports.rows import Row
 
 Listed = Sequence[kvclient.Row | kvclient.KVError]
@@ -73,7 +73,7 @@ def test_a_cluster_that_is_gone_ends_it() -> None:
 )
 def test_a_sheet_leaves_its_file_open(separator: str | None, start: str) -> None:
     file = io.BytesIO()
-    sheet = Sheet(file, separator)
+    sheet = RowWriter(file, separator)
     sheet.write(Row(b"a", b"1"))
     sheet.end()
 

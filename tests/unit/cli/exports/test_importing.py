@@ -14,10 +14,10 @@ import pytest
 
 import kvclient
 from kvnode.cli.argument_types import seconds_or_never, separator, time_zone
-from kvnode.cli.data.files import GIVE_UP_AFTER, Loading
+from kvnode.cli.data.files import GIVE_UP_AFTER, Loader
 from kvnode.cli.errors import CommandError
 from kvnode.cli.exports import importing
-from kvnode.cli.exports.importing import Imported, Importing, rows_of, with_ttl
+from kvnode.cli.exports.importing import Importer, ImportTally, rows_of, with_ttl
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from kvnode.cli.progress import Lines
@@ -25,12 +25,12 @@ from kvproto import parts
 from tests.unit.cli.memory_store import Memory
 
 
-def stored(store: Memory, rows: Iterable[Row], timeout_s: float = 600) -> Imported:
-    tally, shown = Imported(), Lines("imported", 0)
+def stored(store: Memory, rows: Iterable[Row], timeout_s: float = 600) -> ImportTally:
+    tally, shown = ImportTally(), Lines("imported", 0)
 
     async def run() -> None:
-        loading = Loading(store, jobs=4, shown=shown)
-        await Importing(store, loading, tally, shown, timeout_s=timeout_s).run(iter(rows))
+        loading = Loader(store, jobs=4, shown=shown)
+        await Importer(store, loading, tally, shown, timeout_s=timeout_s).run(iter(rows))
 
     asyncio.run(run())
     return tally

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.cli.exports import json_lines
-from kvnode.cli.exports.json_lines import spelled
+from kvnode.cli.exports.json_lines import encode_row
 from kvnode.cli.exports.options import Notes, Options
 from kvnode.cli.exports.rows import BadLine, Row
 from tests.unit.cli.exports.reading import read
@@ -27,7 +27,7 @@ rows = st.builds(
 
 @given(st.lists(rows))
 def test_rows_come_back_as_they_were(several: list[Row]) -> None:
-    lines = [spelled(row) for row in several]
+    lines = [encode_row(row) for row in several]
 
     assert all(line.count("\n") == 1 for line in lines)
     assert read("".join(lines)) == several

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import kvclient
 from kvnode.cli.data.files import Tally
-from kvnode.cli.exports.saving import Saving
+from kvnode.cli.exports.saving import Saver
 from kvnode.cli.progress import Lines
 
 
@@ -33,7 +33,7 @@ class Values(dict[bytes, bytes]):
 
 def saved(values: dict[bytes, bytes], folder: Path) -> Tally:
     tally = Tally()
-    saving = Saving(Values(values), bytes(folder), tally, Lines("saved", 0))
+    saving = Saver(Values(values), bytes(folder), tally, Lines("saved", 0))
     asyncio.run(saving.run(b"p/", jobs=3))
     return tally
 

@@ -13,8 +13,9 @@ from kvnode.bench import workers
 from kvnode.bench.histogram import Histogram
 from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job
-from kvnode.cli.arguments import COMMANDS, Arguments, parse
+from kvnode.cli.arguments import Arguments, parse
 from kvnode.cli.cluster import target
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import UsageError
 from kvnode.cli.load import bench
 from kvnode.cli.load.bench import document, planned, show
@@ -54,8 +55,8 @@ def test_a_file_that_cannot_be_written_is_told_before_any_load(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(target, "reachable", lambda _: ("a:1",))
-    monkeypatch.setattr(bench, "_refuse_what_cannot_be", lambda *_: None)
-    monkeypatch.setattr(bench, "_carry_out", pytest.fail)
+    monkeypatch.setattr(bench, "_check_settings", lambda *_: None)
+    monkeypatch.setattr(bench, "_run_jobs", pytest.fail)
     assert main(["bench", "--json", str(tmp_path / "no" / "such.json")]) == 1
     assert "such.json" in capsys.readouterr().err
 
@@ -81,7 +82,7 @@ def test_ctrl_c_is_told_by_the_exit_status_whenever_it_comes(
     number: int, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, "reachable", lambda _: ("a:1",))
-    monkeypatch.setattr(bench, "_refuse_what_cannot_be", lambda *_: None)
+    monkeypatch.setattr(bench, "_check_settings", lambda *_: None)
     monkeypatch.setattr(workers, "working", lambda _: nullcontext(Stopped(number)))
     assert main(["bench"]) == status
 
@@ -94,10 +95,10 @@ def test_either_phase_can_be_had_alone() -> None:
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        (["--workload", "putt"], "no workload 'putt': did you mean 'put'?"),
-        (["--workload", "g"], "no workload 'g': there are a, b, c, d, e, f, put, get"),
-        (["--in-flght", "3"], "no flag --in-flght: did you mean '--in-flight'?"),
-        (["--rate", "0"], "expected a number of operations a second above 0, got '0'"),
+        (["--workload", "putt"], "unknown workload 'putt': did you mean 'put'?"),
+        (["--workload", "g"], "unknown workload 'g': choose from a, b, c, d, e, f, put, get"),
+        (["--in-flght", "3"], "option --in-flght for bench: did you mean '--in-flight'?"),
+        (["--rate", "0"], "expected a number of operations per second above 0, got '0'"),
         (["--value-bytes", "1GiB"], "expected a size from 1 to 16MiB"),
         (["--value-bytes", "0"], "expected a size from 1 to 16MiB"),
     ],
@@ -128,7 +129,7 @@ def test_a_row_for_each_kind_of_operation_and_what_spoiled_the_run_below(
     assert lines[4:] == [
         "a: interrupted after 1.00 s",
         "a: failed: 2 Timeout",
-        "a: began late by 1.00 ms (p50), 1.00 ms (p99)",
+        "a: operations started late by 1.00 ms (p50), 1.00 ms (p99)",
     ]
 
 

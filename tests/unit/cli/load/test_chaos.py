@@ -14,7 +14,8 @@ from kvclient.testing.history import History
 from kvclient.testing.run import Outcome, judged
 from kvclient.testing.schedule import Fault
 from kvnode.cli.argument_types import words
-from kvnode.cli.arguments import COMMANDS, parse
+from kvnode.cli.arguments import parse
+from kvnode.cli.commands import COMMANDS
 from kvnode.cli.errors import UsageError
 from kvnode.cli.load.chaos import DEFAULT_FAULTS, Plan, planned
 from kvnode.cli.main import main
@@ -62,7 +63,7 @@ def test_faults_come_from_a_file_if_there_is_one(tmp_path: Path) -> None:
     path.write_text(json.dumps({"at_s": 3, "kind": "kill", "nodes": ["n2"]}) + "\n")
     [fault] = plan("--schedule", str(path)).faults
     assert (fault.at_s, fault.nodes) == (3, ("n2",))
-    with pytest.raises(UsageError, match="one of them"):
+    with pytest.raises(UsageError, match="cannot be combined"):
         plan("--schedule", str(path), "--faults", "kill")
 
 
@@ -74,7 +75,7 @@ def test_changes_of_the_cluster_are_among_the_faults_that_may_be_chosen() -> Non
 def test_a_fault_that_would_begin_after_the_load_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "faults.jsonl"
     path.write_text(json.dumps({"at_s": 30, "kind": "kill", "nodes": ["n2"], "for_s": 4.5}))
-    with pytest.raises(UsageError, match=r"n2 at 30 s would never begin.*--seconds 35 lasts"):
+    with pytest.raises(UsageError, match=r"n2 at 30 s would never start.*--seconds 35 to cover"):
         plan("--schedule", str(path), "--seconds", "30")
     assert plan("--schedule", str(path), "--seconds", "31").is_exact
 
@@ -112,7 +113,7 @@ def test_of_two_nodes_none_can_be_missed(nodes: str) -> None:
     ("flags", "told"),
     [
         (["--faults", "kil"], "did you mean 'kill'?"),
-        (["--faults", "zzz"], "there are kill, pause"),
+        (["--faults", "zzz"], "choose from kill, pause"),
         (["--workload", "registr"], "did you mean 'register'?"),
         (["--faults", "kill", "--seconds", "2"], "no fault fits into 2 s"),
         (["--lasting", "9"], "would meet the next"),

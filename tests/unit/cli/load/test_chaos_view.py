@@ -57,7 +57,7 @@ LOST = Finding(Kind.LOST, "default", "k\x1b[2J", 7, 3, "3.1 was read after opera
 def test_a_headline_names_the_seed_that_repeats_it() -> None:
     load = Load(workloads=("set", "register"), seconds=30, rate=500, seed=42)
     assert headline(IDS, load, [KILL]) == (
-        "3 nodes, set, register at up to 500 operations a second, 30.0 s and 1 fault, seed 42"
+        "3 nodes, set, register at up to 500 operations per second, 30.0 s and 1 fault, seed 42"
     )
 
 
@@ -78,7 +78,7 @@ def test_in_a_pipe_faults_are_lines_at_once_and_the_load_is_one_now_and_then(
     assert capsys.readouterr().out.splitlines() == [
         "0.0 s\tunder load",
         "2.0 s\tkill n2 begun",
-        "5.0 s\t2,500 operations (500/s), 1 failed, worst 7 ms, lately 7 ms",
+        "5.0 s\t2,500 operations (500/s), 1 failed, worst 7 ms, recent worst 7 ms",
     ]
 
 

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from kvnode.cli.repair import repair
-from kvnode.cli.repair.repair import Lines, View
+from kvnode.cli.repair.repair import Lines, RepairProgress
 from kvproto import kv_pb2
 from tests.support.nodes import free_base
 from tests.unit.cli.cluster.test_status import topology
@@ -69,7 +69,7 @@ def cluster(*menders: Mender, dead: int = 0) -> Iterator[str]:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "POLL_S", 0.001)
-    monkeypatch.setattr(repair, "APART_S", 0.01)
+    monkeypatch.setattr(repair, "RECONNECT_WAIT_S", 0.01)
 
 
 def test_it_is_begun_at_every_node_and_watched_to_its_end(run: Run) -> None:
@@ -89,8 +89,8 @@ def test_it_is_begun_at_every_node_and_watched_to_its_end(run: Run) -> None:
         ["partition", "between", "state", "differing", "mended"],
         ["0", "n1, n2", "done", "12", "12"],
     ]
-    assert last.startswith("compared 2 of 2 pairs of copies in 0.")
-    assert last.endswith(" s: 12 keys differed, 12 mended")
+    assert last.startswith("compared 2 of 2 replica pairs in 0.")
+    assert last.endswith(" s: 12 keys differed, 12 repaired")
 
 
 def test_partitions_are_handed_on_each_once(run: Run) -> None:
@@ -98,7 +98,7 @@ def test_partitions_are_handed_on_each_once(run: Run) -> None:
     with cluster(one) as seed:
         code, out, _ = run("repair", "--seeds", seed, "--partition", "1", "--partition", "1")
     assert (code, one.partitions) == (0, [1])
-    assert out.startswith("compared 1 of 1 pair of copies in ")
+    assert out.startswith("compared 1 of 1 replica pair in ")
 
 
 def test_a_partition_that_is_none_is_wrong_usage(run: Run) -> None:
@@ -106,7 +106,7 @@ def test_a_partition_that_is_none_is_wrong_usage(run: Run) -> None:
     with cluster(one) as seed:
         code, _, err = run("repair", "--seeds", seed, "--partition", "2")
     assert (code, one.asked) == (2, [])
-    assert "--partition: this cluster has 0 to 1" in err
+    assert "--partition must be between 0 and 1" in err
 
 
 def test_what_waits_for_a_dead_node_is_not_waited_for(run: Run) -> None:
@@ -114,9 +114,11 @@ def test_what_waits_for_a_dead_node_is_not_waited_for(run: Run) -> None:
     with cluster(one, dead=1) as seed:  # n2 is dead; n3 is somebody else's affair
         code, out, err = run("repair", "--seeds", seed)
     assert code == 1
-    assert "compared 1 of 2 pairs of copies" in out
+    assert "compared 1 of 2 replica pairs" in out
     assert ["0", "n1, n2", "waiting", "0", "0"] in [row.split("\t") for row in out.splitlines()]
-    assert err == "kvnode: not reached: n2; it is compared once it is back\n"
+    assert (
+        err == "kvnode: no response from n2; the repair of its replicas continues when it is back\n"
+    )
 
 
 def test_nodes_that_do_not_reach_each_other_are_not_waited_for(run: Run) -> None:
@@ -126,8 +128,11 @@ def test_nodes_that_do_not_reach_each_other_are_not_waited_for(run: Run) -> None
     )
     with cluster(one, Mender(said("running", line(0, "n1", "unreached")))) as seed:
         code, out, err = run("repair", "--seeds", seed)
-    assert (code, "compared 1 of 3 pairs of copies" in out) == (1, True)
-    assert err == "kvnode: n1 and n2 do not reach each other, and are compared once they do\n"
+    assert (code, "compared 1 of 3 replica pairs" in out) == (1, True)
+    assert (
+        err == "kvnode: n1 and n2 cannot reach each other; "
+        "their replicas are compared when they reconnect\n"
+    )
 
 
 def test_a_node_that_has_restarted_is_asked_again(run: Run) -> None:
@@ -153,7 +158,7 @@ def test_with_nothing_to_watch_it_says_what_begins_one(run: Run) -> None:
     with cluster(Mender(said("none"))) as seed:
         code, _, err = run("repair", "--seeds", seed, "--watch")
     assert code == 1
-    assert "no repair is going on: `kvnode repair` begins one" in err
+    assert "no repair is running: `kvnode repair` starts one" in err
 
 
 def test_cancelling_tells_how_far_it_was(run: Run) -> None:
@@ -176,7 +181,7 @@ def test_one_that_somebody_cancels_ends_with_how_to_go_on(run: Run) -> None:
     with cluster(one, Mender(said("done"))) as seed:
         code, _, err = run("repair", "--seeds", seed)
     assert code == 1
-    assert "cancelled: `kvnode repair` goes on with it" in err
+    assert "cancelled: `kvnode repair` resumes it" in err
 
 
 def test_watching_and_cancelling_at_once_is_wrong_usage(run: Run) -> None:
@@ -190,12 +195,14 @@ def test_on_a_terminal_a_long_list_is_cut(run: Run, on_terminal: OnTerminal) -> 
         run("repair", "--seeds", seed)
         text = shown()
     assert "and 30 more" in text
-    assert "50 keys differed, 50 mended" in text
+    assert "50 keys differed, 50 repaired" in text
 
 
 def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
-    view = View.of({"n1": said("running", line(0, "n2", "done", 3), line(1, "n2", "waiting"))})
+    view = RepairProgress.of(
+        {"n1": said("running", line(0, "n2", "done", 3), line(1, "n2", "waiting"))}
+    )
     Lines(every_s=3600)(view)
     assert capsys.readouterr().err == ""
     Lines(every_s=0)(view)
-    assert capsys.readouterr().err == "compared 1 of 2 pairs of copies, 3 keys mended\n"
+    assert capsys.readouterr().err == "compared 1 of 2 replica pairs, 3 keys repaired\n"

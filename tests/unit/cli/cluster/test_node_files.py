@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.cli.cluster.place import placed
+from kvnode.cli.cluster.node_files import local_node
 from kvnode.runtime.settings.config import NodeConfig
 
 
@@ -18,4 +18,4 @@ from kvnode.runtime.settings.config import NodeConfig
     ],
 )
 def test_the_address_of_a_nodes_metrics_can_be_opened(address: str, metrics: str) -> None:
-    assert placed(Path("d"), NodeConfig(id="n1", address=address)).metrics == metrics
+    assert local_node(Path("d"), NodeConfig(id="n1", address=address)).metrics == metrics

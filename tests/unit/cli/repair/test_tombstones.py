@@ -53,7 +53,7 @@ def test_the_verdict_is_told_on_a_terminal(run: Run, on_terminal: OnTerminal) ->
     cases = [
         ("none", "it was reaped, or the key was never written"),
         ("value", "nothing to reap: the key has a value"),
-        ("ready", "never by a timer"),
+        ("ready", "not on a timer"),
     ]
     shown = on_terminal()
     for state, verdict in cases:
@@ -67,4 +67,4 @@ def test_an_owner_that_is_silent_is_named(run: Run) -> None:
         code, out, err = run("why-not-reaped", "k", "--seeds", seed)
     assert code == 1
     assert "unproven" in out
-    assert err == "kvnode: no answer from n2\n"
+    assert err == "kvnode: no response from n2\n"

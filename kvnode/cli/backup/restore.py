@@ -1,12 +1,12 @@
-"""`restore`: what a backup holds into empty keyspaces, of a cluster of any number of nodes.
+"""`kvnode restore`: writes a backup into empty keyspaces of a cluster of any size.
 
-Every write keeps its stamp, its write id and its expiry, and the conflict log its times; nodes,
-owners and quorums are those of the cluster that takes it. So a backup of what was restored is the
-same. Values that have expired are left out.
+Every write keeps its timestamp, write id and expiry, and the conflict log keeps its times. Replica
+placement and quorums are those of the target cluster. A backup of the restored data therefore
+equals the original. Expired values are skipped.
 
 Nothing is written until every target keyspace is known to hold nothing but data of this snapshot.
-Segments are restored in the rounds that `resuming` defines, so that an interrupted restore can go
-on. Success is reported only after every write was acknowledged.
+Segments are restored in the rounds that `resume` defines, so that an interrupted restore can
+continue. Success is reported only after every write was acknowledged.
 """
 
 from __future__ import annotations
@@ -24,99 +24,99 @@ from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, settings, users
+from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
-from kvnode.cli.backup.lost import conflict_of
-from kvnode.cli.backup.resuming import ForeignData, restored_segments, rounds_of
+from kvnode.cli.backup.resume import ForeignData, restored_segments, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
-from kvnode.cli.cluster import description, target
-from kvnode.cli.errors import CommandError, told
+from kvnode.cli.cluster import config_file, target
+from kvnode.cli.errors import CommandError, describe_error
 from kvnode.cli.progress import Progress, progress
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
 from kvproto.expiry import requested_expiry
 
 _AT_ONCE = 8
-"""Requests under way."""
+"""The number of concurrent requests."""
 _KEYS, _BYTES = 256, 256 << 10
-"""What one of them holds, but for a single key that is larger."""
+"""The size limits of one request. A single key may exceed the byte limit."""
 _EXPIRED_SIBLING = SavedVersion(1, bytes(16), 1, is_deleted=False, value=b"")
 """Is never written, but shows the node that the version it accompanies has siblings."""
 
 
 class Store(Protocol):
-    """Where keys go."""
+    """The keyspace that a restore writes to."""
 
     def first_owner(self, key: SavedRecord) -> int:
-        """Return the number of the node that a key is best sent to."""
+        """Return the number of the node that should coordinate the write of a key."""
 
     async def restore(self, several: Iterable[SavedRecord]) -> int:
-        """Write some as they were; return how many have expired."""
+        """Write records with their original timestamps; return how many had expired."""
 
 
 def restore(arguments: Arguments) -> int:
-    """Put a backup's keys back."""
+    """Restore a backup into the cluster."""
     folder = BackupFolder(arguments.folder)
-    began, restoring = time.monotonic(), Restoring(folder)
+    began, restorer = time.monotonic(), Restorer(folder)
     with folder.being_read():
         snapshot = catalog.choose(
             folder, arguments.snapshot, arguments.keyspace, arguments.from_cluster
         )
-        spaces = wanted(snapshot, arguments.keyspace, arguments.into)
+        spaces = select_keyspaces(snapshot, arguments.keyspace, arguments.into)
         total = sum(space.keys for space, _ in spaces)
-        interrupts.set_outcome(lambda: restoring.describe_progress(snapshot, total))
+        interrupts.set_outcome(lambda: restorer.describe_progress(snapshot, total))
         try:
             with progress("restored", files=total, noun="keys") as shown:
-                asyncio.run(_through(arguments, snapshot, spaces, restoring, shown))
+                asyncio.run(_restore_snapshot(arguments, snapshot, spaces, restorer, shown))
             interrupts.set_outcome("the restore had finished")
         except (CommandError, kvclient.KVError, OSError) as error:
-            raise restoring.failure(error, snapshot, total) from error
+            raise restorer.failure(error, snapshot, total) from error
         finally:
-            if restoring.has_changed_keyspaces:
-                description.keep(arguments)
-    took, done = terminal.seconds(time.monotonic() - began), terminal.count(restoring.keys, "key")
-    resumed = f", {restoring.skipped:,} were already restored" if restoring.skipped else ""
+            if restorer.has_changed_keyspaces:
+                config_file.update(arguments)
+    took, done = terminal.seconds(time.monotonic() - began), terminal.count(restorer.keys, "key")
+    resumed = f", {restorer.skipped:,} were already restored" if restorer.skipped else ""
     print(
-        f"restored {done} of {snapshot.name} in {took}: {restoring.expired:,} had expired{resumed}"
+        f"restored {done} of {snapshot.name} in {took}: {restorer.expired:,} had expired{resumed}"
     )
     return 0
 
 
-def wanted(
+def select_keyspaces(
     snapshot: Snapshot, names: list[str], into: str | None
 ) -> list[tuple[SavedKeyspace, str]]:
-    """Return what is to be restored, each with the name that it gets."""
+    """Return the keyspaces to restore, each with its name in the target cluster."""
     known = {space.name: space for space in snapshot.keyspaces}
     if unknown := [name for name in names if name not in known]:
         there = ", ".join(known)
         raise CommandError(f"{snapshot.name} has no keyspace {unknown[0]!r}; it has {there}")
     chosen = [known[name] for name in dict.fromkeys(names) or known]
     if into is not None and len(chosen) != 1:
-        raise CommandError("--into is for one keyspace: name it by --keyspace")
+        raise CommandError("--into needs exactly one keyspace: select it with --keyspace")
     return [(space, into or space.name) for space in chosen]
 
 
-async def _through(
+async def _restore_snapshot(
     arguments: Arguments,
     snapshot: Snapshot,
     spaces: list[tuple[SavedKeyspace, str]],
-    restoring: Restoring,
+    restorer: Restorer,
     shown: Progress,
 ) -> None:
-    folder, addresses = restoring.folder, target.reachable(arguments)
+    folder, addresses = restorer.folder, target.reachable(arguments)
     wants_users = arguments.users or not (arguments.keyspace or arguments.into)
     saved_users = folder.users(snapshot.name) if wants_users else None
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
-        target.refuse_another(client.topology.cluster_id, arguments)
+        target.check_cluster(client.topology.cluster_id, arguments)
         done = [await _restored_segments(client, folder, space, name) for space, name in spaces]
-        restoring.has_begun = True
+        restorer.has_begun = True
         for (space, name), segments in zip(spaces, done, strict=True):
             had_ttl = name in client.topology.keyspaces and client.topology.keyspaces[name].ttl_ms
-            restoring.has_changed_keyspaces |= await settings.restore(
+            restorer.has_changed_keyspaces |= await settings.restore(
                 client, space, name, keep_existing=arguments.keep_settings
             )
             store, has_ttl = client.keyspace(name).stored(), bool(had_ttl or space.ttl_ms)
-            await restoring.keyspace(space, store, shown, done=segments, has_ttl=has_ttl)
+            await restorer.keyspace(space, store, shown, done=segments, has_ttl=has_ttl)
         names = {space.name: name for space, name in spaces}
-        for name, lost in restoring.conflicts(snapshot, names):
+        for name, lost in restorer.conflicts(snapshot, names):
             await client.keyspace(name).stored().restore_conflicts(lost)
         if wants_users:
             # In the same cluster, a user who is missing was removed on purpose.
@@ -147,8 +147,8 @@ async def _restored_segments(
         ) from None
 
 
-class Restoring:
-    """Has nodes take back what is in a folder, many keys at once."""
+class Restorer:
+    """Writes a backup's records to the cluster in concurrent batches, and counts them."""
 
     def __init__(self, folder: BackupFolder) -> None:
         self.folder = folder
@@ -171,7 +171,7 @@ class Restoring:
 
     def failure(self, error: Exception, snapshot: Snapshot, total: int) -> CommandError:
         """Return the error that says why the restore stopped and how far it got."""
-        cause, status = told(error)
+        cause, status = describe_error(error)
         if self.has_begun:
             cause += f": {self.describe_progress(snapshot, total, 'Correct the cause, then run')}"
         return CommandError(cause, status=status)
@@ -227,12 +227,16 @@ class Restoring:
     def conflicts(
         self, snapshot: Snapshot, names: dict[str, str]
     ) -> Iterator[tuple[str, list[kvclient.Conflict]]]:
-        """Yield what lost conflicts, a request's worth at a time, with the keyspace that it is for.
-        `names`: what each keyspace that is restored is called now."""
+        """Yield the conflict log in request-sized batches, each with its target keyspace.
+
+        Args:
+            snapshot: The backup.
+            names: Maps each keyspace in the backup to its name in the target cluster.
+        """
         for segment in snapshot.conflicts:
             size, found = 0, dict[str, list[kvclient.Conflict]]()
             for line in self.folder.read(segment).splitlines():
-                conflict = conflict_of(line)
+                conflict = decode_conflict(line)
                 if conflict.keyspace not in names:
                     continue
                 found.setdefault(names[conflict.keyspace], []).append(conflict)

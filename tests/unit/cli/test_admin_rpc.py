@@ -6,7 +6,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
-from kvnode.cli import ask
+from kvnode.cli import admin_rpc
 from kvproto import kv_pb2
 from tests.support.nodes import free_base
 from tests.unit.cli.fakes import FakeNode
@@ -16,10 +16,10 @@ def test_live_nodes_answer_beside_dead_and_silent_ones() -> None:
     status = kv_pb2.Status(node="n1", pid=7)
     with FakeNode(status) as node, socket.create_server(("127.0.0.1", 0)) as deaf:
         silent, dead = f"127.0.0.1:{deaf.getsockname()[1]}", f"127.0.0.1:{free_base(1)}"
-        answers = ask.statuses([node.address, silent, dead])
+        answers = admin_rpc.statuses([node.address, silent, dead])
     assert answers[node.address] == status
-    assert answers[dead] == ask.REFUSED
-    assert answers[silent] in (ask.SILENT, ask.REFUSED)
+    assert answers[dead] == admin_rpc.REFUSED
+    assert answers[silent] in (admin_rpc.TIMED_OUT, admin_rpc.REFUSED)
 
 
 def test_all_nodes_are_asked_at_once_so_silent_ones_cost_one_timeout() -> None:
@@ -27,7 +27,9 @@ def test_all_nodes_are_asked_at_once_so_silent_ones_cost_one_timeout() -> None:
         deaf = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
         silent = [f"127.0.0.1:{each.getsockname()[1]}" for each in deaf]
         request, parse = kv_pb2.GetStatusRequest(), kv_pb2.Status.FromString
-        asking = thread.submit(ask.ask_all, silent, "GetStatus", request, parse, timeout_s=3_600)
+        asking = thread.submit(
+            admin_rpc.call_all, silent, "GetStatus", request, parse, timeout_s=3_600
+        )
         for each in deaf:  # every node is called before any has answered or timed out
             each.settimeout(60)
             stack.enter_context(each.accept()[0])
@@ -39,14 +41,14 @@ def test_the_newest_topology_wins() -> None:
         FakeNode(topology=kv_pb2.Topology(epoch=3)) as old,
         FakeNode(topology=kv_pb2.Topology(epoch=9)) as new,
     ):
-        found = ask.topology([old.address, new.address])
+        found = admin_rpc.topology([old.address, new.address])
         assert found is not None
         assert found.epoch == 9
-    assert ask.topology([f"127.0.0.1:{free_base(1)}"]) is None
+    assert admin_rpc.topology([f"127.0.0.1:{free_base(1)}"]) is None
 
 
 def test_an_error_is_told_by_name() -> None:
     with FakeNode() as node:
         request = kv_pb2.GetStatusRequest()
-        answers = ask.ask_all([node.address], "NoSuch", request, kv_pb2.Status.FromString)
+        answers = admin_rpc.call_all([node.address], "NoSuch", request, kv_pb2.Status.FromString)
     assert str(answers[node.address]).startswith("UNIMPLEMENTED")

@@ -1,8 +1,8 @@
-"""`backup`: what all keyspaces hold, into a folder that has earlier backups or none.
+"""`kvnode backup`: saves keyspaces into a new or existing backup directory.
 
-Each partition is read from r owners while the cluster serves, so a backup is whole with a node
-dead, and has every write that was acknowledged before it began. What was written meanwhile may be
-in it or not.
+Each partition is read from r replicas while the cluster serves requests. A backup is therefore
+complete even with a node down, and contains every write that was acknowledged before it started.
+Writes made during the backup may or may not be included.
 
 A snapshot appears only when it is complete and durable, and older ones are removed only after that.
 A keyspace that is dropped during the backup is left out, unless the user asked for it by name.
@@ -23,10 +23,10 @@ from kvclient.bounds import Bounds
 from kvnode.cli import interrupts, terminal
 from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, users
+from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot, segments_of
 from kvnode.cli.backup.large_values import with_all_parts
-from kvnode.cli.backup.lost import line_of
-from kvnode.cli.backup.segments import SEGMENT_LEAST, Cutter, Segment, count_keys
+from kvnode.cli.backup.segments import SEGMENT_LEAST, Segment, Segmenter, count_keys
 from kvnode.cli.cluster import target
 from kvnode.cli.errors import FAILED, CommandError, UsageError
 from kvnode.cli.progress import Progress, progress
@@ -36,16 +36,16 @@ _ATTEMPTS = 3
 
 
 @dataclass(slots=True)
-class Written:
-    """What a backup has come to."""
+class ByteCounts:
+    """The number of bytes that a backup wrote and reused."""
 
     new_bytes: int = 0
-    """Of segments that no earlier snapshot has."""
+    """The size of the segments that no earlier snapshot contains."""
     old_bytes: int = 0
 
 
 def backup(arguments: Arguments) -> int:
-    """Take a backup, or look at those that there are."""
+    """Take a backup, or list or verify the existing ones."""
     folder = BackupFolder(arguments.folder)
     _check_usage(arguments)
     if arguments.list or arguments.verify:
@@ -55,11 +55,11 @@ def backup(arguments: Arguments) -> int:
     if arguments.verify:
         with folder.being_read():
             return verify(folder)
-    began, written = time.monotonic(), Written()
+    began, written = time.monotonic(), ByteCounts()
     with folder.written():
         with progress("saved", noun="keys") as shown:
-            taking = Taking(folder, written, shown)
-            snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, taking))
+            writer = BackupWriter(folder, written, shown)
+            snapshot, saved_users = asyncio.run(_read_cluster(arguments, folder, writer))
         with interrupts.deferred():
             folder.save(snapshot, saved_users)
             pruning = "--keep may not have removed all older backups"
@@ -70,7 +70,7 @@ def backup(arguments: Arguments) -> int:
             terminal.count(snapshot.keys, "key"),
         )
         new, old = terminal.size(written.new_bytes), terminal.size(written.old_bytes)
-        print(f"saved {keys} as {snapshot.name} in {took}: {new} new, {old} as before", flush=True)
+        print(f"saved {keys} as {snapshot.name} in {took}: {new} written, {old} reused", flush=True)
         if arguments.keep:
             catalog.prune(folder, snapshot, arguments.keep, all_clusters=arguments.all_clusters)
     return 0
@@ -88,7 +88,7 @@ def _check_usage(arguments: Arguments) -> None:
 
 
 async def _read_cluster(
-    arguments: Arguments, folder: BackupFolder, taking: Taking
+    arguments: Arguments, folder: BackupFolder, writer: BackupWriter
 ) -> tuple[Snapshot, list[users.SavedUser] | None]:
     """Write the segments of a backup; return the snapshot that describes them, and the users."""
     began, named = datetime.now(UTC), list(dict.fromkeys(arguments.keyspace))
@@ -99,21 +99,26 @@ async def _read_cluster(
         bounds=Bounds(conflicts=sys.maxsize),  # The default would cut the conflict log short.
     ) as client:
         topology = client.topology
-        target.refuse_another(topology.cluster_id, arguments)
+        target.check_cluster(topology.cluster_id, arguments)
         if unknown := [name for name in named if name not in topology.keyspaces]:
             there = ", ".join(topology.keyspaces)
-            raise CommandError(f"no keyspace {unknown[0]!r}; there are: {there}")
+            raise CommandError(f"keyspace {unknown[0]!r} not found; available: {there}")
         spaces = []
         for name in named or topology.keyspaces:
             stored = client.keyspace(name).stored()
             settings = client.topology.keyspaces.get(name, topology.keyspaces[name])
-            space = await save_keyspace(taking, settings, stored)
+            space = await save_keyspace(writer, settings, stored)
             if space is not None:
                 spaces.append(space)
             elif named:
-                raise CommandError(f"no backup was saved: keyspace {name!r} was dropped meanwhile")
+                raise CommandError(
+                    f"no backup was saved: keyspace {name!r} was dropped during the backup"
+                )
             else:
-                print(f"keyspace {name!r} was dropped meanwhile, and is left out", file=sys.stderr)
+                print(
+                    f"keyspace {name!r} was dropped during the backup, and is left out",
+                    file=sys.stderr,
+                )
         lost = await _settled_conflicts(client, spaces)
         snapshot = Snapshot(
             name=folder.new_name(began),
@@ -121,19 +126,19 @@ async def _read_cluster(
             cluster_id=topology.cluster_id.hex(),
             ended=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             keyspaces=tuple(spaces),
-            conflicts=tuple(taking.conflicts(lost)),
+            conflicts=tuple(writer.conflicts(lost)),
         )
         return snapshot, None if named else await users.read(client)
 
 
 async def save_keyspace(
-    taking: Taking, settings: kvclient.KeyspaceSettings, stored: RawKeyspace
+    writer: BackupWriter, settings: kvclient.KeyspaceSettings, stored: RawKeyspace
 ) -> SavedKeyspace | None:
     """Save a keyspace; return None if it was dropped before it had been read completely."""
     attempts = 0
     while True:
         try:
-            space = await taking.keyspace(settings, with_all_parts(stored))
+            space = await writer.keyspace(settings, with_all_parts(stored))
         except kvclient.PermissionDenied as error:
             advice = "a backup needs the right to read each whole keyspace (see --keyspace)"
             raise CommandError(f"no backup was saved: {error}; {advice}") from error
@@ -160,10 +165,10 @@ async def _settled_conflicts(
     return [conflict for log in logs for conflict in log]
 
 
-class Taking:
-    """Writes what keyspaces hold."""
+class BackupWriter:
+    """Writes keyspaces and the conflict log as segments."""
 
-    def __init__(self, folder: BackupFolder, written: Written, shown: Progress) -> None:
+    def __init__(self, folder: BackupFolder, written: ByteCounts, shown: Progress) -> None:
         self._folder = folder
         self._written = written
         self._shown = shown
@@ -172,7 +177,7 @@ class Taking:
         self, settings: kvclient.KeyspaceSettings, every: AsyncIterator[SavedRecord]
     ) -> SavedKeyspace:
         """Save all keys of a keyspace."""
-        cutter, segments, keys = Cutter(), [], 0
+        cutter, segments, keys = Segmenter(), [], 0
         async for key in every:
             keys += (counted := count_keys([key]))
             segment = cutter.add(key)
@@ -195,10 +200,10 @@ class Taking:
         )
 
     def conflicts(self, lost: Iterable[kvclient.Conflict]) -> Iterator[str]:
-        """Save what lost, as lines; yield the segments."""
+        """Save resolved conflicts as JSON Lines; yield the names of the segments."""
         lines: list[str] = []
         size = 0
-        for line in map(line_of, lost):
+        for line in map(encode_conflict, lost):
             lines.append(line)
             size += len(line)
             if size >= SEGMENT_LEAST:
@@ -217,7 +222,7 @@ class Taking:
 
 
 def verify(folder: BackupFolder) -> int:
-    """Read all that there is, and compare all checksums."""
+    """Verify the checksums of all backups in a directory; return the exit status."""
     checked: set[str] = set()
     problems = 0
     names = folder.names()

@@ -9,10 +9,10 @@ import pytest
 
 from kvclient import Conflict
 from kvclient._calls.raw_keyspace import SavedRecord
+from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
-from kvnode.cli.backup.lost import line_of
-from kvnode.cli.backup.restoring import Restoring, requests_of, wanted, within_limit
-from kvnode.cli.backup.resuming import ForeignData, restored_segments
+from kvnode.cli.backup.restore import Restorer, requests_of, select_keyspaces, within_limit
+from kvnode.cli.backup.resume import ForeignData, restored_segments
 from kvnode.cli.backup.segments import packed
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
@@ -46,7 +46,7 @@ def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
 ) -> None:
     keys = [record(0), record(1)._replace(collection=b"room"), record(2)._replace(key=b"old")]
     name, _ = folder.add(b"".join(map(packed, keys)))
-    store, restoring = Store(), Restoring(folder)
+    store, restoring = Store(), Restorer(folder)
 
     shown = Lines("restored", 3)
     asyncio.run(restoring.keyspace(space("carts", name), store, shown, done={}, has_ttl=False))
@@ -96,7 +96,7 @@ def resume(folder, keyspace, present):
 
 def restore(folder, keyspace, done, *, has_ttl=False):
     store, shown = Store(), Lines("restored", 0)
-    asyncio.run(Restoring(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl))
+    asyncio.run(Restorer(folder).keyspace(keyspace, store, shown, done=done, has_ttl=has_ttl))
     return [key for request in store.taken for key in request]
 
 
@@ -161,10 +161,10 @@ def test_no_expiry_is_spelled_out_for_a_keyspace_with_a_ttl(folder):
 
 def test_settled_conflicts_go_to_the_keyspaces_that_are_restored(folder: BackupFolder) -> None:
     lost = [Conflict(name, b"k", (), {}, 5, "newest") for name in ("carts", "other", "carts")]
-    name, _ = folder.add("".join(map(line_of, lost)).encode())
+    name, _ = folder.add("".join(map(encode_conflict, lost)).encode())
     snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="", conflicts=(name,))
 
-    found = list(Restoring(folder).conflicts(snapshot, {"carts": "before"}))
+    found = list(Restorer(folder).conflicts(snapshot, {"carts": "before"}))
 
     assert found == [("before", [lost[0], lost[2]])]
 
@@ -173,9 +173,9 @@ def test_keyspaces_are_chosen_by_name_and_one_may_get_another() -> None:
     both = (space("default"), space("carts"))
     snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="", keyspaces=both)
 
-    assert wanted(snapshot, [], None) == [(both[0], "default"), (both[1], "carts")]
-    assert wanted(snapshot, ["carts"], "before") == [(both[1], "before")]
+    assert select_keyspaces(snapshot, [], None) == [(both[0], "default"), (both[1], "carts")]
+    assert select_keyspaces(snapshot, ["carts"], "before") == [(both[1], "before")]
     with pytest.raises(CommandError, match="no keyspace 'cards'; it has default, carts"):
-        wanted(snapshot, ["cards"], None)
-    with pytest.raises(CommandError, match="--into is for one keyspace"):
-        wanted(snapshot, [], "before")
+        select_keyspaces(snapshot, ["cards"], None)
+    with pytest.raises(CommandError, match="--into needs exactly one keyspace"):
+        select_keyspaces(snapshot, [], "before")

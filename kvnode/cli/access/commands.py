@@ -1,27 +1,27 @@
-"""The flags of `kvnode certs` and `kvnode user`.
-
-Laws: those of kvnode/cli/arguments.py, whose part this is. Held by
-tests/unit/cli/test_arguments.py.
-"""
+"""The options of `kvnode certs` and `kvnode user`."""
 
 from __future__ import annotations
 
 import argparse
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
 from kvnode.cli import common_flags as flags
-from kvnode.cli.argument_types import Parser, peer, whole
+from kvnode.cli.argument_types import (
+    Parser,
+    integer,
+    peer,
+)
+from kvnode.cli.arguments import Command
 from kvproto.tls import NODE_DOMAIN, PLAIN_USER
 
 _HOST = re.compile(r"(\*\.)?[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 
 
 def user(text: str) -> str:
-    """Read a user's name."""
+    """Parse a user's name."""
     if not PLAIN_USER.fullmatch(text):
         what = 'a name of letters, digits and "_.@-"'
         raise argparse.ArgumentTypeError(f"expected {what}, got {text!r}")
@@ -29,7 +29,7 @@ def user(text: str) -> str:
 
 
 def host(text: str) -> str:
-    """Read a host name, which may start with `*.`, or an IP address."""
+    """Parse a host name, which may start with `*.`, or an IP address."""
     with suppress(ValueError):
         return str(ip_address(text.removeprefix("[").removesuffix("]")))
     name = ""
@@ -62,7 +62,7 @@ def _certs(parser: Parser) -> None:
         help="add a name or address at which clients reach the nodes; may be repeated",
     )  # fmt: skip
     parser.add_argument(
-        "--days", type=whole("a whole number of days", 1, 3_650), default=365, metavar="N",
+        "--days", type=integer("a whole number of days", 1, 3_650), default=365, metavar="N",
         help="the lifetime of new and renewed certificates (default: %(default)s)",
     )  # fmt: skip
     parser.add_argument(
@@ -77,12 +77,12 @@ def _certs(parser: Parser) -> None:
 
 def _listing(parser: Parser) -> None:
     flags.cluster(parser)
-    parser.add_argument("--json", action="store_true", help="for programs; the form is stable")
+    parser.add_argument("--json", action="store_true", help="print JSON in a stable format")
 
 
 def _named(parser: Parser) -> None:
     flags.cluster(parser)
-    parser.add_argument("name", type=user, metavar="NAME", help="of the user")
+    parser.add_argument("name", type=user, metavar="NAME", help="the user's name")
     flags.timeout(parser, 10.0)
 
 
@@ -104,20 +104,20 @@ def _settings(parser: Parser) -> None:
     )
     parser.add_argument(
         "--password", action="store_true",
-        help="ask for a password, or read it from a pipe; else a certificate alone counts",
+        help="prompt for a password, or read it from a pipe; without one, the user needs a "
+            "certificate",
     )  # fmt: skip
 
 
 def _alter(parser: Parser) -> None:
     _settings(parser)
-    parser.add_argument("--no-password", action="store_true", help="take the password away")
+    parser.add_argument("--no-password", action="store_true", help="remove the password")
 
 
-COMMANDS: dict[str, tuple[str, str, Callable[[Parser], None]]] = {
-    "certs": ("Issue, renew and verify TLS certificates.", "access.certs:certs", _certs),
-    "user list": ("Show who may use the cluster, and what for.", "access.users:show", _listing),
-    "user add": ("Let somebody use the cluster.", "access.users:add", _settings),
-    "user alter": ("Change a user's rights or password.", "access.users:alter", _alter),
-    "user remove": ("Let a user in no more.", "access.users:remove", _named),
+COMMANDS = {
+    "certs": Command("Issue, renew and verify TLS certificates.", "access.certs:certs", _certs),
+    "user list": Command("List the users and their permissions.", "access.users:show", _listing),
+    "user add": Command("Create a user.", "access.users:add", _settings),
+    "user alter": Command("Change a user's permissions or password.", "access.users:alter", _alter),
+    "user remove": Command("Delete a user.", "access.users:remove", _named),
 }
-"""Of each the summary, what carries it out, and what declares its flags."""

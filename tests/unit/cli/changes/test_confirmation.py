@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvnode.cli.changes import consent
+from kvnode.cli.changes import confirmation
 from kvnode.cli.errors import CommandError, UsageError
 
 
@@ -19,7 +19,7 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize("typed", ["y\n", " YES \n"])
 def test_yes_is_yes(typed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(typed))
-    consent.require()
+    confirmation.require()
     assert sys.stdin.read() == "", "it was asked"
 
 
@@ -29,16 +29,16 @@ def test_anything_else_is_no(
 ) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(typed))
     with pytest.raises(CommandError, match="nothing was changed") as caught:
-        consent.require()
+        confirmation.require()
     assert caught.value.status == 1
-    assert capsys.readouterr() == ("", "Do it? [y/N] ")
+    assert capsys.readouterr() == ("", "Proceed? [y/N] ")
 
 
 def test_what_a_slip_would_cost_too_much_takes_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal("yes\nShop\n"))
     with pytest.raises(CommandError, match="nothing was changed"):
-        consent.require("shop")
-    consent.require("shop")
+        confirmation.require("shop")
+    confirmation.require("shop")
 
 
 @pytest.mark.parametrize("stdin", [None, io.StringIO("y\n")], ids=["closed", "a pipe"])
@@ -46,5 +46,5 @@ def test_where_nobody_can_answer_the_flag_is_named(
     stdin: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", stdin)
-    with pytest.raises(UsageError, match="--yes does it"):
-        consent.require()
+    with pytest.raises(UsageError, match="pass --yes"):
+        confirmation.require()

@@ -1,8 +1,7 @@
-"""The conflict log in a backup: JSON Lines, for people to look at and for `restore` to put back.
+"""Encodes the conflict log of a backup as JSON Lines, which people and `restore` can read.
 
-Each line is one settled conflict: what lost, by which rule, and to which version.
-Law: `conflict_of` inverts `line_of`, but for votes and the winner's value.
-Tests: tests/unit/cli/backup/test_lost.py.
+Each line is one resolved conflict: the losing versions, the rule and the winning version. Decoding
+a line restores the conflict, except for its votes and the winner's value.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ from typing import Any
 from kvclient import Conflict, Sibling
 
 
-def line_of(conflict: Conflict) -> str:
-    """Return a settled conflict as a line."""
+def encode_conflict(conflict: Conflict) -> str:
+    """Encode a resolved conflict as one line of JSON."""
     winner = conflict.winner
-    told = {
+    fields = {
         "keyspace": conflict.keyspace,
         "collection_base64": _text(conflict.collection),
         "key_base64": _text(conflict.key),
@@ -34,33 +33,33 @@ def line_of(conflict: Conflict) -> str:
             for one in conflict.siblings
         ],
     }
-    return json.dumps(told) + "\n"
+    return json.dumps(fields) + "\n"
 
 
-def conflict_of(line: str | bytes) -> Conflict:
-    """Return the conflict of a line."""
-    told = json.loads(line)
-    winner = told["winner"]
+def decode_conflict(line: str | bytes) -> Conflict:
+    """Decode a conflict from one line of JSON."""
+    fields = json.loads(line)
+    winner = fields["winner"]
     return Conflict(
-        told["keyspace"],
-        base64.b64decode(told["key_base64"]),
-        tuple(map(_sibling, told["lost"])),
+        fields["keyspace"],
+        base64.b64decode(fields["key_base64"]),
+        tuple(map(_sibling, fields["lost"])),
         {},
-        told["settled_ms"],
-        told["rule"],
+        fields["settled_ms"],
+        fields["rule"],
         None if winner is None else _sibling({"expires_ms": 0, "value_base64": None, **winner}),
-        collection=base64.b64decode(told["collection_base64"]),
+        collection=base64.b64decode(fields["collection_base64"]),
     )
 
 
-def _sibling(told: dict[str, Any]) -> Sibling:
-    value = told["value_base64"]
+def _sibling(fields: dict[str, Any]) -> Sibling:
+    value = fields["value_base64"]
     return Sibling(
-        told["version"],
+        fields["version"],
         None if value is None else base64.b64decode(value),
-        told["timestamp"],
+        fields["timestamp"],
         value is None,
-        told["expires_ms"],
+        fields["expires_ms"],
         has_won=False,
     )
 

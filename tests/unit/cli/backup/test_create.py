@@ -10,9 +10,9 @@ import pytest
 
 import kvclient
 from kvclient._calls.raw_keyspace import SavedRecord
+from kvnode.cli.backup.create import BackupWriter, ByteCounts, save_keyspace, verify
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.segments import keys_of
-from kvnode.cli.backup.taking import Taking, Written, save_keyspace, verify
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
 from kvnode.core.versions.saved import SavedVersion, packed, saved_versions
@@ -26,9 +26,9 @@ async def saved(count: int) -> AsyncIterator[SavedRecord]:
         yield SavedRecord(b"", b"%d" % at, packed([SavedVersion(1, bytes(16), 0, False, b"v")]))
 
 
-def taken(folder: BackupFolder) -> tuple[SavedKeyspace, Written]:
-    written = Written()
-    taking = Taking(folder, written, Lines("saved", 0))
+def taken(folder: BackupFolder) -> tuple[SavedKeyspace, ByteCounts]:
+    written = ByteCounts()
+    taking = BackupWriter(folder, written, Lines("saved", 0))
     return asyncio.run(taking.keyspace(CARTS, saved(5))), written
 
 
@@ -82,7 +82,9 @@ def record(key, value=b"v", expires_ms=0):
 
 
 def save(folder, source):
-    return asyncio.run(save_keyspace(Taking(folder, Written(), Lines("saved", 0)), CARTS, source))
+    return asyncio.run(
+        save_keyspace(BackupWriter(folder, ByteCounts(), Lines("saved", 0)), CARTS, source)
+    )
 
 
 @pytest.mark.parametrize("ending", [[kvclient.UnknownKeyspace("gone")], []])
@@ -123,4 +125,4 @@ def test_parts_that_were_written_behind_the_scan_are_fetched(folder, capsys):
 
     save(folder, Source(scan))
 
-    assert "lacks parts" in capsys.readouterr().err
+    assert "are missing in the cluster" in capsys.readouterr().err

@@ -1,7 +1,7 @@
-"""The next nodes of a cluster on this machine: named, placed and started, before they join it.
+"""Creates and starts new nodes for a cluster on this machine, before they join it.
 
-Laws: an id is never used twice, nor a port that is taken; nodes that did not become members leave
-nothing behind. Held by tests/unit/cli/changes/test_newcomers.py.
+A new node never gets an id that was used before or a port that is in use. If it does not become a
+member, its process, its files and its entry in cluster.toml are removed.
 """
 
 from __future__ import annotations
@@ -12,10 +12,16 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from kvnode.cli import ask, interrupts
-from kvnode.cli.cluster.description import WAITS, written
+from kvnode.cli import admin_rpc, interrupts
+from kvnode.cli.cluster.config_file import JOINING_SUFFIX, render_with_limits
 from kvnode.cli.cluster.local import LocalCluster
-from kvnode.cli.cluster.place import ClusterError, LocalNode, check_ports, last_words, placed
+from kvnode.cli.cluster.node_files import (
+    ClusterError,
+    LocalNode,
+    check_ports,
+    exit_reason,
+    local_node,
+)
 from kvnode.cli.errors import CommandError
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.config import NodeConfig
@@ -26,18 +32,18 @@ _PORTS_TRIED = 1_000
 _NAMED = re.compile(r"n(\d+)")
 
 
-class Newcomers:
-    """Nodes that are made here for a cluster, and taken away again unless they were wanted."""
+class NewNodes:
+    """A context manager for new local nodes, which removes them unless they joined."""
 
     def __init__(self, directory: Path) -> None:
-        """Begin without any; `directory` is the cluster's."""
+        """Start with no new nodes, for the cluster in `directory`."""
         self._directory = directory
         self._blocks: dict[str, str] = {}
-        """By id, what each was given in cluster.toml."""
-        self.are_wanted = False
-        """Whether they are members, or may be."""
+        """The text that was added to cluster.toml for each node, by id."""
+        self.may_have_joined = False
+        """Whether the nodes have, or may have, become members."""
 
-    def __enter__(self) -> Newcomers:
+    def __enter__(self) -> NewNodes:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -45,15 +51,15 @@ class Newcomers:
             return
         with interrupts.deferred():
             cluster = LocalCluster.open(self._directory)
-            if not self.are_wanted:
+            if not self.may_have_joined:
                 self._take_away(cluster)
             for name in self._blocks:
                 self._mark(name).unlink(missing_ok=True)
 
     def name_next(self) -> NodeConfig:
-        """Return a node that the cluster has not had yet, and keep its place."""
+        """Choose an id and address for a new node, and reserve them in cluster.toml."""
         cluster = LocalCluster.open(self._directory)
-        with cluster.lock(), interrupts.deferred():  # another command may do the same now
+        with cluster.lock(), interrupts.deferred():  # Another command may be adding a node too.
             node = next_node(cluster)
             block = f'\n[[node]]\nid = "{node.id}"\naddress = "{node.address}"\n'
             self._mark(node.id).touch()
@@ -62,7 +68,7 @@ class Newcomers:
         return node
 
     def start(self) -> None:
-        """Have all run, and wait until they answer. Raises: CommandError."""
+        """Start the new nodes and wait until they respond. Raises: CommandError."""
         if not self._blocks:
             return
         cluster = LocalCluster.open(self._directory)
@@ -77,7 +83,7 @@ class Newcomers:
             _await(cluster.nodes[name])
 
     def _mark(self, name: str) -> Path:
-        return self._directory / f"{name}{WAITS}"
+        return self._directory / f"{name}{JOINING_SUFFIX}"
 
     def _take_away(self, cluster: LocalCluster) -> None:
         cluster.stop(name for name in self._blocks if name in cluster.nodes)
@@ -87,29 +93,29 @@ class Newcomers:
             shutil.rmtree(self._directory / name, ignore_errors=True)
 
     def _without(self, text: str) -> str:
-        """Return a cluster.toml that names none of these, else as it was if that can be."""
+        """Return cluster.toml without the new nodes, keeping its other text if possible."""
         named = config.parse(text)
         left = tuple(node for node in named.nodes if node.id not in self._blocks)
         wanted, bare = replace(named, nodes=left), text
         for block in self._blocks.values():
             bare = bare.replace(block, "")
         try:
-            return bare if config.parse(bare) == wanted else written(wanted, text)
-        except config.ConfigError:  # the file was written anew meanwhile
-            return written(wanted, text)
+            return bare if config.parse(bare) == wanted else render_with_limits(wanted, text)
+        except config.ConfigError:  # The file was rewritten in the meantime.
+            return render_with_limits(wanted, text)
 
 
 def next_node(cluster: LocalCluster) -> NodeConfig:
-    """Return the name and the address of a node that a cluster has not had yet."""
-    # A node that has left may have left its folder.
+    """Return an unused id and a free address for a new node."""
+    # A removed node's data directory may still exist.
     names = [*cluster.nodes, *(path.name for path in cluster.directory.iterdir())]
     number = 1 + max((int(found[1]) for found in map(_NAMED.fullmatch, names) if found), default=0)
     last = max(cluster.nodes.values(), key=lambda node: node.port)
     for port in range(last.port + 1, last.port + _PORTS_TRIED):
         made = NodeConfig(id=f"n{number}", address=f"{last.address.rpartition(':')[0]}:{port}")
-        if _is_free(placed(cluster.directory, made)):
+        if _is_free(local_node(cluster.directory, made)):
             return made
-    raise CommandError(f"no free port above {last.port}: name the node's address yourself")
+    raise CommandError(f"no free port above {last.port}: specify the new node's id and address")
 
 
 def _is_free(node: LocalNode) -> bool:
@@ -121,16 +127,18 @@ def _is_free(node: LocalNode) -> bool:
 
 
 def _await(node: LocalNode) -> None:
-    """Return once a node answers, be it that it refuses. Raises: CommandError, if it dies."""
+    """Wait until a node responds, in any state. Raises: CommandError, if it dies or times out."""
     deadline = time.monotonic() + _STARTS_S
-    while not _is_there(node):
+    while not _is_responding(node):
         if node.process() is None:
-            raise CommandError(f"{node.id} {last_words(node)}")
+            raise CommandError(f"{node.id} {exit_reason(node)}")
         if time.monotonic() > deadline:
-            raise CommandError(f"{node.id} says nothing after {_STARTS_S:.0f} s; see {node.log}")
+            raise CommandError(
+                f"{node.id} is not responding after {_STARTS_S:.0f} s; see {node.log}"
+            )
         time.sleep(_POLL_S)
 
 
-def _is_there(node: LocalNode) -> bool:
-    """Say whether a node answers, as the members will ask it: it opens that port last."""
-    return not isinstance(ask.statuses([node.address])[node.address], str)
+def _is_responding(node: LocalNode) -> bool:
+    """Return whether a node responds on its request port, which it opens last."""
+    return not isinstance(admin_rpc.statuses([node.address])[node.address], str)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.cli.cluster.description import described
+from kvnode.cli.cluster.config_file import render_topology
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.core.ring.changes import CreateKeyspace, changed
 from kvnode.core.ring.topology import Topology
@@ -40,7 +40,7 @@ def grown(settings: config.ClusterConfig) -> Topology:
 def test_limits_and_folders_stay_and_all_else_is_as_the_nodes_have_it(text: str) -> None:
     text = f"{text}\n[[node]]\nid = 'n2'\naddress = 'b:1'\n"
     before = config.parse(text)
-    now = described(encode_topology(grown(before)), before, text)
+    now = render_topology(encode_topology(grown(before)), before, text)
     assert now.startswith("# Cluster kvnode as its nodes agreed on it (epoch 2)")
     assert now.endswith(LIMITS)
     read = config.parse(now)
@@ -53,7 +53,7 @@ def test_limits_that_were_written_in_another_way_stay_in_force() -> None:
     text = "limits.value_bytes = 77\n[[node]]\nid = 'n1'\naddress = 'a:1'\n"
     before = config.parse(text)
     born = config.topology_at_birth(before, b"c" * 16)
-    assert config.parse(described(encode_topology(born), before, text)) == before
+    assert config.parse(render_topology(encode_topology(born), before, text)) == before
 
 
 def test_the_cluster_of_a_node_is_printed(run: Run, cluster: LocalCluster) -> None:

@@ -1,8 +1,7 @@
-"""Where one node of a cluster on this machine lives: its address, its folder, its files.
+"""The address, directory and files of one node of a cluster on this machine.
 
-Laws: a port that is taken is told by name before anything starts; why a dead node refused to start
-is told in its own last words. Held by tests/unit/cli/cluster/test_place.py, test_local.py.
-Leaves out starting and stopping: kvnode/cli/cluster/local.py.
+This module also checks that a node's ports are free before it starts, and finds the error with
+which a dead node exited. kvnode.cli.cluster.local starts and stops nodes.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ _POLL_S = 0.05
 
 
 class ClusterError(Exception):
-    """What was asked of the local cluster cannot be done; the text says why, in one line."""
+    """An operation on the local cluster failed. The message is one line for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalNode:
-    """Where one node of a local cluster lives."""
+    """The address and files of one node of a local cluster."""
 
     id: str
     address: str
     folder: Path
     pid_file: Path
     tls: TLS | None = None
-    """What its pages are asked with, if they speak TLS."""
+    """The TLS settings for requests to its HTTP port, or None for plaintext."""
 
     @property
     def host(self) -> str:
@@ -58,25 +57,27 @@ class LocalNode:
 
     @property
     def metrics(self) -> str:
-        """The page of its figures."""
+        """The URL of its metrics."""
         return f"http{'s' if self.tls else ''}://{http_address(self.address)}/metrics"
 
     @property
     def log(self) -> Path:
-        """Where it writes what happens to it."""
+        """The path of its log."""
         return self.folder / "node.log"
 
     @property
-    def complaints(self) -> Path:
-        """What its process wrote to standard error: little, and why it ended, if it is dead."""
+    def stderr_file(self) -> Path:
+        """The file with its standard error, which says why it exited."""
         return self.pid_file.with_suffix(".err")
 
     def process(self) -> Process | None:
-        """Return its living process."""
+        """Return its process, or None if it is not running."""
         return process.read(self.pid_file)
 
     def why_not_ready(self) -> str | None:
-        """Return why it takes no requests, as it says; empty: it does. None: it says nothing."""
+        """Return the node's reason for not being ready, "" if it is ready, or None if
+        unreachable.
+        """
         connection = self._connection()
         try:
             connection.request("GET", "/ready")
@@ -97,23 +98,23 @@ class LocalNode:
         return http.client.HTTPSConnection(*place, timeout=_READY_ANSWER_S, context=context)
 
 
-def placed(directory: Path, node: NodeConfig, tls: TLS | None = None) -> LocalNode:
-    """Return where a node of the cluster in `directory` lives."""
+def local_node(directory: Path, node: NodeConfig, tls: TLS | None = None) -> LocalNode:
+    """Return the address and files of a node of the cluster in `directory`."""
     folder = directory / (node.data or node.id)
     pid_file = directory / f"{node.id}.pid"
     return LocalNode(node.id, node.address, folder.absolute(), pid_file, tls)
 
 
 def refuse_taken_ports(directory: Path, settings: ClusterConfig) -> None:
-    """Raise ClusterError if a cluster that is to live in `directory` cannot have its ports.
+    """Raise ClusterError if the ports of a new cluster in `directory` are not available.
 
-    Nodes whose folder was just removed leave theirs soon, and are waited for.
+    This retries briefly, because nodes whose directory was just removed are about to exit.
     """
     deadline = time.monotonic() + _LEAVING_S
     for node in settings.nodes:
         while True:
             try:
-                check_ports(placed(directory, node))
+                check_ports(local_node(directory, node))
                 break
             except ClusterError:
                 if time.monotonic() > deadline:
@@ -122,7 +123,7 @@ def refuse_taken_ports(directory: Path, settings: ClusterConfig) -> None:
 
 
 def check_ports(node: LocalNode) -> None:
-    """Raise ClusterError if a node cannot have its ports: now, rather than with its last words."""
+    """Raise ClusterError if a node's ports are not available, before the node fails to start."""
     wanted = (
         (node.address, node.port, "requests"),
         (http_address(node.address), node.http_port, "metrics and health"),
@@ -145,17 +146,17 @@ def _unusable(node: LocalNode, port: int, use: str, error: OSError) -> str:
     return f"port {port} (for {node.id}'s {use}) cannot be used: {error.strerror}"
 
 
-def last_words(node: LocalNode) -> str:
-    """Return the last line that a dead node wrote: there it says why it refused to start."""
+def exit_reason(node: LocalNode) -> str:
+    """Describe a node's death, using the last line that it wrote to standard error."""
     try:
-        with node.complaints.open("rb") as file:
-            file.seek(max(0, node.complaints.stat().st_size - _TAIL_BYTES))
+        with node.stderr_file.open("rb") as file:
+            file.seek(max(0, node.stderr_file.stat().st_size - _TAIL_BYTES))
             lines = file.read().decode("utf-8", "replace").split("\n")
     except OSError:
-        return f"died; {node.complaints} cannot be read"
-    said = [line.strip() for line in lines if line.strip()]
+        return f"died; {node.stderr_file} cannot be read"
+    messages = [line.strip() for line in lines if line.strip()]
     return (
-        f"died: {said[-1].removeprefix('kvnode: ').removeprefix('kvnode serve: ')}"
-        if said
-        else f"died without a word; its log is {node.log}"
+        f"died: {messages[-1].removeprefix('kvnode: ').removeprefix('kvnode serve: ')}"
+        if messages
+        else f"died without an error message; see {node.log}"
     )

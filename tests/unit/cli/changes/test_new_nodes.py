@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from kvnode.cli.changes import newcomers
-from kvnode.cli.changes.newcomers import Newcomers, next_node
-from kvnode.cli.cluster.description import waiting
+from kvnode.cli.changes import new_nodes
+from kvnode.cli.changes.new_nodes import NewNodes, next_node
+from kvnode.cli.cluster.config_file import nodes_not_joined
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.cli.errors import CommandError
 from kvnode.runtime.settings import config
@@ -17,18 +17,18 @@ from kvnode.runtime.sockets import listen
 
 def test_each_has_the_next_number_and_the_next_port(cluster: LocalCluster) -> None:
     last, before = cluster.nodes["n3"].port, cluster.text()
-    with Newcomers(cluster.directory) as some, Newcomers(cluster.directory) as others:
+    with NewNodes(cluster.directory) as some, NewNodes(cluster.directory) as others:
         nodes = [some.name_next(), others.name_next(), some.name_next()]
         assert [node.id for node in nodes] == ["n4", "n5", "n6"]
         ports = [int(node.address.rpartition(":")[2]) for node in nodes]
         assert last < ports[0] < ports[1] < ports[2]
         named = LocalCluster.open(cluster.directory)
-        assert (len(named.nodes), waiting(named)) == (6, {"n4", "n5", "n6"})
-    assert (cluster.text(), waiting(cluster)) == (before, set())
+        assert (len(named.nodes), nodes_not_joined(named)) == (6, {"n4", "n5", "n6"})
+    assert (cluster.text(), nodes_not_joined(cluster)) == (before, set())
 
 
 def test_who_is_not_wanted_goes_though_the_file_was_written_anew(cluster: LocalCluster) -> None:
-    with Newcomers(cluster.directory) as made:
+    with NewNodes(cluster.directory) as made:
         made.name_next()
         cluster.describe(config.render(LocalCluster.open(cluster.directory).settings))
     assert list(LocalCluster.open(cluster.directory).nodes) == ["n1", "n2", "n3"]
@@ -47,13 +47,13 @@ def test_a_port_that_is_taken_is_passed_over(
         for taken in listen(wanted.address, backlog=1):
             held.enter_context(taken)
         assert next_node(cluster).address != wanted.address
-        monkeypatch.setattr(newcomers, "_PORTS_TRIED", 1)
-        with pytest.raises(CommandError, match="name the node's address yourself"):
+        monkeypatch.setattr(new_nodes, "_PORTS_TRIED", 1)
+        with pytest.raises(CommandError, match="specify the new node's id and address"):
             next_node(cluster)
 
 
 def test_one_that_dies_is_told_with_its_last_words(cluster: LocalCluster, fake_serve: None) -> None:
-    made = Newcomers(cluster.directory)
+    made = NewNodes(cluster.directory)
     with pytest.raises(CommandError, match="n4 died: the disk is not mine"), made:
         folder = cluster.directory / made.name_next().id
         folder.mkdir()

@@ -1,0 +1,126 @@
+"""Sends an admin request to many nodes concurrently and collects the responses.
+
+Dead or unresponsive nodes delay a command by one short timeout in total, and the result never
+depends on any single node. The requests bypass the client, because it would route around the
+failures that these commands are meant to show.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Protocol, TypeVar
+
+from kvnode.cli.errors import CommandError
+from kvnode.core.settings import Limits
+from kvproto import kv_pb2
+from kvproto.status import Code, Status, StreamEnded, is_denial, login_failure
+from kvproto.stream import ask
+from kvproto.tls import TLS, usual
+
+TIMEOUT_S = 1.0
+
+TIMED_OUT = "timed out"
+"""The node may have accepted the connection, but did not respond in time."""
+REFUSED = "refused"
+"""Nothing listens at the node's address."""
+
+
+class _Message(Protocol):
+    def SerializeToString(self) -> bytes: ...  # noqa: N802 (protobuf's name)
+
+
+_Answer = TypeVar("_Answer")
+
+
+def call_all(
+    addresses: Iterable[str],
+    method: str,
+    request: _Message,
+    parse: Callable[[bytes], _Answer],
+    *,
+    timeout_s: float = TIMEOUT_S,
+    tls: TLS | None = None,
+    cluster_id: bytes = b"",
+) -> dict[str, _Answer | str]:
+    """Call a method of /kvnode.v1.Cluster on all addresses concurrently.
+
+    Args:
+        addresses: The nodes to call.
+        method: The method's name.
+        request: The request message.
+        parse: Decodes a response.
+        timeout_s: How long to wait for each node.
+        tls: The credentials to present. Defaults to those in the environment.
+        cluster_id: If given, a node of another cluster counts as REFUSED.
+
+    Returns:
+        For each address, the response, or else TIMED_OUT, REFUSED or the error's text.
+
+    Raises:
+        CommandError: No call succeeded and a node rejected the credentials or denied the request,
+            or a local certificate file is unusable.
+    """
+    path, data = f"/kvnode.v1.Cluster/{method}", request.SerializeToString()
+    credentials, rejections = tls or usual(), list[str]()
+    if credentials is not None:
+        try:
+            credentials.context()
+        except (OSError, ValueError) as error:
+            raise CommandError(str(error)) from error
+
+    async def call_one(address: str) -> _Answer | str:
+        try:
+            return parse(
+                await ask(
+                    address, path, data, timeout_s=timeout_s, tls=credentials, cluster_id=cluster_id
+                )
+            )
+        except StreamEnded as ended:
+            if ended.status.code is Code.UNAUTHENTICATED:
+                rejections.append(login_failure(address, str(ended)))
+            elif ended.status.code is Code.FAILED_PRECONDITION:  # The TLS handshake failed.
+                rejections.append(f"{address}: {ended}")
+            elif is_denial(ended.status):
+                rejections.append(f"permission denied: {ended.status.details}")
+            return _failure_reason(ended.status)
+
+    async def call_each() -> dict[str, _Answer | str]:
+        asked = dict.fromkeys(addresses)
+        return dict(zip(asked, await asyncio.gather(*map(call_one, asked)), strict=True))
+
+    answers = asyncio.run(call_each())
+    if rejections and all(isinstance(answer, str) for answer in answers.values()):
+        raise CommandError(rejections[0])
+    return answers
+
+
+def statuses(addresses: Iterable[str], *, tls: TLS | None = None) -> dict[str, kv_pb2.Status | str]:
+    """Return each node's status, or the reason why it did not respond."""
+    request = kv_pb2.GetStatusRequest()
+    return call_all(addresses, "GetStatus", request, kv_pb2.Status.FromString, tls=tls)
+
+
+def limits(addresses: Iterable[str], *, tls: TLS | None = None) -> list[Limits]:
+    """Return the limits of each node that answers. Releases before 0.3.0 report the defaults."""
+    answers = statuses(addresses, tls=tls).values()
+    return [Limits.from_overrides(one.limits) for one in answers if not isinstance(one, str)]
+
+
+def topology(addresses: Iterable[str], *, tls: TLS | None = None) -> kv_pb2.Topology | None:
+    """Return the newest topology that any of the nodes knows."""
+    request = kv_pb2.GetTopologyRequest()
+    answers = call_all(addresses, "GetTopology", request, kv_pb2.Topology.FromString, tls=tls)
+    known = [answer for answer in answers.values() if isinstance(answer, kv_pb2.Topology)]
+    return max(known, key=lambda answer: answer.epoch, default=None)
+
+
+def _failure_reason(status: Status) -> str:
+    """Return the reason why a call failed: TIMED_OUT, REFUSED or the error's text."""
+    match status.code:
+        case Code.DEADLINE_EXCEEDED:
+            return TIMED_OUT
+        case Code.UNAVAILABLE:
+            return REFUSED
+        case code:
+            return f"{code.name}: {status.details}"

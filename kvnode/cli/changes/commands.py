@@ -1,0 +1,228 @@
+"""The options of the commands that change the members or keyspaces of a running cluster.
+
+Keyspace options have the same names and values as in cluster.toml, in any letter case. A setting
+that is not given stays unchanged. The nodes validate anything that depends on the cluster's state.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+
+from kvnode.cli import common_flags as flags
+from kvnode.cli.argument_types import (
+    Parser,
+    integer,
+)
+from kvnode.cli.arguments import CHANGE_WORDS, Command
+from kvnode.cli.errors import nearest
+
+RESOLVE = ("majority", "newest", "siblings")
+
+
+DURABILITY = ("fsync", "periodic")
+
+
+_FLAGS_OF_CHANGES = (
+    "--rack", "--weight", "--address", "--lost", "--accept-loss", "--n", "--r", "--w",
+)  # fmt: skip
+
+
+_REPLICAS_MAX = 32
+
+
+def _create(parser: Parser) -> None:
+    flags.cluster(parser)
+    _settings(parser, ("3, or fewer in a smaller cluster", "a majority", "a majority"))
+    flags.timeout(parser, 10.0)
+
+
+def _alter(parser: Parser) -> None:
+    flags.cluster(parser)
+    _settings(parser, ("unchanged",) * 3)
+    _confirmation(parser)
+    flags.timeout(parser, 60.0)
+
+
+def _drop(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("name", metavar="NAME", help="a keyspace")
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    flags.timeout(parser, 10.0)
+
+
+def _listing(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("--json", action="store_true", help="print JSON in a stable format")
+
+
+def _plan(parser: Parser) -> None:
+    flags.cluster(parser)
+    _changes(
+        parser,
+        "CHANGE [and CHANGE …]",
+        "CHANGE is an `add`, `remove`, `replace`, `set` or `keyspace alter` command with "
+        "its\narguments, such as `remove n2 --lost`.",
+    )
+
+
+def _change(usage: str, text: str) -> Callable[[Parser], None]:
+
+    def declare(parser: Parser) -> None:
+        flags.cluster(parser)
+        _changes(parser, f"{usage} [and CHANGE …]", text)
+        _confirmation(parser)
+
+    return declare
+
+
+def _transfers(parser: Parser) -> None:
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--watch", action="store_true", help="wait until rebalancing has finished")
+    for order, text in (
+        ("pause", "start no further partition transfers"),
+        ("resume", "continue after --pause"),
+        ("cancel", "cancel the transfers that have not finished"),
+    ):
+        either.add_argument(
+            f"--{order}", dest="order", action="store_const", const=order, help=text
+        )
+    _listing(parser)
+
+
+def _confirmation(parser: Parser) -> None:
+    parser.add_argument("--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument(
+        "--detach",
+        action="store_true",
+        help="exit when the change is accepted, without waiting for rebalancing",
+    )
+
+
+def _changes(parser: Parser, usage: str, text: str) -> None:
+    parser.usage = f"%(prog)s {usage} [FLAGS]"
+    parser.epilog = text
+    parser.set_defaults(**{CHANGE_WORDS: _FLAGS_OF_CHANGES})
+
+
+def _settings(parser: Parser, defaults: tuple[str, str, str]) -> None:
+    parser.add_argument("name", metavar="NAME", help="the keyspace")
+    for letter, what in (
+        ("n", "the replication factor"),
+        ("r", "replicas that must respond to a read"),
+        ("w", "replicas that must acknowledge a write"),
+    ):
+        parser.add_argument(
+            f"--{letter}",
+            type=integer("a whole number of replicas", 1, _REPLICAS_MAX),
+            metavar="COUNT",
+            help=f"{what} (default: {defaults['nrw'.index(letter)]})",
+        )
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument(
+        "--sloppy", action="store_true", default=None,
+        help="sloppy quorum: fallback nodes may accept writes for unreachable replicas",
+    )  # fmt: skip
+    either.add_argument(
+        "--strict",
+        action="store_false",
+        dest="sloppy",
+        default=None,
+        help="strict quorum: no fallback nodes",
+    )
+    parser.add_argument(
+        "--resolve", type=_one_of(RESOLVE), metavar="HOW",
+        help=f"which concurrent version wins: {', '.join(RESOLVE)}",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ttl", type=_ttl, metavar="SECONDS",
+        help="the default TTL, for values written without one; 0 means no expiry",
+    )  # fmt: skip
+    parser.add_argument(
+        "--durability", type=_one_of(DURABILITY), metavar="HOW",
+        help=f"when writes are synced to disk: {', '.join(DURABILITY)}",
+    )  # fmt: skip
+
+
+def _one_of(words: tuple[str, ...]) -> Callable[[str], str]:
+    """Return a parser that accepts one of `words`, in any letter case."""
+
+    def read(text: str) -> str:
+        word = text.strip().lower()
+        if word not in words:
+            message = f"expected {', '.join(words)}, got {text!r}{nearest(word, words)}"
+            raise argparse.ArgumentTypeError(message)
+        return word
+
+    return read
+
+
+def _ttl(text: str) -> int:
+    """Parse a TTL in whole seconds, as in cluster.toml. 0 means no expiry."""
+    if not text.strip().isascii() or not text.strip().isdigit():
+        raise argparse.ArgumentTypeError(
+            f"expected whole seconds, such as 3600 for an hour, or 0 for none, got {text!r}"
+        )
+    return int(text)
+
+
+COMMANDS = {
+    "plan": Command(
+        "Preview the rebalancing that a change would cause.", "changes.members:plan", _plan
+    ),
+    "add": Command(
+        "Add a node to the cluster.",
+        "changes.members:add",
+        _change(
+            "[ID HOST:PORT] [--rack R] [--weight W]",
+            "Without ID, in a cluster from `kvnode up`, this creates and starts a new node.",
+        ),
+    ),
+    "remove": Command(
+        "Move a node's data to other nodes and remove it.",
+        "changes.members:remove",
+        _change(
+            "ID [--lost [--accept-loss]]",
+            "--lost: the node is permanently gone; rebuild its data from other "
+            "replicas.\n--accept-loss: proceed even if too few other replicas have the data.",
+        ),
+    ),
+    "replace": Command(
+        "Replace a node with a new one.",
+        "changes.members:replace",
+        _change(
+            "ID [NEW HOST:PORT] [--lost [--accept-loss]]",
+            "Without NEW, in a cluster from `kvnode up`, this creates and starts a new "
+            "node.\n--lost: the old node is permanently gone; rebuild its data from other "
+            "replicas.\n--accept-loss: proceed even if too few other replicas have the data.",
+        ),
+    ),
+    "set": Command(
+        "Change a node's weight, rack or address.",
+        "changes.members:set_node",
+        _change(
+            "ID [--weight W] [--rack R] [--address HOST:PORT]",
+            "--weight 0: the node remains a member but stores no partitions.",
+        ),
+    ),
+    "transfers": Command(
+        "Show, pause, resume or cancel rebalancing.", "changes.transfers:transfers", _transfers
+    ),
+    "recover": Command(
+        "Recover after losing most nodes or their disks.",
+        "changes.members:recover",
+        _change(
+            "[--lost ID,ID,…]",
+            "Every node not listed in --lost must be reachable.\nData that only the lost "
+            "nodes had is permanently lost.",
+        ),
+    ),
+    "keyspace list": Command(
+        "List the keyspaces and their settings.", "changes.keyspaces:show", _listing
+    ),
+    "keyspace create": Command("Create a keyspace.", "changes.keyspaces:create", _create),
+    "keyspace alter": Command("Change a keyspace's settings.", "changes.keyspaces:alter", _alter),
+    "keyspace drop": Command(
+        "Delete a keyspace and all its data.", "changes.keyspaces:drop", _drop
+    ),
+}

@@ -1,0 +1,130 @@
+"""The options of the commands that start, stop and inspect a cluster."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+from kvnode.cli import common_flags as flags
+from kvnode.cli.argument_types import (
+    Parser,
+    address,
+    integer,
+    peer,
+    seeds,
+    signal_number,
+)
+from kvnode.cli.arguments import Command
+
+_BASE_PORT = 7001
+
+
+def _up(parser: Parser) -> None:
+    flags.local(parser)
+    parser.add_argument(
+        "--nodes", type=integer("a whole number of nodes", 1, flags.NODES_MAX), metavar="N",
+        help="create a cluster with this many nodes (default: use ./cluster.toml, or 5 nodes)",
+    )  # fmt: skip
+    parser.add_argument("--config", type=Path, metavar="F", help="create a cluster from this file")
+    parser.add_argument(
+        "--base-port", type=integer("a port", 1, 64_000), metavar="P",
+        help=f"node i of a new cluster gets port P+i-1 (default: {_BASE_PORT})",
+    )  # fmt: skip
+    parser.add_argument("--detach", action="store_true", help="exit when all nodes are ready")
+
+
+def _serve(parser: Parser) -> None:
+    parser.add_argument("--node", required=True, metavar="ID", help="the id of the node to run")
+    parser.add_argument(
+        "--config",
+        type=Path,
+        metavar="F",
+        help="the path of cluster.toml; cluster.key must be in the same directory",
+    )
+    parser.add_argument(
+        "--join", type=seeds, metavar="HOST:PORT,…",
+        help="write cluster.toml from the cluster of these nodes, and wait for `kvnode add`",
+    )  # fmt: skip
+    parser.add_argument(
+        "--address",
+        type=address,
+        metavar="A",
+        help="with --join: the address at which other nodes reach this node",
+    )
+    parser.add_argument(
+        "--data", type=Path, metavar="DIR", help="the node's data directory (default: .kvnode/ID)"
+    )
+    parser.add_argument(
+        "--listen",
+        type=address,
+        metavar="A",
+        help="listen on this address instead of the node's advertised address",
+    )
+    parser.add_argument(
+        "--peer", type=peer, action="append", default=[], metavar="ID=HOST:PORT",
+        help="connect to this peer at a different address; may be repeated",
+    )  # fmt: skip
+    parser.add_argument(
+        "--insecure", action="store_true",
+        help="allow plaintext on an address that other machines can reach: anyone who can "
+            "connect can read and write all data",
+    )  # fmt: skip
+    parser.add_argument(
+        "--log", choices=("text", "json", "none"), default="text",
+        help="the log format on standard output; json is one object per line (default: text)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--restored", action="store_true",
+        help="confirm that this data directory was restored or moved here, and that the "
+            "original node is permanently gone",
+    )  # fmt: skip
+
+
+def _status(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument(
+        "--json", action="store_true",
+        help="print JSON in a stable format; the fields of an unreachable node are null",
+    )  # fmt: skip
+
+
+def _kill(parser: Parser) -> None:
+    flags.local_node(parser)
+    parser.add_argument(
+        "--signal", type=signal_number, default=signal.SIGKILL, metavar="NAME",
+        help="KILL (default), TERM, STOP, CONT …",
+    )  # fmt: skip
+
+
+def _config(parser: Parser) -> None:
+    parser.add_argument(
+        "--defaults",
+        action="store_true",
+        help="print every setting with its unit, default and effect",
+    )
+    parser.add_argument(
+        "--key", type=Path, metavar="DIR",
+        help="create DIR/cluster.key, which every machine of a new cluster needs",
+    )  # fmt: skip
+    parser.add_argument(
+        "--of", type=seeds, metavar="HOST:PORT",
+        help="print the current configuration of this node's cluster as a cluster.toml",
+    )  # fmt: skip
+
+
+COMMANDS = {
+    "up": Command("Start a cluster on this machine, or its stopped nodes.", "cluster.up:up", _up),
+    "down": Command("Stop all nodes of a cluster on this machine.", "cluster.up:down", flags.local),
+    "start": Command("Start a stopped node.", "cluster.up:start", flags.local_node),
+    "kill": Command("Send a signal to one node.", "cluster.up:kill", _kill),
+    "serve": Command("Run one node in the foreground.", "cluster.serve:serve", _serve),
+    "status": Command(
+        "Show each node's state, records and disk usage.", "cluster.status:status", _status
+    ),
+    "ring": Command(
+        "Show how partitions are assigned to nodes.", "cluster.status:ring", flags.cluster
+    ),
+    "config": Command(
+        "Print the settings, or create a cluster.key.", "cluster.serve:config", _config
+    ),
+}

@@ -1,0 +1,113 @@
+"""Prints a cluster's current configuration as a cluster.toml, or updates that file.
+
+After the first change, nodes use the topology that they agreed on. cluster.toml then serves people,
+`kvnode up` and the `[limits]` table. The file is replaced only with text that parses, and its
+`[limits]` table is preserved verbatim.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Collection
+from dataclasses import replace
+
+from kvnode.cli import admin_rpc
+from kvnode.cli.arguments import Arguments
+from kvnode.cli.cluster.local import CONFIG_FILE, LocalCluster
+from kvnode.cli.errors import CommandError, describe_error
+from kvnode.core.settings import Limits
+from kvnode.runtime.settings import config
+from kvnode.runtime.settings.config import ClusterConfig
+from kvnode.runtime.topology_codec import decode_topology
+from kvproto import kv_pb2
+
+JOINING_SUFFIX = ".waits"
+"""The suffix of a marker file for a local node that has been created but has not joined yet."""
+_LIMITS = re.compile(r"^\s*\[\s*limits\s*\]", re.MULTILINE)
+
+
+def show(seeds: tuple[str, ...]) -> int:
+    """Print the current configuration of the cluster that the seeds belong to."""
+    known = admin_rpc.topology(seeds)
+    if known is None:
+        raise CommandError(f"no node answers at {', '.join(seeds)}")
+    print(config.render(config.settings_now(decode_topology(known))), end="")
+    if changed := next((one.overrides() for one in admin_rpc.limits(seeds)), None):
+        listed = ", ".join(f"{name} = {value}" for name, value in changed.items())
+        print(f"kvnode: the output omits that node's own [limits]: {listed}", file=sys.stderr)
+    return 0
+
+
+def update(arguments: Arguments) -> None:
+    """Update cluster.toml in --data to match the cluster, or print a warning on failure."""
+    if arguments.seeds:
+        return
+    cluster = LocalCluster.open(arguments.data)
+    file = cluster.directory / CONFIG_FILE
+    try:
+        with cluster.lock():  # With the lock, the last writer has the newest topology.
+            known = admin_rpc.topology(cluster.addresses)
+            if known is not None:
+                now = render_topology(
+                    known, cluster.settings, cluster.text(), nodes_not_joined(cluster)
+                )
+                cluster.describe(now)
+    # The change has succeeded even if the file cannot be updated.
+    except Exception as error:  # noqa: BLE001
+        print(
+            f"kvnode: could not update {file}, which is now out of date: "
+            f"{describe_error(error)[0]}",
+            file=sys.stderr,
+        )
+
+
+def nodes_not_joined(cluster: LocalCluster) -> set[str]:
+    """Return the local nodes that have been created but have not joined yet."""
+    return {file.stem for file in cluster.directory.glob(f"*{JOINING_SUFFIX}")}
+
+
+def render_topology(
+    known: kv_pb2.Topology, before: ClusterConfig, text: str, newcomers: Collection[str] = ()
+) -> str:
+    """Return the text of a cluster.toml for a topology.
+
+    Args:
+        known: The cluster's current topology.
+        before: The settings in the existing file.
+        text: The text of the existing file.
+        newcomers: Nodes that stay in the file although they have not joined yet.
+
+    Raises:
+        ConfigError: Nodes would reject the result.
+    """
+    now = config.settings_now(decode_topology(known), before)
+    members = {node.id for node in now.nodes}
+    more = [node for node in before.nodes if node.id in newcomers and node.id not in members]
+    return render_with_limits(replace(now, nodes=(*now.nodes, *more)), text)
+
+
+def render_with_limits(settings: ClusterConfig, text: str) -> str:
+    """Return a cluster.toml with these settings and the `[limits]` table of `text`.
+
+    Raises:
+        ConfigError: Nodes would reject the result.
+    """
+    others = config.render(replace(settings, limits=Limits()))
+    kept = f"{others}\n{_limits(text)}".rstrip() + "\n"
+    return kept if config.parse(kept) == settings else config.render(settings)
+
+
+def _limits(text: str) -> str:
+    """Return the `[limits]` table verbatim, including the comments above and inside it."""
+    tables, above = [""], ""
+    for line in text.splitlines(keepends=True):
+        if line.lstrip().startswith("#"):
+            above += line
+            continue
+        if line.lstrip().startswith("["):
+            tables.append("")
+        tables[-1] += above + line
+        above = ""
+    tables[-1] += above
+    return next((table for table in tables if _LIMITS.search(table)), "")

@@ -1,0 +1,61 @@
+"""The table of all commands, grouped as `kvnode --help` shows them.
+
+Every run imports the `commands` module of each package. Those modules therefore only declare
+options, and must not import their handlers or anything else that is slow to load.
+"""
+
+from __future__ import annotations
+
+from kvnode.cli.access import commands as access
+from kvnode.cli.argument_types import Parser
+from kvnode.cli.arguments import Command, build_parser
+from kvnode.cli.backup import commands as backup
+from kvnode.cli.changes import commands as changes
+from kvnode.cli.cluster import commands as cluster
+from kvnode.cli.data import commands as data
+from kvnode.cli.exports import commands as exports
+from kvnode.cli.load import commands as load
+from kvnode.cli.repair import commands as repair
+
+COMMANDS: dict[str, Command] = {
+    name: command
+    for package in (cluster, data, exports, backup, changes, repair, access, load)
+    for name, command in package.COMMANDS.items()
+}
+
+GROUPS: dict[str, tuple[str, ...]] = {
+    "Run a cluster": ("up", "down", "start", "kill", "serve", "config"),
+    "Read and write": (
+        "get", "put", "delete", "incr", "touch", "ttl", "keys", "count", "collections", "range",
+    ),
+    "Import, export and back up": (
+        "import", "export", "load", "save", "verify", "backup", "restore",
+    ),
+    "Manage keyspaces": ("keyspace list", "keyspace create", "keyspace alter", "keyspace drop"),
+    "Scale and replace nodes": ("plan", "add", "remove", "replace", "set", "transfers", "recover"),
+    "Monitor and repair": (
+        "status", "ring", "hints", "wait-converged", "repair", "conflicts", "why-not-reaped",
+        "inspect",
+    ),
+    "Secure a cluster": ("certs", "user list", "user add", "user alter", "user remove"),
+    "Benchmark and test": ("bench", "chaos"),
+}  # fmt: skip
+"""The command names under each heading of `kvnode --help`."""
+
+ALIASES = {
+    "del": "delete",
+    "dump": "export",
+    "list": "keys",
+    "ls": "keys",
+    "rm": "delete",
+    "scan": "keys",
+}
+"""Command names that are familiar from other databases."""
+
+
+def all_parsers() -> dict[str, Parser]:
+    """Build the parser of every command, in the order of `kvnode --help`.
+
+    This is for tools such as the generator of the CLI reference. A normal run builds one parser.
+    """
+    return {name: build_parser(name, COMMANDS[name]) for names in GROUPS.values() for name in names}

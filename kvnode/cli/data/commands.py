@@ -1,0 +1,217 @@
+"""The options of the commands that read and write keys."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+
+from kvnode.cli import common_flags as flags
+from kvnode.cli.argument_types import (
+    Parser,
+    integer,
+    key,
+    seconds,
+)
+from kvnode.cli.arguments import Command
+
+
+def _request(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 5.0)
+    parser.add_argument(
+        "--in", dest="collection", type=key, metavar="C", help="the collection that contains K"
+    )
+    flags.one_key(parser)
+
+
+def _get(parser: Parser) -> None:
+    _request(parser)
+    flags.quorum(parser, "r", "answer")
+    parser.add_argument(
+        "--explain",
+        action="store_true",
+        help="show each replica's response and how the result was chosen",
+    )
+
+
+def _write(parser: Parser) -> None:
+    _request(parser)
+    flags.quorum(parser, "w", "acknowledge the write")
+
+
+def _incr(parser: Parser) -> None:
+    _write(parser)
+    parser.add_argument(
+        "by",
+        type=int,
+        nargs="?",
+        default=1,
+        metavar="BY",
+        help="the amount to add, which may be negative (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--ttl",
+        type=_lifetime,
+        metavar="SECONDS",
+        help="set this TTL if the counter has no expiry yet",
+    )
+
+
+def _touch(parser: Parser) -> None:
+    _write(parser)
+    parser.add_argument(
+        "--ttl", type=_lifetime, metavar="SECONDS",
+        help="the new TTL, or `never` (default: the keyspace's TTL, or no expiry)",
+    )  # fmt: skip
+
+
+def _lifetime(text: str) -> float:
+    """Parse a --ttl: seconds, or `never`, which overrides the keyspace's default TTL."""
+    return math.inf if text == "never" else seconds(text)
+
+
+def _ttl(parser: Parser) -> None:
+    _request(parser)
+    flags.quorum(parser, "r", "answer")
+
+
+def _put(parser: Parser) -> None:
+    _write(parser)
+    parser.add_argument(
+        "value", metavar="V", help="the value, @FILE to read a file, or - to read standard input"
+    )
+    parser.add_argument(
+        "--ttl", type=_lifetime, metavar="SECONDS", help="expire after this long, or `never`"
+    )
+    parser.add_argument(
+        "--raw", action="store_true", help="store V literally, even if it is - or starts with @"
+    )
+
+
+def _files(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    parser.add_argument("folder", type=Path, metavar="DIR", help="a directory of files")
+    parser.add_argument(
+        "--prefix", type=key, default=b"", metavar="P", help="prepend this to each file's key"
+    )
+    flags.jobs(parser)
+
+
+def _keys(parser: Parser) -> None:
+    _count(parser)
+    _listing(parser)
+
+
+def _collections(parser: Parser) -> None:
+    _scan(parser)
+    _listing(parser)
+    parser.set_defaults(collection=None)
+
+
+def _listing(parser: Parser) -> None:
+    parser.add_argument(
+        "--limit",
+        type=integer("a whole number", 1, 1 << 60),
+        metavar="N",
+        help="print at most N names",
+    )
+    parser.add_argument(
+        "--cursor", metavar="C", help="continue from the cursor that an earlier scan printed"
+    )
+    parser.add_argument(
+        "-0", "--null", action="store_true",
+        help="print keys unescaped and NUL-terminated, for `xargs -0`",
+    )  # fmt: skip
+
+
+def _range(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    flags.quorum(parser, "r", "answer")
+    parser.add_argument("collection", type=key, metavar="COLLECTION", help="the collection's name")
+    parser.add_argument(
+        "start", type=key, nargs="?", metavar="START", help="the start key, inclusive"
+    )
+    parser.add_argument(
+        "end", type=key, nargs="?", metavar="END",
+        help="the end key, exclusive; an empty one matches nothing (default: no bound)",
+    )  # fmt: skip
+    parser.add_argument("--reverse", action="store_true", help="use descending order")
+    parser.add_argument(
+        "--limit", type=integer("a whole number", 1, 1 << 60), metavar="N", help="stop after N keys"
+    )
+    parser.add_argument(
+        "--delete", action="store_true", help="delete the keys and print their number"
+    )
+
+
+def _count(parser: Parser) -> None:
+    _scan(parser)
+    parser.add_argument(
+        "--in", dest="collection", type=key, metavar="C", help="scan this collection"
+    )
+
+
+def _scan(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    flags.quorum(parser, "r", "answer")
+    parser.add_argument(
+        "prefix",
+        type=key,
+        nargs="?",
+        default=b"",
+        metavar="PREFIX",
+        help="only names with this prefix",
+    )
+
+
+def _conflicts(parser: Parser) -> None:
+    flags.cluster(parser)
+    parser.add_argument("--keyspace", metavar="NAME", help="only this keyspace (default: all)")
+    parser.add_argument(
+        "--limit", type=integer("a whole number", 1, 1_000_000), default=1000, metavar="N",
+        help="show at most N open and N settled conflicts (default: %(default)s)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--state",
+        choices=("open", "settled"),
+        help="only open or only settled (resolved) conflicts (default: both)",
+    )
+
+
+def _inspect(parser: Parser) -> None:
+    flags.local_node(parser)
+    flags.keyspace(parser)
+    flags.one_key(parser)
+
+
+COMMANDS = {
+    "get": Command("Print a key's value.", "data.requests:get", _get),
+    "put": Command("Store a value under a key.", "data.requests:put", _put),
+    "delete": Command("Delete a key.", "data.requests:delete", _write),
+    "incr": Command("Add to a counter and print its new value.", "data.counters:incr", _incr),
+    "touch": Command("Set a key's TTL without changing its value.", "data.expiry:touch", _touch),
+    "ttl": Command("Print a key's remaining TTL in seconds.", "data.expiry:ttl", _ttl),
+    "keys": Command("List keys.", "data.listing:keys", _keys),
+    "count": Command("Count keys.", "data.listing:count", _count),
+    "collections": Command("List collections.", "data.listing:collections", _collections),
+    "range": Command(
+        "Print keys and values of a collection, in order.", "data.ranges:show", _range
+    ),
+    "conflicts": Command(
+        "List keys with concurrent versions.", "data.conflicts:conflicts", _conflicts
+    ),
+    "inspect": Command(
+        "Show a key's record on a stopped node's disk.", "data.inspect:inspect", _inspect
+    ),
+    "load": Command("Store every file in a directory tree.", "data.files:load", _files),
+    "verify": Command(
+        "Compare a directory tree with the stored values.", "data.files:verify", _files
+    ),
+}

@@ -1,0 +1,95 @@
+"""The options of `kvnode import`, `export` and `save`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvnode.cli import common_flags as flags
+from kvnode.cli.argument_types import (
+    Parser,
+    encoding,
+    key,
+    seconds_or_never,
+    separator,
+    time_zone,
+)
+from kvnode.cli.arguments import Command
+
+
+def _import(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    parser.add_argument("file", metavar="FILE", help="CSV, TSV or JSON; - for standard input")
+    parser.add_argument(
+        "--key", metavar="COLUMN",
+        help="the column with the keys; without --value, each row is stored as a JSON object",
+    )  # fmt: skip
+    parser.add_argument("--value", metavar="COLUMN", help="the column with the values")
+    parser.add_argument(
+        "--prefix", type=key, default=b"", metavar="P", help="prepend this to each key"
+    )
+    parser.add_argument(
+        "--ttl", type=seconds_or_never, metavar="SECONDS|never",
+        help="for rows without an expiry (default: the keyspace's TTL)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ignore-expiry", action="store_true", help="treat the columns expires and ttl as data"
+    )
+    parser.add_argument(
+        "--time-zone", type=time_zone, metavar="ZONE",
+        help="the time zone of expiry times that have none, such as UTC or Europe/Paris",
+    )  # fmt: skip
+    parser.add_argument(
+        "--encoding",
+        type=encoding,
+        metavar="E",
+        help="the file's encoding, if it is not UTF-8 or UTF-16",
+    )
+    parser.add_argument(
+        "--separator", type=separator, metavar="C",
+        help="the column separator (default: detect , ; | or tab)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--no-quotes", action="store_true", help="treat quotes in a table as ordinary characters"
+    )
+
+
+def _export(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    parser.add_argument(
+        "prefix", type=key, nargs="?", default=b"", metavar="PREFIX",
+        help="only keys with this prefix, and collections whose names have it",
+    )  # fmt: skip
+    parser.add_argument(
+        "--out", metavar="FILE", help="write this file atomically (default: standard output)"
+    )
+    parser.add_argument(
+        "--format",
+        choices=("jsonl", "csv", "tsv"),
+        help="the output format (default: from FILE's extension, or jsonl)",
+    )
+
+
+def _save(parser: Parser) -> None:
+    flags.cluster(parser)
+    flags.keyspace(parser)
+    flags.timeout(parser, 30.0)
+    parser.add_argument(
+        "prefix", type=key, metavar="PREFIX", help="the key prefix; '' selects all keys"
+    )
+    parser.add_argument("folder", type=Path, metavar="DIR", help="the destination directory")
+    flags.jobs(parser)
+
+
+COMMANDS = {
+    "import": Command(
+        "Store the rows of a CSV, TSV or JSON file.", "exports.importing:import_rows", _import
+    ),
+    "export": Command(
+        "Write keys and values as JSON, CSV or TSV.", "exports.exporting:export", _export
+    ),
+    "save": Command("Write values to files; the inverse of load.", "exports.saving:save", _save),
+}
