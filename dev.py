@@ -39,7 +39,7 @@ CHECKS = (
     ("format", "ruff", "format", "--check", "."),
     ("imports", "lint-imports"),
     ("generated code", "python", "proto/generate.py", "--check"),
-    ("generated sync client", "python", "client/generate.py", "--check"),
+    ("generated sync client", "python", "client/generate_sync.py", "--check"),
     ("types", "mypy"),
 )
 """What runs before pytest, quickest first."""
@@ -224,7 +224,7 @@ def proto(args: list[str]) -> None:
 def generate(args: list[str]) -> None:
     """Regenerate the sync client from the async client."""
     setup("dev")
-    become("python", str(ROOT / "client/generate.py"), *args)
+    become("python", str(ROOT / "client/generate_sync.py"), *args)
 
 
 def soak(args: list[str]) -> None:

@@ -1,11 +1,11 @@
-"""The Python client of kvnode, a leaderless replicated key-value store.
+"""The Python client for kvnode, a leaderless replicated key-value store.
 
     with kvclient.Client("127.0.0.1:7001") as db:
         db.put("user:1", b"ada")
         db.get("user:1")
 
-`Client` is for threads, `AsyncClient` for event loops; see docs/client.md. It needs
-protobuf and mmh3, and nothing of the node.
+`Client` blocks and is thread-safe; `AsyncClient` has the same methods for asyncio. The package
+depends on protobuf, hpack and mmh3, and does not need the server to be installed.
 """
 
 from kvclient._admin.convergence import Convergence, Difference, HintLedger
@@ -21,8 +21,11 @@ from kvclient._api.async_keyspace import (
 )
 from kvclient._api.client import Client
 from kvclient._api.collection import Collection, TypedCollection
+from kvclient._api.exports import publish as _publish
 from kvclient._api.keyspace import Keyspace, SessionClient, TypedKeyspace
 from kvclient._base.ttl import ExpiresAt
+from kvclient._calls.async_scan_iterators import AsyncListing
+from kvclient._calls.scan_iterators import Listing
 from kvclient._routing.router import KeyspaceSettings, Member, Topology
 from kvclient._sessions.session import Session
 from kvclient.bounds import Bounds
@@ -63,6 +66,7 @@ __all__ = [
     "AsyncClient",
     "AsyncCollection",
     "AsyncKeyspace",
+    "AsyncListing",
     "AsyncSessionClient",
     "AsyncTypedCollection",
     "AsyncTypedKeyspace",
@@ -82,6 +86,7 @@ __all__ = [
     "KVError",
     "Keyspace",
     "KeyspaceSettings",
+    "Listing",
     "Member",
     "Metrics",
     "MultipleValues",
@@ -114,3 +119,5 @@ __all__ = [
     "User",
     "WriteResult",
 ]
+
+_publish(__name__, [globals()[name] for name in __all__])

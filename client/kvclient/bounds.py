@@ -1,10 +1,7 @@
-"""Every bound of the client, in one place.
+"""The client's limits on memory, message sizes and waiting.
 
-Decides how much a client may hold, send and wait for. A bound that is met is answered at once with
-a typed error or with waiting that has its own bound; nothing grows without limit.
-Tests: tests/unit/client/routing/test_engine.py (those of the engine).
-Source: docs/client.md.
-Left out: what a node refuses by itself (values over its limit, its own queues).
+At a limit the client either raises a specific error at once or waits for a bounded time, so nothing
+grows without limit. Nodes have limits of their own, which are set in cluster.toml.
 """
 
 from __future__ import annotations
@@ -14,136 +11,168 @@ from dataclasses import InitVar, dataclass
 MIB = 1 << 20
 
 KEY_BYTES = 4096
-"""Longest key. Part of the protocol."""
+"""The maximum length of a key, which is fixed by the protocol."""
 KEYSPACE_BYTES = 255
-"""Longest keyspace's name that is asked for; nodes allow less."""
+"""The maximum length of a keyspace name in a request. The nodes have a lower limit."""
 VALUE_BYTES = 40 * MIB
-"""Longest value that a message could carry. The node's own limit (1 MiB) comes first."""
+"""The largest value that fits in a message. The nodes' limit is lower (1 MiB by default)."""
 TIMEOUT_S = 3600.0
-"""Longest time-out; longer ones are cut to it."""
+"""The maximum timeout. Longer timeouts are reduced to it."""
 TTL_S = 3.2e9
-"""Longest time to live, a century."""
+"""The maximum TTL, about a century."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """The limits of one client. Sizes are in bytes, times in the unit that ends the name."""
+    """The limits and timing parameters of one client, for its `bounds` argument.
+
+    Sizes are in bytes, and times in the unit at the end of the name.
+
+    Attributes:
+        large_bytes: The largest value that a read assembles from its parts. Use `get_pieces` for
+            larger ones.
+        key_bytes: Accepted for compatibility, and ignored.
+        keyspace_bytes: Accepted for compatibility, and ignored.
+        value_bytes: Accepted for compatibility, and ignored.
+        timeout_s: Accepted for compatibility, and ignored.
+        ttl_s: Accepted for compatibility, and ignored.
+        operations_in_flight: The maximum number of outstanding operations. Further ones raise
+            `Overloaded` at once.
+        bytes_in_flight: The maximum size of the keys and values of outstanding operations. Further
+            operations raise `Overloaded` at once.
+        queue_ms: While operations have been waiting this long to be sent, new ones raise
+            `Overloaded` at once instead of timing out later. Keep it well below the timeouts.
+        batch_in_flight: The maximum number of outstanding operations of all batch calls together.
+            The remaining operations wait.
+        batch_bytes_in_flight: The same limit in bytes, including the expected size of the
+            responses.
+        batch_part_bytes: A batch consumes its input in parts of this size, or of `batch_in_flight`
+            operations if that is less.
+        batch_parts: The maximum number of unfinished parts of a batch. With more, a slow key delays
+            later keys less, but the batch needs more memory.
+        postponed_times: The timeout of a batch operation does not run while the nodes are too busy
+            to accept it. After this multiple of the timeout, it fails with `Overloaded`.
+        batch_unseen: The maximum number of outstanding gets of a batch until the first response
+            shows how large the values are. More make the first batch faster, but need more memory
+            if values are large.
+        frame_operations: The maximum number of operations in one message.
+        company_operations: An operation joins a message that is about to be sent to another replica
+            of its key, if that message has fewer operations than this. Higher values give fewer and
+            larger messages, and concentrate bursts on one coordinator. With 0, operations always go
+            to the first replica.
+        frame_bytes: The maximum size of the keys and values in one message. A larger operation is
+            sent alone.
+        last_attempt_ms: A put that certainly had no effect is not retried this close to its
+            deadline, because a late response would only make its outcome uncertain.
+        bulk_bytes: Operations larger than this use a separate stream, so that they never delay
+            small ones.
+        flush_ms: How long an operation may wait to share a message with others. Higher values give
+            larger messages and higher latency.
+        flush_share: The wait grows to this fraction of the node's current latency, if that is
+            longer. High latency means that the machines are busy, so larger messages pay off.
+        flush_most_ms: The upper limit of the wait that `flush_share` gives.
+        silence_ms: A node with outstanding requests is suspected if it sends nothing for this long.
+        reset_ms: The connection to a suspected node is reopened after this long without a response.
+        probe_ms: The interval between probes of a suspected node, and the timeout of each probe.
+        quiet_ms: An idle connection is probed after this long without incoming data, and is
+            reopened if the probe gets no response.
+        tick_ms: The interval between checks for slow and unresponsive nodes while operations are
+            outstanding.
+        reconnect_first_ms: The initial backoff between attempts to reconnect.
+        reconnect_most_ms: The maximum backoff between attempts to reconnect.
+        nobody_ms: While no node is usable, each operation checks for one at this interval. Higher
+            values mean less work during an outage and slower recovery after it.
+        retry_first_ms: The first retry waits a random time up to this. The limit doubles with each
+            retry.
+        retry_most_ms: The maximum of that limit.
+        avoid_ms: A node that could not reach enough replicas of a partition is tried last for that
+            partition for this long. Higher values mean fewer refusals during a long network
+            partition, and slightly uneven load after it.
+        retry_share: The retry budget: retries after a refusal, as a fraction of all operations.
+            Higher values add load to a busy cluster.
+        retry_burst: The number of unused retries that the budget can accumulate.
+        retry_scarce_ms: Once the retry budget is exhausted, `Overloaded` is raised at once and
+            other retries wait at least this long. The wait grows with each retry, up to five times
+            this value.
+        hedge_share: The fraction of operations that may also be sent to a second node because the
+            first is unusually slow. Higher values shorten tail latency and add load. 0 disables
+            hedging.
+        hedge_burst: The number of unused hedges that can accumulate.
+        hedge_least_ms: The minimum time before an operation is hedged.
+        hedge_rest_ms: Hedging pauses for this long after a node reports overload.
+        skew_ms: How far a timestamp may be ahead of the nodes' clocks; later ones are ignored. If
+            the cluster sets `max_skew_ms`, the client uses that instead.
+        time_ms: A node's report of its wall clock is used for one to two times this long. Lower
+            values follow a clock that was set back sooner; higher values make a delayed response
+            matter less.
+        seed_stagger_ms: If a seed has not responded after this long, the next seed is tried in
+            parallel.
+        session_keys: The number of keys whose contexts a session remembers individually.
+        session_pairs: The maximum number of (partition, actor) pairs in a session's watermark,
+            which summarises older keys.
+        session_partition_pairs: The same limit for one partition, which bounds the context that one
+            read carries.
+        session_token_bytes: The maximum uncompressed size of an exported session.
+        converge_first_ms: The first pause between the polls of `wait_converged`. It doubles after
+            each poll.
+        converge_most_ms: The longest pause between those polls, and the interval at which
+            `wait_converged` triggers handoff and anti-entropy.
+        conflicts: The maximum number of conflicts that `conflicts` requests from a node.
+        acks_remembered: The size of the cache that maps sets of acknowledging nodes to their ids.
+    """
 
     large_bytes: int = 256 * MIB
-    """Longest value that is put together from its parts; `get_pieces` gives longer ones."""
     key_bytes: InitVar[int] = KEY_BYTES
     keyspace_bytes: InitVar[int] = KEYSPACE_BYTES
     value_bytes: InitVar[int] = VALUE_BYTES
     timeout_s: InitVar[float] = TIMEOUT_S
     ttl_s: InitVar[float] = TTL_S
-    """No settings: these may be given, and change nothing."""
     operations_in_flight: int = 32_768
-    """Unanswered operations of one client; past it `Overloaded`, at once."""
     bytes_in_flight: int = 256 * MIB
-    """Keys and values of unanswered operations; past it `Overloaded`, at once."""
     queue_ms: float = 1_000.0
-    """While some have waited for so long to leave, more are `Overloaded` too, at once: they would
-    only be late. Keep it well below the time-outs."""
     batch_in_flight: int = 1_024
-    """Unanswered operations of all `put_many` and `get_many` that are under way; the rest waits."""
     batch_bytes_in_flight: int = 16 * MIB
-    """The same in bytes, with what the answers are likely to take by those that have come."""
     batch_part_bytes: int = 4 * MIB
-    """A batch is taken from its caller in parts of as many operations as may be under way, or of so
-    many bytes if that is less."""
     batch_parts: int = 8
-    """So many parts are taken before the first of them is finished. Higher: a key that takes long
-    holds up later ones less, and more is in memory."""
     postponed_times: float = 12.0
-    """While nodes are too busy for a batch's next operation its time has not begun; but after so
-    many times as much it ends as `Overloaded`."""
     batch_unseen: int = 64
-    """So many gets of a client's first batch are under way until one is answered: nobody knows yet
-    how large values are. Higher: that batch is quicker; of large values more waits to be read."""
     frame_operations: int = 512
-    """Operations in one message."""
     company_operations: int = 256
-    """An operation joins those that are about to leave for another owner of its key rather than go
-    alone to the first one, while these are fewer. Higher: fewer and larger messages, and more of
-    what begins at one instant is coordinated by one node. 0: always to the first owner."""
     frame_bytes: int = MIB
-    """Keys and values in one message; a larger operation travels alone."""
     last_attempt_ms: float = 20.0
-    """A put that is certainly nowhere is not sent again within its last so many milliseconds: an
-    answer that comes too late would only make it uncertain."""
     bulk_bytes: int = 64 << 10
-    """Operations above this travel on a stream of their own: they never delay small ones."""
     flush_ms: float = 4.0
-    """Longest wait of an operation for company. Higher: larger messages, later answers."""
     flush_share: float = 0.5
     flush_most_ms: float = 25.0
-    """The wait is this share of what answers of the node take just now, if that is longer, up to so
-    much: where answers are late the machines are busy, and messages cost more than operations."""
     silence_ms: float = 200.0
-    """A node that owes answers and says nothing for so long is suspected."""
     reset_ms: float = 2_000.0
-    """A suspected node's connection is made anew after this time without an answer."""
     probe_ms: float = 250.0
-    """Time between questions to a suspected node, and how long each may take."""
     quiet_ms: float = 60_000.0
-    """After so long without a byte from it a node is asked whether it is there, though it owes
-    nothing; a connection that does not answer is made anew."""
     tick_ms: float = 10.0
-    """Between two looks at slow and silent nodes, while anything is unanswered."""
     reconnect_first_ms: float = 50.0
     reconnect_most_ms: float = 200.0
-    """Reconnects back off from the first to the second."""
     nobody_ms: float = 25.0
-    """While no node can be asked, each operation looks so often for one. Higher: less work in an
-    outage, later answers after it."""
     retry_first_ms: float = 5.0
     retry_most_ms: float = 200.0
-    """Retries wait a random time below the first, doubled each time up to the second."""
     avoid_ms: float = 10_000.0
-    """For so long a node that cannot reach enough owners of a partition is asked for that partition
-    after all others. Higher: fewer refusals in a partition of the network that lasts; once it has
-    healed, avoiding costs nothing but a little balance."""
     retry_share: float = 0.1
-    """Retries after a refusal, as a share of all operations. Higher: more load when busy."""
     retry_burst: float = 100.0
-    """How many such retries may be saved up."""
     retry_scarce_ms: float = 400.0
-    """Past that an `Overloaded` is raised at once, and other retries wait this much longer, the
-    second time twice as much, and so on up to five times."""
     hedge_share: float = 0.05
-    """Operations that are asked of a second node too because the first is slower than usual, as a
-    share of all. Higher: shorter tail, more load. 0: none."""
     hedge_burst: float = 10.0
-    """How many such may be saved up."""
     hedge_least_ms: float = 20.0
-    """Nothing is asked twice before so long, whatever is usual."""
     hedge_rest_ms: float = 1_000.0
-    """Nor for so long after a node was overloaded."""
     skew_ms: float = 60_000.0
-    """How far a stamp may be ahead of the nodes' clocks; a time that is further ahead is ignored.
-    If the cluster sets `max_skew_ms`, the client learns that when it connects and uses it instead.
-    """
     time_ms: float = 10_000.0
-    """What a node tells of its physical time counts for so long, and then for as long again. Lower:
-    clocks that were set back are followed sooner; higher: a late answer matters less."""
     seed_stagger_ms: float = 50.0
-    """A seed that does not answer for so long gets company from the next."""
     session_keys: int = 10_000
-    """Keys whose context a session remembers by itself."""
     session_pairs: int = 65_536
-    """(partition, actor) pairs of a session's watermark."""
     session_partition_pairs: int = 256
-    """The same for one partition: what one read may carry."""
     session_token_bytes: int = 64 * MIB
-    """Longest exported session, unpacked."""
     converge_first_ms: float = 50.0
     converge_most_ms: float = 1_000.0
-    """`wait_converged` asks again after the first, then after twice as long each time, up to the
-    second; that often, too, it has nodes deliver and compare ahead of their time."""
     conflicts: int = 10_000
-    """Conflicts listed at once."""
     acks_remembered: int = 4_096
-    """Sets of nodes that acknowledged a write, whose ids are kept at hand."""
 
 
 BOUNDS = Bounds()

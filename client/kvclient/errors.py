@@ -1,12 +1,10 @@
-"""What may go wrong, sorted by what the caller may conclude.
+"""The client's errors, classified by what the caller can conclude from them.
 
-Decides the type, the outcome and the advice of every failure. Laws: `not applied` is said only of
-what certainly had no effect; everything else about a write is `uncertain`; every error can be
-copied and pickled, as it must be to leave a worker process.
-Tests: tests/unit/client/test_errors.py.
-Source: docs/client.md.
-Left out: `TypeError` for arguments of a wrong type and `RuntimeError` for a client that is closed
-or was taken through a fork: those are the program's mistakes, not the store's answers.
+The outcome `not applied` is reported only if a request certainly had no effect; any other failed
+write is `uncertain`. Every error can be copied and pickled, so that it can leave a worker process.
+
+Programming mistakes are not KVErrors: an argument of the wrong type raises TypeError, and using a
+closed client raises RuntimeError.
 """
 
 from __future__ import annotations
@@ -20,12 +18,12 @@ Outcome = Literal["ok", "not applied", "uncertain"] | None
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What one node said to one attempt, and when.
+    """One node's response to one attempt.
 
     Attributes:
-        node: id of the node, or its address while the id is unknown.
-        answer: `acknowledged`, `refused: …`, `unreached`, `pending`, …
-        after_ms: since the attempt began.
+        node: The node's id, or its address if the id is not known yet.
+        answer: The response, such as `acknowledged`, `refused: …`, `unreached` or `pending`.
+        after_ms: The time since the attempt started.
     """
 
     node: str
@@ -34,13 +32,14 @@ class Reply:
 
 
 class KVError(Exception):
-    """Any failure that the store answers with.
+    """The base class of all errors that the store reports.
 
     Attributes:
-        outcome: `not applied` (certainly nowhere; also of reads that were refused), `uncertain`
-            (may be or become visible), or None: a read that ran out of time or met damage.
-        retry_safe: whether the same call may simply be made again.
-        replies: per node what it answered, and when.
+        outcome: `not applied` if the request certainly had no effect (this includes refused reads),
+            `uncertain` if a write may be or become visible, or None for a read that timed out or
+            found damaged data.
+        retry_safe: Whether the same call can safely be repeated.
+        replies: What each node responded, and when.
     """
 
     default_outcome: ClassVar[Outcome] = None
@@ -56,7 +55,7 @@ class KVError(Exception):
 
 
 class InvalidRequest(KVError):
-    """The request can never succeed as it is."""
+    """The request is invalid, and repeating it unchanged cannot succeed."""
 
     default_outcome = "not applied"
 
@@ -68,36 +67,36 @@ class UnknownKeyspace(KVError):
 
 
 class Unavailable(KVError):
-    """Too few nodes could be reached, before any effect."""
+    """Too few nodes could be reached. The request had no effect."""
 
     default_outcome = "not applied"
     default_retry_safe = True
 
 
 class StalePlan(KVError):
-    """The cluster has changed since the plan was made that was to be carried out."""
+    """The topology has changed since the plan was made. Request a new plan."""
 
     default_outcome = "not applied"
 
 
 class Uncertain(KVError):
-    """A write that was not acknowledged in time; it may be or become visible."""
+    """A write was not acknowledged in time. It may have been applied, or may be applied later."""
 
     default_outcome = "uncertain"
     default_retry_safe = True
 
 
 class Timeout(KVError):
-    """A read that was not answered in time."""
+    """A read was not answered in time, or `wait_converged` reached its timeout."""
 
     default_retry_safe = True
 
 
 class Overloaded(KVError):
-    """Refused by load, here or at a node.
+    """The client or a node refused the request because of load.
 
     Attributes:
-        retry_after: seconds to wait before trying again.
+        retry_after: Seconds to wait before trying again.
     """
 
     default_outcome = "not applied"
@@ -116,14 +115,14 @@ class Overloaded(KVError):
 
 
 class StorageFull(KVError):
-    """The nodes that own the key have no space left for it."""
+    """The key's replicas have too little free disk space for the write."""
 
     default_outcome = "not applied"
     default_retry_safe = True
 
 
 class CorruptData(KVError):
-    """The nodes that were asked hold damaged data, and it was not returned."""
+    """The replicas that were read hold damaged data, which was not returned."""
 
     default_retry_safe = True
 
@@ -141,16 +140,16 @@ class DecodeError(KVError):
 
 
 class Unauthenticated(KVError):
-    """The cluster does not know who is calling."""
+    """Authentication failed: the credentials are missing or wrong."""
 
     default_outcome = "not applied"
 
 
 class PermissionDenied(KVError):
-    """The caller is known and may not do this.
+    """The user is authenticated, but lacks the permission for this request.
 
     The outcome is `uncertain` if an earlier attempt is unresolved. That attempt can have taken
-    effect only if the caller's rights changed during the call.
+    effect only if the user's permissions changed during the call.
     """
 
     default_outcome = "not applied"
@@ -163,11 +162,11 @@ def denied_in_doubt(message: str, replies: tuple[Reply, ...]) -> PermissionDenie
 
 
 class PartialFailure(KVError):
-    """Some keys of a batch failed.
+    """Some operations of a batch failed.
 
     Attributes:
-        results: for each key as it was given, its result or its error.
-        errors: only the failed ones.
+        results: The result or error of each key, under the key as the caller gave it.
+        errors: The errors of the keys that failed.
     """
 
     def __init__(self, results: Mapping[Any, object]) -> None:
@@ -185,12 +184,12 @@ class PartialFailure(KVError):
 
 
 class MultipleValues(KVError):
-    """The keyspace keeps concurrent values, and there are several; merge them with `context`.
+    """A key has siblings, in a keyspace that leaves merging them to the application.
 
     Attributes:
-        values: the values, newest first; decoded if a text or JSON view read them.
-        context: put the merged value with it, and it replaces them all.
-        key: whose they are, where a listing met them.
+        values: The concurrent values, newest first. A text or JSON view decodes them.
+        context: Put the merged value with this context to replace all of them.
+        key: The key concerned if a listing raised the error, otherwise None.
     """
 
     def __init__(self, values: tuple[bytes, ...], context: bytes) -> None:

@@ -1,10 +1,4 @@
-"""What the client gives back: plain frozen values.
-
-Decides how an answer looks to a user; nothing here acts.
-Tests: tests/unit/client/transport/test_codec.py (made from messages there).
-Source: docs/client.md.
-Left out: failures, which are in `errors`.
-"""
+"""The result types that the client returns."""
 
 from __future__ import annotations
 
@@ -16,33 +10,36 @@ from kvclient._base.clock import ms_of_hlc
 
 
 class Confidence(StrEnum):
-    """Why a read returned what it did."""
+    """How a read chose its result."""
 
     AGREED = "agreed"
-    """r replicas agreed, or one version descends from the others."""
+    """r replicas agreed, or one version supersedes all the others."""
     VOTED = "voted"
-    """Concurrent versions, decided by the votes of all owners."""
+    """There were concurrent versions, and the votes of the replicas decided between them."""
     PROVISIONAL = "provisional"
-    """Concurrent versions, and too many owners unheard to be sure."""
+    """There were concurrent versions, and too few replicas responded for the vote to be final."""
     NEWEST = "newest"
-    """Concurrent versions in a keyspace that resolves by time."""
+    """There were concurrent versions, and the keyspace picks the newest timestamp."""
     SIBLINGS = "siblings"
-    """Concurrent versions, left to the caller to merge."""
+    """There were concurrent versions, and the keyspace leaves merging them to the caller."""
     STAND_INS = "stand_ins"
-    """All that answered agreed, but fewer than r of them own the key: nodes that stand in for
-    absent owners made up the number."""
+    """All responses agreed, but fewer than r came from primary replicas. Fallback nodes completed
+    the quorum.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Sibling:
-    """One version that nothing has superseded.
+    """A version of a key that no other version supersedes.
 
     Attributes:
-        value: None of a tombstone. Also None of what was too large to be told beside the others,
-            but never where it is left to the caller to merge them.
-        is_tombstone: it stands for absence: a deletion, or a value that has expired (at
-            `expires_ms`, milliseconds since 1970).
-        has_won: it is what the read returned.
+        dot: The version's unique id, as "actor:counter".
+        value: The value. It is None for a tombstone, and for a value that did not fit in the
+            response; the latter never happens in a keyspace with `resolve = "siblings"`.
+        timestamp: The hybrid logical clock of the write.
+        is_tombstone: Whether the version is a deletion or an expired value.
+        expires_ms: The expiry time in milliseconds since 1970, or 0 if there is none.
+        has_won: Whether this is the version that the read returned.
     """
 
     dot: str
@@ -55,7 +52,18 @@ class Sibling:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReport:
-    """What one replica did for one read."""
+    """One replica's part in an explained read.
+
+    Attributes:
+        node: The node's id.
+        answer: Its response, such as `record`, `absent`, `abstained`, `unreached` or `pending`.
+        latency_ms: The time that it took to respond.
+        versions: The dots of the versions that it holds.
+        vote: The dot of the version that it voted for, or empty.
+        is_proven: Whether it has caught up on the partition, so that its response counts towards r.
+        is_primary: Whether it is a primary replica rather than a fallback node.
+        checksum: The result of verifying its record: `ok`, `failed` or `unknown`.
+    """
 
     node: str
     answer: str
@@ -69,7 +77,13 @@ class ReplicaReport:
 
 @dataclass(frozen=True, slots=True)
 class Explain:
-    """Which rule decided a read, on what, and what was mended."""
+    """How a read with `explain=True` reached its result.
+
+    Attributes:
+        rule: The rule that chose the result.
+        replicas: What each replica responded.
+        repaired: The ids of the nodes that were read-repaired.
+    """
 
     rule: str
     replicas: tuple[ReplicaReport, ...]
@@ -78,18 +92,20 @@ class Explain:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A key's value with what is known about it.
+    """A key's value with its causal context and its siblings.
 
     Attributes:
-        value: the winner's bytes; None when absent (only with `explain`).
-        context: covers the value, and what that had replaced. Put with it, and exactly that is
-            replaced: of siblings that lost nothing is.
-        timestamp: the winner's hybrid logical clock.
-        siblings: all concurrent versions, when there are several or when asked to explain.
-        votes: owner to the dot that its vote counts for: the newest that it voted for.
-        repair_failed: a stale replica could not be mended in time.
-        merged: covers all of `siblings` too. Put with it what you have made of all of them; where
-            some were too large to be told it is `context`.
+        value: The winning value. It is None only for an absent key that was read with `explain`.
+        context: Covers the winning version and its ancestors. A put with this context replaces
+            exactly those, and leaves the other siblings.
+        timestamp: The hybrid logical clock of the winning version.
+        siblings: All concurrent versions, if there are several or the read was explained.
+        votes: For each replica, the dot of the newest version that it voted for.
+        confidence: How the winning version was chosen.
+        explain: The details of the read, if it was made with `explain=True`.
+        repair_failed: Whether a stale replica could not be repaired in time.
+        merged: A context that also covers all of `siblings`, for putting their merged value. It
+            equals `context` if a sibling was too large to be returned.
     """
 
     value: bytes | None
@@ -104,28 +120,33 @@ class Record:
 
     @property
     def written_ms(self) -> int:
-        """Milliseconds since 1970 at which the winner was written."""
+        """When the winning version was written, in milliseconds since 1970."""
         return ms_of_hlc(self.timestamp)
 
 
 class Row(NamedTuple):
-    """A key as a listing tells it."""
+    """A key with its value and expiry time, as `rows` returns it.
+
+    Attributes:
+        key: The key.
+        value: The value.
+        expires_ms: The expiry time in milliseconds since 1970, or 0 if there is none.
+    """
 
     key: bytes
     value: bytes
     expires_ms: int
-    """Milliseconds since 1970; 0: it does not expire."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteResult:
-    """An acknowledged write.
+    """The result of an acknowledged write.
 
     Attributes:
-        context: covers this write and all that it replaced.
-        acked_by: ids of the nodes that hold it: on disk, or, where the keyspace's durability is
-            `periodic`, on disk within `periodic_sync_ms`.
-        timestamp: the write's hybrid logical clock.
+        context: The causal context that covers this write and the versions that it replaced.
+        acked_by: The ids of the nodes that acknowledged the write. They have it on disk, or will
+            within `periodic_sync_ms` if the keyspace's durability is `periodic`.
+        timestamp: The hybrid logical clock of the write.
     """
 
     context: bytes
@@ -135,7 +156,27 @@ class WriteResult:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What one node says about itself."""
+    """The status that one node reports.
+
+    Attributes:
+        node: The node's id.
+        cluster: The name of its cluster.
+        address: Its address, as "host:port".
+        epoch: The epoch of its topology.
+        state: Its state, such as `up`, `starting`, `stopping`, `refusing` or `unproven`.
+        incarnation: A number that identifies this run of the node's process.
+        pid: Its process id.
+        version: Its kvnode version.
+        records: The number of records that it stores, including tombstones.
+        bytes: The size of its data on disk.
+        open_conflicts: The number of its keys that have siblings.
+        peers: Its view of each other node: `up`, `suspect` or `down`.
+        hlc: Its hybrid logical clock.
+        wall_ms: Its wall clock, in milliseconds since 1970.
+        pending_hints: The number of hints that it stores for other nodes.
+        unproven_partitions: The number of partitions on which it has not caught up, so that its
+            responses do not count towards r.
+    """
 
     node: str
     cluster: str
@@ -152,23 +193,23 @@ class Status:
     hlc: int
     wall_ms: int
     pending_hints: int
-    """Writes that it keeps for other nodes."""
     unproven_partitions: int
-    """Partitions of which its answers do not count towards r yet."""
 
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """A key with concurrent versions: open, or settled and kept for a while.
+    """A key that has siblings (open), or whose losing siblings were moved to the log (settled).
 
     Attributes:
-        siblings: open: all versions. Settled: those that lost, with their values.
-        votes: owner to the dot that its vote counts for: the newest that it voted for.
-        settled_ms: when it was settled, milliseconds since 1970; 0: it is open.
-        rule: of a settled one, which rule decided.
-        winner: of a settled one, what won. Its value is empty unless `has_value`.
-        has_value: the winner is still held, so its value could be told.
-        collection: that the key is in; empty: it is in none.
+        keyspace: The key's keyspace.
+        key: The key.
+        siblings: All versions of an open conflict, or the losing versions of a settled one.
+        votes: For each replica, the dot of the newest version that it voted for.
+        settled_ms: When it was settled, in milliseconds since 1970, or 0 if it is open.
+        rule: The rule that decided a settled conflict.
+        winner: The winning version of a settled conflict. Its value is empty unless `has_value`.
+        has_value: Whether the winner is still stored, so that its value could be returned.
+        collection: The key's collection, or empty if it has none.
     """
 
     keyspace: str
@@ -183,33 +224,41 @@ class Conflict:
 
     @property
     def is_open(self) -> bool:
-        """Whether all its versions are still held."""
+        """Whether the conflict is unsettled, so that the key still has all these versions."""
         return not self.settled_ms
 
 
 @dataclass(slots=True)
 class Metrics:
-    """Counters of one client since it began."""
+    """The counters of one client since it connected.
+
+    Attributes:
+        operations: Operations started.
+        attempts: Attempts sent, including retries.
+        retries: Attempts made after a node refused the operation.
+        reroutes: Attempts made after a connection broke or a node stopped responding.
+        direct: Reads that the client sent straight to r replicas, without a coordinator.
+        hedges: Operations also sent to a second node because the first was unusually slow.
+        restamps: Puts repeated with a later timestamp because a replica held a newer version.
+        waiting: Operations that are queued at busy nodes, as those nodes last reported.
+        overloaded: Operations that the client itself refused because of a limit in `Bounds`.
+        uncertain: Writes that ended with an uncertain outcome.
+        frames_sent: Messages sent, each of which can hold many operations.
+        frames_received: Messages received.
+        suspicions: How often a node was suspected because it did not respond to outstanding
+            requests.
+    """
 
     operations: int = 0
     attempts: int = 0
     retries: int = 0
-    """Attempts after a refusal."""
     reroutes: int = 0
-    """Attempts after a broken stream or a silent node."""
     direct: int = 0
-    """Reads that r owners answered themselves, at once."""
     hedges: int = 0
-    """Operations asked of a second node because the first was slower than usual."""
     restamps: int = 0
-    """Puts done anew because an owner held something newer."""
     waiting: int = 0
-    """Operations that wait for their turn at busy nodes, as those last said."""
     overloaded: int = 0
-    """Operations refused here, at a bound."""
     uncertain: int = 0
-    """Writes that ended uncertain."""
     frames_sent: int = 0
     frames_received: int = 0
     suspicions: int = 0
-    """How often a node owed answers and was silent."""

@@ -1,9 +1,4 @@
-"""The calls of both clients that change a cluster while it serves.
-
-Tests: tests/unit/client/admin/test_admin_api.py, tests/unit/client/admin/test_plans.py.
-Source: docs/client.md.
-Left out: what can be asked for (`changes`, `plans`), and having it made (`making`).
-"""
+"""Client methods that change the keyspaces and the members of a running cluster."""
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
@@ -18,11 +13,11 @@ from kvclient._transport.topology_change import make
 from kvproto import kv_pb2 as pb
 
 ANSWER_S = 2.0
-"""How long one node is waited for that says what moves."""
+"""The default timeout of `transfers`."""
 
 
 class AsyncAdminApi:
-    """The calls of AsyncClient that change its cluster."""
+    """The methods of AsyncClient that change keyspaces and members."""
 
     _connection: AsyncConnection
 
@@ -39,10 +34,31 @@ class AsyncAdminApi:
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Make a keyspace, which can be used at once. The settings are those of cluster.toml.
+        """Create a keyspace, which can be used as soon as the call returns.
 
-        Raises: InvalidRequest, also if there is one of that name; Unavailable: nothing was changed;
-        Uncertain.
+        The settings and their defaults are those of a keyspace in cluster.toml.
+
+        Args:
+            name: The name of the keyspace.
+            n: The replication factor. Defaults to 3, or to the number of nodes if that is less.
+            r: Replicas that must answer a read. Defaults to a majority of n.
+            w: Replicas that must acknowledge a write. Defaults to a majority of n.
+            sloppy: Whether a fallback node may take the place of an unreachable replica (sloppy
+                quorum). Defaults to True.
+            resolve: How concurrent versions are resolved: "majority" (the default), "newest", or
+                "siblings" to return them all.
+            ttl: The default TTL of values, in whole seconds or as a timedelta. Without it, values
+                do not expire.
+            durability: "fsync" (the default) syncs a write to disk before acknowledging it;
+                "periodic" syncs it shortly afterwards.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            InvalidRequest: The name or a setting is invalid, or the keyspace already exists.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
         """
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
@@ -62,9 +78,26 @@ class AsyncAdminApi:
         durability: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Give a keyspace other settings; those that are not named stay. `ttl=0` takes it away.
+        """Change the settings of a keyspace. Settings that are omitted keep their values.
 
-        Raises: UnknownKeyspace; otherwise as `create_keyspace`.
+        Args:
+            name: The name of the keyspace.
+            n: The replication factor. Raising it copies data in the background; see `transfers`.
+            r: Replicas that must answer a read.
+            w: Replicas that must acknowledge a write.
+            sloppy: Whether a fallback node may take the place of an unreachable replica.
+            resolve: How concurrent versions are resolved: "majority", "newest" or "siblings".
+            ttl: The default TTL of values, in whole seconds or as a timedelta. 0 removes it.
+            durability: "fsync" or "periodic"; see `create_keyspace`.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            UnknownKeyspace: The keyspace does not exist.
+            InvalidRequest: A setting is invalid, or none was given.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
         """
         wanted = change_requests.keyspace_settings(
             name, n=n, r=r, w=w, sloppy=sloppy, resolve=resolve, ttl=ttl, durability=durability
@@ -72,34 +105,78 @@ class AsyncAdminApi:
         await self._make(change_requests.alteration(wanted), timeout=timeout)
 
     async def drop_keyspace(self, name: str, *, timeout: float | None = None) -> None:
-        """Give up a keyspace and all that is in it, for good.
+        """Permanently delete a keyspace and all its data.
 
-        Raises: UnknownKeyspace; otherwise as `create_keyspace`.
+        Args:
+            name: The name of the keyspace.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            UnknownKeyspace: The keyspace does not exist.
+            InvalidRequest: The name is invalid, or the cluster refuses to drop this keyspace.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
         """
         await self._make(change_requests.removal(name), timeout=timeout)
 
     async def plan(self, *wanted: str, timeout: float | None = None) -> Plan:
-        """Return what changes of members would move and cost, made together; nothing is changed.
+        """Estimate the cost of topology changes, without making them.
 
-        They are written as for the command: `plan("remove n2", "add n6 10.0.0.6:7001")`.
+        Args:
+            *wanted: The changes to make together, in the syntax of the CLI: `plan("remove n2", "add
+                n6 10.0.0.6:7001")`.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
 
-        Raises: InvalidRequest where they cannot be made; Unavailable.
+        Returns:
+            The data that would move and the time that it would take. Pass the plan to `change` to
+            apply it.
+
+        Raises:
+            InvalidRequest: A change is malformed or not possible in this cluster.
+            PermissionDenied: The user may not plan changes.
+            Unavailable: No node could compute the plan.
         """
         changes = plans.changes_of(wanted)
         return await self._connection.call(
-            lambda cluster, left_s: plans.ask(cluster, changes, left_s), timeout
+            lambda cluster, left_s: plans.request_plan(cluster, changes, left_s), timeout
         )
 
     async def change(self, wanted: Plan | str, *, timeout: float | None = None) -> None:
-        """Have a plan carried out, or changes as `plan` takes them; copies move from then on.
+        """Apply a topology change, and return once the cluster has agreed on it.
 
-        Raises: StalePlan if the cluster has changed since; otherwise as `create_keyspace`.
+        Rebalancing then continues in the background; `transfers` reports its progress.
+
+        Args:
+            wanted: A plan from `plan`, or changes in the syntax that `plan` takes.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            StalePlan: The topology has changed since the plan was made.
+            InvalidRequest: A change is malformed or not possible in this cluster.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
         """
-        asked, epoch = plans.wanted_by(wanted)
-        await self._make(*asked, epoch=epoch, timeout=timeout)
+        changes, epoch = plans.wanted_by(wanted)
+        await self._make(*changes, epoch=epoch, timeout=timeout)
 
     async def transfers(self, *, timeout: float = ANSWER_S) -> Transfers:
-        """Return what is on its way to other nodes."""
+        """Report the progress of rebalancing.
+
+        Args:
+            timeout: Seconds to wait for the nodes' responses.
+
+        Returns:
+            The partitions, nodes and keyspaces that are still changing, according to the node with
+            the newest topology.
+
+        Raises:
+            Unavailable: No node responded.
+        """
         return await self._connection.call(plans.transfers, timeout, default_s=ANSWER_S)
 
     async def _make(self, *wanted: pb.Change, timeout: float | None, epoch: int = 0) -> None:

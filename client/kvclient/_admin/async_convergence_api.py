@@ -18,27 +18,55 @@ CONVERGE_TIMEOUT_S = 60.0
 
 
 class AsyncConvergenceApi:
-    """The calls of AsyncClient that look after a cluster."""
+    """The methods of AsyncClient that monitor hinted handoff and anti-entropy."""
 
     _connection: AsyncConnection
 
     async def hints(self, *, timeout: float = ANSWER_S) -> Ledgers:
-        """Return what each node keeps for others; None for one that does not answer."""
+        """Report the hints that each node stores for other nodes.
+
+        Args:
+            timeout: Seconds to wait for the nodes' responses.
+
+        Returns:
+            For each node id, one `HintLedger` per target node, or None if the node did not respond.
+
+        Raises:
+            KVError: The client could not connect, or the cluster rejected its credentials.
+        """
         return await self._connection.call(fetch_hints, timeout, default_s=ANSWER_S)
 
     async def convergence(self, *, timeout: float = ANSWER_S) -> Convergence:
-        """Return why replicas have not converged yet, and ask the nodes to repair them now."""
+        """Report why the replicas have not converged yet.
+
+        If the user has any permission, the nodes also start handoff and anti-entropy right away.
+
+        Args:
+            timeout: Seconds to wait for the nodes' responses.
+
+        Returns:
+            The pending hints, differing partitions and unresponsive nodes.
+
+        Raises:
+            KVError: The client could not connect, or the cluster rejected its credentials.
+        """
         return await self._connection.call(fetch_convergence, timeout, default_s=ANSWER_S)
 
     async def wait_converged(
         self, timeout: float = CONVERGE_TIMEOUT_S, *, watch: Watch | None = None
     ) -> None:
-        """Return once no hint is pending, nothing is unproven and all owners hold the same.
+        """Wait until no hints are pending, every replica has caught up, and all replicas are equal.
 
-        While clients write, there may be no such moment. `watch` is told what is outstanding, time
-        and again.
+        While clients keep writing, there may never be such a moment.
 
-        Raises: Timeout, saying what was outstanding; PermissionDenied, if the user has no right.
+        Args:
+            timeout: The maximum number of seconds to wait.
+            watch: Called with the `Convergence` after each unsuccessful poll. It runs in the
+                client's event loop, so it must not block or call the client.
+
+        Raises:
+            Timeout: The replicas did not converge in time. The message says what is outstanding.
+            PermissionDenied: The user has no permissions at all.
         """
         await self._connection.call(
             lambda cluster, left_s: poll_until_converged(cluster, left_s, watch),

@@ -18,16 +18,29 @@ class AsyncStatusApi:
 
     @property
     def metrics(self) -> Metrics:
-        """Counters since the client connected."""
+        """The client's counters since it connected."""
         return self._connection.metrics
 
     @property
     def topology(self) -> Topology:
-        """The members and the order in which they are asked."""
+        """The cluster's members, keyspaces and preference lists, as last seen by this client.
+
+        Reading it before the client has connected raises RuntimeError.
+        """
         return self._connection.topology
 
     async def status(self, *, timeout: float = STATUS_TIMEOUT_S) -> dict[str, Status | None]:
-        """Return what each node says about itself; None for one that does not answer."""
+        """Request the status of every node.
+
+        Args:
+            timeout: Seconds to wait for the nodes' responses.
+
+        Returns:
+            The status by node id, with None for a node that did not respond.
+
+        Raises:
+            KVError: The client could not connect, or the cluster rejected its credentials.
+        """
         return await self._connection.call(
             lambda cluster, left_s: cluster.status(left_s), timeout, default_s=STATUS_TIMEOUT_S
         )
@@ -39,9 +52,20 @@ class AsyncStatusApi:
         state: Literal["open", "settled"] | None = None,
         timeout: float | None = None,
     ) -> list[Conflict]:
-        """Return the keys with concurrent versions, of one keyspace or of all: those that are open,
-        then those that were settled in the last days, unless one state is asked for.
-        `timeout` applies to each page of a node's list."""
+        """List the keys that have, or recently had, concurrent versions.
+
+        Args:
+            keyspace: List only this keyspace's conflicts. Defaults to all keyspaces.
+            state: "open" for keys that still have siblings, or "settled" for resolved conflicts
+                that are still in the conflict log. Defaults to both.
+            timeout: Seconds for each page of a node's list. Defaults to the client's timeout.
+
+        Returns:
+            The conflicts known to the nodes that responded: first the open, then the settled.
+
+        Raises:
+            Unavailable: No node responded.
+        """
         return await self._connection.call(
             lambda cluster, left_s: cluster.conflicts(keyspace or "", state or "", left_s), timeout
         )

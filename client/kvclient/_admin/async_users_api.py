@@ -10,12 +10,24 @@ from kvproto import kv_pb2 as pb
 
 
 class AsyncUsersApi:
-    """The calls of AsyncClient about users."""
+    """The methods of AsyncClient that manage users."""
 
     _connection: AsyncConnection
 
     async def users(self, *, timeout: float | None = None) -> list[User]:
-        """Return all users, by name. Raises: PermissionDenied, but for administrators."""
+        """List the cluster's users.
+
+        Args:
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The users, sorted by name.
+
+        Raises:
+            PermissionDenied: The caller is not an administrator.
+            KVError: Any other failure.
+        """
         return await self._connection.call(fetch_users, timeout)
 
     async def create_user(
@@ -26,10 +38,20 @@ class AsyncUsersApi:
         rights: Rights = (),
         timeout: float | None = None,
     ) -> None:
-        """Make a user, who is known by a certificate and, if there is one, by a password.
+        """Create a user, who can authenticate with a certificate or with the password.
 
-        Raises: InvalidRequest, also if there is one of that name; PermissionDenied; Unavailable;
-        Uncertain.
+        Args:
+            name: The user's name.
+            password: The password. Without one, the user needs a certificate.
+            rights: The user's permissions. A role name such as "read" applies to all keyspaces.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the user already exists.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
         """
         await self._change(pb.Change(create_user=user_settings(name, password, rights)), timeout)
 
@@ -41,11 +63,37 @@ class AsyncUsersApi:
         rights: Rights | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Give a user another password ("" takes it away), or other rights in place of all."""
+        """Change a user's password or permissions.
+
+        Args:
+            name: The user's name.
+            password: The new password. "" removes the password, and None keeps it.
+            rights: Replaces all of the user's permissions. None keeps them.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            InvalidRequest: An argument is invalid, or the user does not exist.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
+        """
         await self._change(pb.Change(alter_user=user_settings(name, password, rights)), timeout)
 
     async def remove_user(self, name: str, *, timeout: float | None = None) -> None:
-        """Have nobody of that name any more: also connections that stand are refused."""
+        """Delete a user. Requests on the user's open connections are refused too.
+
+        Args:
+            name: The user's name.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Raises:
+            InvalidRequest: The user does not exist or cannot be removed.
+            PermissionDenied: The user lacks the `admin` right.
+            Unavailable: A majority of the nodes could not be reached. Nothing was changed.
+            Uncertain: The change may or may not have been made.
+        """
         await self._change(pb.Change(remove_user=name), timeout)
 
     async def _change(self, wanted: pb.Change, timeout: float | None) -> None:

@@ -1,11 +1,8 @@
-"""What a cluster is to become: from a caller's arguments to the wire, checked as far as that takes
-no node.
+"""Builds the requests that create, alter and drop keyspaces.
 
-Laws: wrong types are TypeError, wrong values InvalidRequest; what differs in nothing that counts
-(the case of a word, blanks around it) gives the same change; what is not named stays as it is.
-Tests: tests/unit/client/admin/test_change_requests.py.
-Source: docs/client.md.
-Left out: whether this cluster can be changed so, which its nodes say; asking them (`changing`).
+Only checks that need no node are made here; the nodes decide whether the cluster allows the change.
+A wrong type raises TypeError and a wrong value InvalidRequest. Case and surrounding whitespace are
+ignored in `resolve` and `durability`. A setting that is omitted is left unchanged.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from kvclient.errors import InvalidRequest
 from kvproto import kv_pb2 as pb
 
 _REPLICAS = 255
-"""More than any cluster takes; nodes say how many this one does."""
+"""An upper bound for n, r and w. The nodes enforce the cluster's real limit."""
 
 
 def keyspace_settings(
@@ -33,7 +30,7 @@ def keyspace_settings(
     ttl: float | timedelta | None,
     durability: str | None,
 ) -> pb.KeyspaceSettings:
-    """Return what a keyspace is to be like; None: as it is, or as usual."""
+    """Validate keyspace settings. None means unchanged, or the default for a new keyspace."""
     if sloppy is not None and not isinstance(sloppy, bool):
         raise TypeError(f"sloppy must be True or False, got {type(sloppy).__name__}")
     return pb.KeyspaceSettings(
@@ -49,23 +46,25 @@ def keyspace_settings(
 
 
 def creation(settings: pb.KeyspaceSettings) -> pb.Change:
-    """Return the change that makes a keyspace."""
+    """Return the change that creates a keyspace."""
     name = settings.name
     if name != name.strip():
-        # Whoever types it again without them would look for another one.
-        raise InvalidRequest(f"keyspace {name!r} begins or ends with a blank: {name.strip()!r}?")
+        # A user who later typed the name without the whitespace would not find the keyspace.
+        raise InvalidRequest(
+            f"keyspace name {name!r} begins or ends with whitespace; did you mean {name.strip()!r}?"
+        )
     return pb.Change(create_keyspace=settings)
 
 
 def alteration(settings: pb.KeyspaceSettings) -> pb.Change:
-    """Return the change that gives a keyspace other settings."""
+    """Return the change that alters a keyspace's settings."""
     if len(settings.ListFields()) == 1:
-        raise InvalidRequest(f"keyspace {settings.name}: name a setting that is to change")
+        raise InvalidRequest(f"keyspace {settings.name}: specify at least one setting to change")
     return pb.Change(alter_keyspace=settings)
 
 
 def removal(name: str) -> pb.Change:
-    """Return the change that gives up a keyspace."""
+    """Return the change that drops a keyspace."""
     return pb.Change(drop_keyspace=validation.keyspace_name(name))
 
 

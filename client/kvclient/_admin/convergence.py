@@ -1,12 +1,11 @@
-"""Whether a cluster has come to rest: what each node says, put together.
+"""Combines the nodes' reports into one report on whether the replicas have converged.
 
-Decides what is outstanding. Laws: nothing is, only if every member answered, no hint is pending, no
-partition is unproven, and all owners of every partition have equal roots; whatever is outstanding
-is named, with where. An answer is of one instant and nodes answer one after another, so while
-clients write, a difference may be a write on its way.
-Tests: tests/unit/client/admin/test_convergence.py.
-Source: docs/client.md.
-Left out: asking, and waiting (`admin`).
+A cluster has converged only if every member responded, no hint is pending, no partition is unproven
+(possibly missing acknowledged writes), and the replicas of each partition have the same Merkle
+root. The report names everything that is outstanding, and where.
+
+Nodes respond at slightly different times, so while clients write, a difference may only be a write
+in flight.
 """
 
 from __future__ import annotations
@@ -18,33 +17,41 @@ from kvclient._routing.router import Topology
 from kvproto import kv_pb2 as pb
 
 _SHOWN = 4
-"""Names in one line before "and 20 more"."""
+"""The number of names that a message lists before it ends with "and 20 more"."""
 
 
 @dataclass(frozen=True, slots=True)
 class HintLedger:
-    """What one node keeps for one owner, and what became of the rest since that node started."""
+    """The hints that one node stores for one other node.
+
+    Attributes:
+        owner: The id of the node for which the hints are stored.
+        pending: The number of hints that have not been delivered.
+        bytes: The size of the pending hints.
+        oldest_ms: When the oldest pending hint was stored, in ms since 1970; 0 if there is none.
+        delivered: Hints delivered since the storing node started.
+        dropped: Hints discarded since the storing node started, by reason.
+        refused: Writes refused since then because the hint store was full. They went to another
+            node, or failed.
+    """
 
     owner: str
     pending: int
     bytes: int
     oldest_ms: int
-    """When the oldest pending one was taken, ms since 1970; 0: none is pending."""
     delivered: int
     dropped: Mapping[str, int]
-    """Why, and how many."""
     refused: int
-    """Writes that did not fit; they went elsewhere, or failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A partition whose owners do not hold the same.
+    """A partition whose replicas hold different data.
 
     Attributes:
-        partition: its number.
-        n: of the keyspaces whose records differ.
-        parties: ids of owners, those that are equal together.
+        partition: The partition's number.
+        n: The replication factor of the keyspaces whose records differ.
+        parties: The node ids of the replicas, grouped so that equal replicas are together.
     """
 
     partition: int
@@ -57,15 +64,16 @@ class Difference:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Convergence:
-    """What keeps a cluster from rest. Each attribute is empty when nothing does.
+    """The reasons why the replicas have not converged. All attributes are empty once they have.
 
     Attributes:
-        silent: members that did not answer.
-        hints: for each node, how many hints it keeps for which owner.
-        differing: partitions whose owners hold different records.
-        unproven: for each node, its partitions that may lack what it once acknowledged.
-        rebuilding: for each node, its partitions that cannot be compared yet.
-        epochs: the topology's number at each node, if they do not all know the same.
+        silent: The members that did not respond.
+        hints: For each node, the number of pending hints by target node.
+        differing: The partitions whose replicas hold different records.
+        unproven: For each node, the partitions in which it may be missing acknowledged writes.
+        rebuilding: For each node, the partitions whose Merkle trees are being rebuilt and cannot be
+            compared yet.
+        epochs: Each node's topology epoch, if any differs from the client's.
     """
 
     silent: tuple[str, ...] = ()
@@ -77,12 +85,12 @@ class Convergence:
 
     @property
     def is_reached(self) -> bool:
-        """Whether nothing is outstanding."""
+        """Whether the replicas have converged."""
         return not any(self._parts())
 
     @property
     def pending_hints(self) -> int:
-        """How many hints are pending, at all nodes together."""
+        """The total number of pending hints on all nodes."""
         return sum(count for kept in self.hints.values() for count in kept.values())
 
     def __str__(self) -> str:
@@ -91,21 +99,22 @@ class Convergence:
 
     def _parts(self) -> Iterator[str]:
         if self.silent:
-            yield f"no answer from {_some(self.silent)}"
+            yield f"no answer from {_abbreviate(self.silent)}"
         if self.epochs:
-            yield f"epochs differ: {_some(f'{n} knows {e}' for n, e in self.epochs.items())}"
+            yield f"epochs differ: {_abbreviate(f'{n} has {e}' for n, e in self.epochs.items())}"
         for node, kept in self.hints.items():
-            yield f"{node} keeps hints: {_some(f'{n:,} for {owner}' for owner, n in kept.items())}"
+            counts = (f"{n:,} for {owner}" for owner, n in kept.items())
+            yield f"{node} keeps hints: {_abbreviate(counts)}"
         if self.differing:
-            yield f"{_count(self.differing, 'differ')}: {_some(map(str, self.differing))}"
-        for node, places in self.unproven.items():
-            yield f"{node} is unproven in {_count(places)}"
-        for node, places in self.rebuilding.items():
-            yield f"{node} rebuilds the trees of {_count(places)}"
+            yield f"{_count(self.differing, 'differ')}: {_abbreviate(map(str, self.differing))}"
+        for node, partitions in self.unproven.items():
+            yield f"{node} is unproven in {_count(partitions)}"
+        for node, partitions in self.rebuilding.items():
+            yield f"{node} is rebuilding the Merkle trees of {_count(partitions)}"
 
 
 def ledger_of(message: pb.HintLedger) -> HintLedger:
-    """Return a ledger as a value."""
+    """Convert a protobuf hint ledger to a `HintLedger`."""
     return HintLedger(
         message.owner,
         message.pending,
@@ -118,33 +127,35 @@ def ledger_of(message: pb.HintLedger) -> HintLedger:
 
 
 def outstanding(topology: Topology, answers: Mapping[str, pb.Convergence | None]) -> Convergence:
-    """Return what keeps the cluster from rest, from what its members said (None: nothing)."""
-    said = {node: answer for node, answer in answers.items() if answer is not None}
-    epochs = {node: answer.epoch for node, answer in said.items()}
+    """Build the convergence report from each member's response (None if it did not respond)."""
+    responses = {node: answer for node, answer in answers.items() if answer is not None}
+    epochs = {node: answer.epoch for node, answer in responses.items()}
     pending = {
         node: {each.owner: each.pending for each in answer.hints if each.pending}
-        for node, answer in said.items()
+        for node, answer in responses.items()
     }
     return Convergence(
-        silent=tuple(node for node in answers if node not in said),
+        silent=tuple(node for node in answers if node not in responses),
         hints={node: kept for node, kept in pending.items() if kept},
-        differing=tuple(_differences(topology, said)),
-        unproven={node: tuple(a.unproven) for node, a in said.items() if a.unproven},
-        rebuilding={node: tuple(a.unknown) for node, a in said.items() if a.unknown},
+        differing=tuple(_differences(topology, responses)),
+        unproven={node: tuple(a.unproven) for node, a in responses.items() if a.unproven},
+        rebuilding={node: tuple(a.unknown) for node, a in responses.items() if a.unknown},
         epochs=epochs if {*epochs.values()} - {topology.epoch} else {},
     )
 
 
-def _differences(topology: Topology, said: Mapping[str, pb.Convergence]) -> Iterator[Difference]:
+def _differences(
+    topology: Topology, responses: Mapping[str, pb.Convergence]
+) -> Iterator[Difference]:
     names = {member.number: member.id for member in topology.members}
-    roots = {node: _roots(answer) for node, answer in said.items()}
-    unknown = {node: frozenset(answer.unknown) for node, answer in said.items()}
+    roots = {node: _roots(answer) for node, answer in responses.items()}
+    unknown = {node: frozenset(answer.unknown) for node, answer in responses.items()}
     for n in sorted({keyspace.n for keyspace in topology.keyspaces.values()}):
         for partition, walk in enumerate(topology.walks):
             parties: dict[int | None, list[str]] = {}
             for node in (names[number] for number in walk[:n] if number in names):
-                if node in said and partition not in unknown[node]:
-                    # An owner that tells no root of what it owns has another topology.
+                if node in responses and partition not in unknown[node]:
+                    # A replica that reports no root for the partition has a different topology.
                     parties.setdefault(roots[node].get((partition, n)), []).append(node)
             if len(parties) > 1 or None in parties:
                 yield Difference(partition, n, tuple(map(tuple, parties.values())))
@@ -154,13 +165,13 @@ def _roots(answer: pb.Convergence) -> dict[tuple[int, int], int]:
     return dict(zip(zip(answer.partition, answer.n, strict=False), answer.root, strict=False))
 
 
-def _count(places: Sequence[object], verb: str = "") -> str:
-    noun = "partition" if len(places) == 1 else "partitions"
-    ending = "s" if verb and len(places) == 1 else ""
-    return f"{len(places):,} {noun} {verb}{ending}".rstrip()
+def _count(partitions: Sequence[object], verb: str = "") -> str:
+    noun = "partition" if len(partitions) == 1 else "partitions"
+    ending = "s" if verb and len(partitions) == 1 else ""
+    return f"{len(partitions):,} {noun} {verb}{ending}".rstrip()
 
 
-def _some(names: Iterable[str]) -> str:
+def _abbreviate(names: Iterable[str]) -> str:
     every = list(names)
     more = len(every) - _SHOWN
     return ", ".join(every[:_SHOWN]) + (f" and {more:,} more" if more > 0 else "")

@@ -1,11 +1,10 @@
-"""What operators ask of a whole cluster: hints kept, and whether it has come to rest.
+"""Requests hints and convergence reports from all nodes, and polls until they have converged.
 
-Decides how often it asks, and when it gives up. Laws: every member is asked, over a connection of
-its own; waiting ends by its time-out, and says what was outstanding then; pauses between questions
-grow, and nodes are told to hurry once a second at most.
-Tests: tests/unit/client/admin/test_convergence_api.py.
-Source: docs/client.md.
-Left out: what the answers amount to (`convergence`).
+Invariants:
+
+- Every member is queried over its own connection.
+- Polling ends by its timeout, with an error that says what was still outstanding.
+- The pauses between polls grow, and the nodes are asked to start repairs at most once a second.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ from kvclient.errors import PermissionDenied, Reply, Timeout
 from kvproto import kv_pb2 as pb
 
 ANSWER_S = 2.0
-"""How long one node is waited for; it is asked again with the next round."""
+"""How long one poll waits for a node. A node that misses it is queried again in the next poll."""
 LAST_S = 0.1
-"""With less than this left nobody is asked any more: nodes would only seem silent."""
+"""No poll starts with less time left than this, because healthy nodes would seem unresponsive."""
 
 Ledgers = dict[str, tuple[HintLedger, ...] | None]
-"""For each node what it keeps, by owner; None for one that does not answer."""
+"""Each node's hint ledgers, or None for a node that did not respond."""
 Watch = Callable[[Convergence], object]
 
 
@@ -37,18 +36,18 @@ async def fetch_hints(cluster: ClusterConnection, timeout_s: float) -> Ledgers:
 
 
 async def fetch_convergence(cluster: ClusterConnection, timeout_s: float) -> Convergence:
-    """Return the state of convergence, which every user may see."""
+    """Return the convergence report, and trigger repairs if the user is allowed to."""
     try:
-        return await _convergence(cluster, timeout_s, is_urgent=True)
+        return await _convergence(cluster, timeout_s, triggers_repair=True)
     except PermissionDenied:
-        return await _convergence(cluster, timeout_s, is_urgent=False)
+        return await _convergence(cluster, timeout_s, triggers_repair=False)
 
 
 async def _convergence(
-    cluster: ClusterConnection, timeout_s: float, *, is_urgent: bool
+    cluster: ClusterConnection, timeout_s: float, *, triggers_repair: bool
 ) -> Convergence:
-    asked = pb.GetConvergenceRequest(kick=is_urgent)
-    answers = await cluster.ask_members("GetConvergence", asked, pb.Convergence, timeout_s)
+    request = pb.GetConvergenceRequest(kick=triggers_repair)
+    answers = await cluster.ask_members("GetConvergence", request, pb.Convergence, timeout_s)
     if any(answer is not None and answer.epoch > cluster.epoch for answer in answers.values()):
         await cluster.refresh(timeout_s)
     return outstanding(cluster.topology, answers)
@@ -61,28 +60,29 @@ async def poll_until_converged(
     began = loop.time()
     deadline = began + timeout_s
     pause_s = bounds.converge_first_ms / 1000
-    urged_at = float("-inf")
-    told: Convergence | None = None
+    triggered_at = float("-inf")
+    reported: Convergence | None = None
     while True:
         now = loop.time()
-        is_urgent = now - urged_at >= bounds.converge_most_ms / 1000
-        urged_at = now if is_urgent else urged_at
+        triggers_repair = now - triggered_at >= bounds.converge_most_ms / 1000
+        triggered_at = now if triggers_repair else triggered_at
         answer_s = max(0.001, min(ANSWER_S, deadline - now))
-        found = await _convergence(cluster, answer_s, is_urgent=is_urgent)
+        found = await _convergence(cluster, answer_s, triggers_repair=triggers_repair)
         if found.is_reached:
             return
         if watch is not None:
             watch(found)
         left_s = deadline - loop.time()
-        # Who answered before, and had less time than usual now, only seems silent.
-        if told is None or answer_s == ANSWER_S or len(found.silent) <= len(told.silent):
-            told = found
+        # A poll that was cut short by the deadline can make healthy nodes seem unresponsive. Keep
+        # the previous report in that case.
+        if reported is None or answer_s == ANSWER_S or len(found.silent) <= len(reported.silent):
+            reported = found
         if left_s < LAST_S:
-            raise _too_late(told, timeout_s)
+            raise _timeout_error(reported, timeout_s)
         await asyncio.sleep(min(pause_s, left_s / 2))
         pause_s = min(2 * pause_s, bounds.converge_most_ms / 1000)
 
 
-def _too_late(found: Convergence, timeout_s: float) -> Timeout:
+def _timeout_error(found: Convergence, timeout_s: float) -> Timeout:
     silent = tuple(Reply(node, "unreached", timeout_s * 1000) for node in found.silent)
     return Timeout(f"not converged within {timeout_s:g} s: {found}", replies=silent)

@@ -1,9 +1,4 @@
-"""What a change of a cluster's members would move, and how nodes are asked for that.
-
-Tests: tests/unit/client/admin/test_plans.py.
-Source: docs/client.md.
-Left out: having it done (`changing`).
-"""
+"""Requests the plan for a topology change, and the progress of rebalancing, from the nodes."""
 
 from __future__ import annotations
 
@@ -25,19 +20,19 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 LEAST_S = 0.25
-"""For what copies wait for, however late it is."""
+"""The minimum timeout for asking why transfers are waiting, even if the deadline has passed."""
 _REFUSALS = {Code.INVALID_ARGUMENT, Code.NOT_FOUND}
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """What a plan means for one node.
+    """The effect of a plan on one node.
 
     Attributes:
-        copies_before: of partitions, that it holds.
-        copies_after: that it will hold.
-        bytes_received: about so many.
-        free_after: bytes of its disk.
+        copies_before: The number of partition replicas that the node holds now.
+        copies_after: The number of partition replicas that it will hold.
+        bytes_received: An estimate of the data that it will receive.
+        free_after: An estimate of its free disk space afterwards, in bytes.
     """
 
     copies_before: int
@@ -48,19 +43,19 @@ class NodePlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What changes would move. All but the copies is estimated.
+    """The cost of a topology change. Replica counts are exact; sizes and times are estimates.
 
     Attributes:
-        epoch: of the topology that it was made for.
-        copies: of partitions, that move.
-        copies_total: that there are.
-        bytes: that move.
-        seconds: that it takes while nobody asks anything.
-        seconds_busy: while clients are served.
-        memory: bytes that a node which receives may take beside what it has; 0: not told.
-        by_node: what each node gets and gives.
-        warnings: what may fail meanwhile, and what it costs.
-        changes: what is to be changed.
+        epoch: The epoch of the topology for which the plan was made.
+        copies: The number of partition replicas that will move.
+        copies_total: The total number of partition replicas.
+        bytes: The amount of data that will move.
+        seconds: The duration if the cluster is idle.
+        seconds_busy: The duration if the cluster is under load.
+        memory: The extra memory that a receiving node may need, in bytes; 0 if not reported.
+        by_node: The effect on each node, by node id.
+        warnings: Notes on the risks and costs, such as how many nodes may fail during the move.
+        changes: The changes that `change` will apply.
     """
 
     epoch: int
@@ -76,7 +71,7 @@ class Plan:
 
 
 def changes_of(wanted: tuple[str, ...]) -> list[pb.Change]:
-    """Return changes from their words. Raises: TypeError, InvalidRequest."""
+    """Parse changes in the CLI's syntax, or raise TypeError or InvalidRequest."""
     for each in wanted:
         if not isinstance(each, str):
             raise TypeError(f"a change must be a str, got {type(each).__name__}")
@@ -87,15 +82,17 @@ def changes_of(wanted: tuple[str, ...]) -> list[pb.Change]:
 
 
 def wanted_by(given: Plan | str) -> tuple[Sequence[pb.Change], int]:
-    """Return the changes that are meant, and the epoch that they are for; 0: any."""
+    """Return the changes to apply, and the epoch that they require (0 for any epoch)."""
     return (given.changes, given.epoch) if isinstance(given, Plan) else (changes_of((given,)), 0)
 
 
-async def ask(cluster: ClusterConnection, wanted: list[pb.Change], timeout_s: float) -> Plan:
-    """Return what changes would move. Raises: InvalidRequest, PermissionDenied, Unavailable."""
+async def request_plan(
+    cluster: ClusterConnection, wanted: list[pb.Change], timeout_s: float
+) -> Plan:
+    """Request a plan from any node, or raise InvalidRequest, PermissionDenied or Unavailable."""
     request = pb.ChangeTopologyRequest(changes=wanted, cluster_id=cluster.cluster_id)
 
-    async def question(address: str, left_s: float) -> pb.TopologyPlan | InvalidRequest:
+    async def attempt(address: str, left_s: float) -> pb.TopologyPlan | InvalidRequest:
         try:
             return await cluster.asker.ask(
                 address, "PlanTopology", request, pb.TopologyPlan, left_s
@@ -109,41 +106,47 @@ async def ask(cluster: ClusterConnection, wanted: list[pb.Change], timeout_s: fl
 
     try:
         answer = await first_answer(
-            places(cluster), question, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
+            places(cluster), attempt, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
         )
-    except Unavailable as nobody:
-        replies = told(cluster, nobody.replies)
-        raise Unavailable(f"no node can plan this: {listed(replies)}", replies=replies) from None
+    except Unavailable as error:
+        replies = told(cluster, error.replies)
+        raise Unavailable(
+            f"no node could compute the plan: {listed(replies)}", replies=replies
+        ) from None
     if isinstance(answer, InvalidRequest):
         raise answer
     return _plan_of(answer, wanted)
 
 
-def _plan_of(told: pb.TopologyPlan, wanted: list[pb.Change]) -> Plan:
+def _plan_of(response: pb.TopologyPlan, wanted: list[pb.Change]) -> Plan:
     return Plan(
-        epoch=told.epoch,
-        copies=told.copies,
-        copies_total=told.copies_total,
-        bytes=told.bytes,
-        seconds=told.seconds_idle,
-        seconds_busy=told.seconds_busy,
-        memory=told.memory_bytes,
+        epoch=response.epoch,
+        copies=response.copies,
+        copies_total=response.copies_total,
+        bytes=response.bytes,
+        seconds=response.seconds_idle,
+        seconds_busy=response.seconds_busy,
+        memory=response.memory_bytes,
         by_node={
             each.node: NodePlan(
                 each.copies_before, each.copies_after, each.bytes_received, each.free_after
             )
-            for each in told.nodes
+            for each in response.nodes
         },
-        warnings=tuple(told.warnings),
+        warnings=tuple(response.warnings),
         changes=tuple(wanted),
     )
 
 
 async def transfers(cluster: ClusterConnection, timeout_s: float) -> Transfers:
-    """Return what moves, as the member says that knows the newest topology. Raises: Unavailable."""
+    """Return the transfers according to the member with the newest topology.
+
+    Raises:
+        Unavailable: No node responded.
+    """
     deadline = asyncio.get_running_loop().time() + timeout_s
-    asked = pb.GetTopologyRequest()
-    answers = await cluster.ask_members("GetTopology", asked, pb.Topology, timeout_s)
+    request = pb.GetTopologyRequest()
+    answers = await cluster.ask_members("GetTopology", request, pb.Topology, timeout_s)
     known = {node: answer for node, answer in answers.items() if answer is not None}
     if not known:
         raise Unavailable(f"none of {len(answers)} nodes answered in {timeout_s:g} s")
@@ -155,5 +158,5 @@ async def transfers(cluster: ClusterConnection, timeout_s: float) -> Transfers:
         return found
     left_s = max(LEAST_S, deadline - asyncio.get_running_loop().time())
     planned = pb.ChangeTopologyRequest(cluster_id=cluster.cluster_id)
-    told = await cluster.asker.said_by(place, "PlanTopology", planned, pb.TopologyPlan, left_s)
-    return found if told is None else replace(found, waits=tuple(told.waiting))
+    response = await cluster.asker.said_by(place, "PlanTopology", planned, pb.TopologyPlan, left_s)
+    return found if response is None else replace(found, waits=tuple(response.waiting))

@@ -1,12 +1,9 @@
-"""What of a cluster is on its way to other nodes, as its topology says.
+"""Derives the progress of rebalancing from a topology.
 
-    waiting --> filling: newcomers get copies --> handing over: reads turn to them --> done
-
-Decides what is left to move. Laws: nothing is, once every partition has the owners that it is to
-have and nobody is joining or leaving.
-Tests: tests/unit/client/admin/test_transfers.py.
-Source: docs/client.md.
-Left out: how much of a partition has been copied, which only its newcomers know.
+A partition passes through three stages: `waiting`, `filling` (the pending replicas receive its
+data) and `handing over` (reads switch to the new replicas). Rebalancing is over once every
+partition has its target replicas and no node is joining or leaving. The topology does not show how
+much of a partition has been copied.
 """
 
 from __future__ import annotations
@@ -23,14 +20,15 @@ WAITING = "waiting"
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """A partition whose copies move, or are to move.
+    """A partition whose replicas are moving or waiting to move.
 
     Attributes:
-        partition: its number.
-        stage: `waiting`, `filling` or `handing over`.
-        owners: whom reads ask now, in order.
-        goal: who will own it.
-        newcomers: who of these has still to get a copy.
+        partition: The partition's number.
+        stage: `waiting`, `filling` (data is being copied) or `handing over` (reads are switching to
+            the new replicas).
+        owners: The nodes that serve its reads now, in order of preference.
+        goal: The nodes that will be its replicas.
+        newcomers: The nodes in `goal` that have yet to receive the data.
     """
 
     partition: int
@@ -42,13 +40,13 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class Alteration:
-    """A keyspace that is getting another n, r or w.
+    """A change of a keyspace's n, r or w that is in progress.
 
     Attributes:
-        keyspace: its name.
-        stage: `filling`: reads go by the old numbers yet; or `handing over`: by the new ones.
-        before: n, r and w as they were.
-        after: and as they are to be.
+        keyspace: The keyspace's name.
+        stage: `filling` while reads still use the old settings, then `handing over`.
+        before: The old n, r and w.
+        after: The new n, r and w.
     """
 
     keyspace: str
@@ -64,15 +62,15 @@ class Alteration:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfers:
-    """All that moves in a cluster.
+    """The progress of rebalancing in a cluster.
 
     Attributes:
-        altering: keyspaces that are getting another n, r or w.
-        is_paused: no further partition begins to move.
-        partitions: those whose copies are not where they are to be.
-        joining: nodes that will be members for good once they have their partitions.
-        leaving: nodes that will be none once others have theirs.
-        waits: what holds copies up, and who: a line each.
+        is_paused: Whether rebalancing is paused, so that no further partition starts to move.
+        altering: The changes of a keyspace's n, r or w that are in progress.
+        partitions: The partitions that are moving or waiting to move.
+        joining: The nodes that become full members once they have received their partitions.
+        leaving: The nodes that leave the cluster once others have received their partitions.
+        waits: One line for each reason why transfers are blocked, naming the nodes concerned.
     """
 
     is_paused: bool = False
@@ -84,22 +82,22 @@ class Transfers:
 
     @property
     def is_over(self) -> bool:
-        """Whether all is where it is to be."""
+        """Whether rebalancing is complete."""
         return not (self.altering or self.partitions or self.joining or self.leaving)
 
     @property
     def copies(self) -> int:
-        """How many copies of partitions are still to be made."""
+        """The number of partition replicas that remain to be copied."""
         return sum(len(each.newcomers) for each in self.partitions)
 
     @property
     def under_way(self) -> int:
-        """How many partitions have begun to move."""
+        """The number of partitions that have started to move."""
         return sum(each.stage != WAITING for each in self.partitions)
 
     def __str__(self) -> str:
         if self.is_over:
-            return "nothing moves"
+            return "no transfers in progress"
         waiting = len(self.partitions) - self.under_way
         parts = [
             *map(str, self.altering),
@@ -113,7 +111,7 @@ class Transfers:
 
 
 def transfers_of(known: pb.Topology, *, n: int | None = None) -> Transfers:
-    """Return what moves, of the first `n` copies; None: of all."""
+    """Return a topology's transfers, considering only the first `n` replicas if `n` is given."""
     states = [(member.id, member.state) for member in known.members]
     return Transfers(
         is_paused=known.paused,
@@ -132,7 +130,7 @@ def _alteration(keyspace: pb.Keyspace) -> Alteration:
 
 def _moving(known: pb.Topology, n: int | None) -> Iterator[Transfer]:
     if not known.transfers and not known.goals:
-        return  # nearly always
+        return  # The usual case.
     names = {member.number: member.id for member in known.members}
     width, walk = known.walk_length, list(known.walk)
     transfers = {each.partition: each for each in known.transfers}
@@ -148,7 +146,8 @@ def _moving(known: pb.Topology, n: int | None) -> Iterator[Transfer]:
         held, following = set(owners), owners
         if moving is not None and moving.stage == FILLING:
             following = list(moving.owner[:n])
-            # Who took the place of a lost copy is in the row already, since the stage began.
+            # A node that replaces a lost replica is in the preference list from the start of the
+            # stage, but does not have the data yet.
             begun = {one for one in owners if terms.get((partition, one)) == moving.since}
             held -= begun
         goal = list(goals.get(partition, following)[:n])

@@ -1,8 +1,6 @@
-"""The calls of both clients about a cluster's users: who there is, and what they may do.
+"""Users and their permissions, and their conversion to and from protobuf messages.
 
-Laws: a password is sent by TLS alone, to one node, which keeps its slow hash.
-Tests: tests/unit/client/admin/test_users.py, tests/cluster/test_users.py.
-Source: docs/security.md.
+A password is sent only over TLS, to one node, which stores a slow hash of it. See docs/security.md.
 """
 
 from __future__ import annotations
@@ -25,12 +23,13 @@ Role: TypeAlias = Literal["read", "write", "admin"]
 
 @dataclass(frozen=True, slots=True)
 class Right:
-    """One thing that a user may do, and where.
+    """A permission: a role, optionally limited to a keyspace and a key prefix.
 
     Attributes:
-        role: `admin` changes the cluster or a keyspace, and may read and write there.
-        keyspace: None: in all, also in those to come.
-        prefix: how keys begin, and the names of collections.
+        role: `read`, `write` or `admin`. An admin may change the cluster or the keyspace, and also
+            read and write there.
+        keyspace: The keyspace to which it applies. None means all, including future ones.
+        prefix: It applies only to keys and collection names that begin with this.
     """
 
     role: Role
@@ -40,7 +39,13 @@ class Right:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Somebody who may use the cluster."""
+    """A user of the cluster.
+
+    Attributes:
+        name: The user's name.
+        rights: The user's permissions.
+        has_password: Whether the user can authenticate with a password.
+    """
 
     name: str
     rights: tuple[Right, ...]
@@ -53,8 +58,8 @@ Rights: TypeAlias = Iterable[Right | Role]
 def user_settings(name: str, password: str | None, rights: Rights | None) -> pb.UserSettings:
     if not isinstance(name, str):
         raise TypeError(f"a user's name must be a str, got {type(name).__name__}")
-    told = [_right(each) for each in rights or ()]
-    return pb.UserSettings(name=name, password=password, rights=told, judges=rights is not None)
+    messages = [_right(each) for each in rights or ()]
+    return pb.UserSettings(name=name, password=password, rights=messages, judges=rights is not None)
 
 
 def _right(given: Right | Role) -> pb.Right:
@@ -62,29 +67,29 @@ def _right(given: Right | Role) -> pb.Right:
     if not isinstance(right, Right):
         raise TypeError(f"a right must be a Right or a str, got {type(given).__name__}")
     if right.role not in get_args(Role):
-        raise InvalidRequest(f"a role is read, write or admin, not {right.role!r}")
+        raise InvalidRequest(f"role must be read, write or admin, got {right.role!r}")
     prefix = validation.key_bytes(right.prefix) if right.prefix else b""
     return pb.Right(role=right.role, keyspace=right.keyspace or "", prefix=prefix)
 
 
 async def fetch_users(cluster: ClusterConnection, timeout_s: float) -> list[User]:
-    async def question(address: str, left_s: float) -> pb.Users | KVError:
-        asked = pb.ListUsersRequest()
+    async def attempt(address: str, left_s: float) -> pb.Users | KVError:
+        request = pb.ListUsersRequest()
         try:
-            return await cluster.asker.ask(address, "ListUsers", asked, pb.Users, left_s)
+            return await cluster.asker.ask(address, "ListUsers", request, pb.Users, left_s)
         except StreamEnded as ended:
             if ended.status.code is Code.INVALID_ARGUMENT:
                 return InvalidRequest(ended.status.details)
             raise
 
     answer = await first_answer(
-        places(cluster), question, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
+        places(cluster), attempt, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
     )
     if isinstance(answer, KVError):
         raise answer
     return [_user(each) for each in answer.users]
 
 
-def _user(told: pb.User) -> User:
-    rights = (Right(one.role, one.keyspace or None, one.prefix) for one in told.rights)  # type: ignore[arg-type]
-    return User(told.name, tuple(rights), told.has_password)
+def _user(message: pb.User) -> User:
+    rights = (Right(one.role, one.keyspace or None, one.prefix) for one in message.rights)  # type: ignore[arg-type]
+    return User(message.name, tuple(rights), message.has_password)

@@ -1,11 +1,7 @@
-"""AsyncClient: the client for programs that have an event loop.
+"""AsyncClient, the client for asyncio programs.
 
-Decides nothing about requests: makes them, waits for them and gives the answers back. Laws: a
-cancelled call leaves nothing behind here (a put may have left: it is uncertain); all views share
-one connection.
-Tests: tests/unit/client/api/test_async_client.py.
-Source: docs/client.md.
-Left out: item access, which cannot be awaited.
+This module only connects and closes. The methods come from the base classes, from which the sync
+client's methods are generated.
 """
 
 from __future__ import annotations
@@ -35,20 +31,31 @@ from kvclient.bounds import BOUNDS, Bounds
 class AsyncClient(
     AsyncSessionClient, AsyncConvergenceApi, AsyncAdminApi, AsyncUsersApi, AsyncStatusApi
 ):
-    """A client of one cluster, in the running event loop.
+    """A client of one cluster, for asyncio.
+
+    It connects on entering `async with`, or during its first call and within that call's timeout.
+    From then on it belongs to that event loop. Cancelling a call frees its resources in the client,
+    but a cancelled write or increment may still take effect.
+
+    Every call raises TypeError for an argument of the wrong type, and RuntimeError once the client
+    is closed.
 
     Args:
-        seeds: "host:connection", a comma list of them, or an iterable; the rest is discovered.
-        keyspace: of the client's own methods.
-        timeout: seconds for each call that names none.
-        session: a token to resume, None for a new session, False for none.
-        tls: of a cluster that speaks TLS: what nodes are shown, or a folder that `kvnode certs` has
-            made. None: as KVNODE_CERTS says, else all is said in clear.
-        user: who is calling: by the certificate in that folder, or by `password`; else as
-            KVNODE_USER and KVNODE_PASSWORD say, or the administrator.
-        password: theirs.
+        seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an
+            iterable. The client discovers the other nodes.
+        keyspace: The keyspace on which the client's own methods operate.
+        timeout: The default timeout of each call, in seconds.
+        session: A token from `session.export()` to resume that session, None for a new session, or
+            False to do without session guarantees.
+        bounds: The client's limits and timing parameters.
+        tls: A `TLS` object, or a directory of certificates from `kvnode certs`. Defaults to the
+            directory in KVNODE_CERTS, or to plaintext if that is not set.
+        user: The user to authenticate as, with that user's certificate or with `password`. Defaults
+            to KVNODE_USER, or else to the administrator.
+        password: The user's password. Defaults to KVNODE_PASSWORD.
 
-    It connects at `async with`, or with its first call, within that call's time-out.
+    Raises:
+        InvalidRequest: An argument is invalid, or the certificates cannot be loaded.
     """
 
     def __init__(
@@ -63,21 +70,22 @@ class AsyncClient(
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        seen = make_session(session, bounds)
+        own_session = make_session(session, bounds)
         connection = AsyncConnection(
             parse_seeds(seeds),
             timeout_s=validation.timeout_seconds(timeout, DEFAULT_TIMEOUT_S),
-            session=seen,
+            session=own_session,
             bounds=bounds,
             tls=make_tls(tls, user, password),
         )
-        super().__init__(connection, keyspace, seen)
+        super().__init__(connection, keyspace, own_session)
 
     async def __aenter__(self) -> Self:
         try:
             await self._connection.connected(self._connection.timeout_s)
         except asyncio.CancelledError:
-            await self.close()  # it may just have connected, and nobody else will
+            # The connection may have just succeeded, and `__aexit__` will not run.
+            await self.close()
             raise
         return self
 
@@ -90,5 +98,9 @@ class AsyncClient(
         await self.close()
 
     async def close(self) -> None:
-        """Disconnect. Calls under way end as at their deadline. Idempotent."""
+        """Disconnect. Calls in flight fail as if they had timed out. Closing twice is harmless.
+
+        Raises:
+            RuntimeError: The running event loop is not the one in which the client connected.
+        """
         await self._connection.close()

@@ -1,7 +1,7 @@
-"""AsyncCollection: keys that lie together and in order, for programs that have an event loop.
+"""Collections: ordered sets of keys that are stored together in one partition.
 
-Laws: those of `collection`. Tests: tests/unit/client/api/test_collection.py.
-Source: docs/client.md. Left out: item access, which cannot be awaited.
+Each key in a collection has its own quorums, conflicts, session guarantees and expiry, like any
+other key. It is distinct from a key of the same name outside the collection.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -24,30 +24,34 @@ from kvproto import kv_pb2 as pb
 
 
 class AsyncCollection(AsyncKeys):
-    """The keys that lie together, and in order, under one key of a keyspace."""
+    """A named set of keys in one partition, sorted by their bytes, that supports range scans.
 
-    def __init__(
-        self, connection: AsyncConnection, name: str, session: Session | None, key: Key
-    ) -> None:
-        super().__init__(connection, name, session)
+    Get one from a keyspace's `collection` method. A scan returns a key that exists throughout the
+    scan exactly once, and may or may not return a key that is written or deleted meanwhile.
+    """
+
+    def __init__(self, port: AsyncConnection, name: str, session: Session | None, key: Key) -> None:
+        super().__init__(port, name, session)
         self._collection = validation.key_bytes(key)
 
     @property
     def key(self) -> bytes:
-        """What it is called in its keyspace."""
+        """The name of the collection."""
         return self._collection
 
     def as_text(self) -> AsyncTypedCollection[str]:
         """Return a view of this collection whose values are str, stored as UTF-8.
 
-        The view shares the connection and the session, and making it sends no request.
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedCollection(self, TEXT)
 
     def as_json(self) -> AsyncTypedCollection[Any]:
         """Return a view of this collection whose values are Python objects, stored as JSON.
 
-        The view shares the connection and the session, and making it sends no request.
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedCollection(self, JSON)
 
@@ -63,25 +67,49 @@ class AsyncCollection(AsyncKeys):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, bytes]]:
-        """Return keys with their values from `start` on, before `end`, in order: of their bytes.
+        """List the keys of a range with their values, in the order of the keys' bytes.
 
-        None means no bound, and an empty `end` matches nothing.
-        The last fifty: `async for key, value in room.range(reverse=True, limit=50)`. What is read
-        is what is in the range. One that is there all the while is told once; one that comes or
-        goes meanwhile may be told. The time-out is that of each page. `cursor`: of an earlier
-        listing of the same range, which this one takes up.
+        Only the range is read. For example, `room.range(reverse=True, limit=50)` reads the last
+        fifty keys.
 
-        Raises, on the way: MultipleValues where the keyspace keeps concurrent values; the next one
-        comes after that.
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: Include only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The maximum number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of `(key, value)` pairs.
+
+        Raises:
+            MultipleValues: During iteration, if a key has siblings. The listing can be continued
+                with the next key.
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
         """
-        asked = self._asked(pb.LIST_ITEMS, r, prefix, (start, end), reverse=reverse)
-        return self._items_of(asked, validation.row_limit(limit), cursor, timeout)
+        request = self._scan_request(pb.LIST_ITEMS, r, prefix, (start, end), reverse=reverse)
+        return self._items_of(request, validation.row_limit(limit), cursor, timeout)
 
     def items(self, prefix: Key = b"") -> AsyncListing[tuple[bytes, bytes]]:
-        """Return all keys with their values, in order; or those that begin with `prefix`.
+        """List the keys with their values, in the order of the keys' bytes.
 
         The first argument is a prefix here, but a start key in `range`, `keys`, `count` and
         `delete_range`. Pass it by keyword.
+
+        Args:
+            prefix: Include only the keys that begin with this.
+
+        Returns:
+            A one-pass iterator of `(key, value)` pairs.
+
+        Raises:
+            MultipleValues: During iteration, if a key has siblings. The listing can be continued
+                with the next key.
+            KVError: During iteration, if a page could not be read.
         """
         return self.range(prefix=prefix)
 
@@ -97,9 +125,27 @@ class AsyncCollection(AsyncKeys):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
-        """Return the keys of a range alone, as `range` does."""
-        asked = self._asked(pb.LIST_KEYS, r, prefix, (start, end), reverse=reverse)
-        return self._keys_of(asked, validation.row_limit(limit), cursor, timeout)
+        """List the keys of a range without their values, in the order of their bytes.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: Include only the keys that begin with this.
+            reverse: List the last key first.
+            limit: The maximum number of rows. None means all.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of keys.
+
+        Raises:
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
+        """
+        request = self._scan_request(pb.LIST_KEYS, r, prefix, (start, end), reverse=reverse)
+        return self._keys_of(request, validation.row_limit(limit), cursor, timeout)
 
     async def count(
         self,
@@ -111,10 +157,24 @@ class AsyncCollection(AsyncKeys):
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
-        """Return how many keys are in a range. Looks at each; `watch` is told how many there are so
-        far, time and again."""
-        asked = self._asked(pb.LIST_COUNT, r, prefix, (start, end))
-        return await self._count_of(asked, timeout, watch)
+        """Count the keys of a range by scanning it.
+
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: Include only the keys that begin with this.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+            watch: Called after each page with the number of keys counted so far.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            KVError: An argument is invalid, or a page could not be read.
+        """
+        request = self._scan_request(pb.LIST_COUNT, r, prefix, (start, end))
+        return await self._count_of(request, timeout, watch)
 
     async def delete_range(
         self,
@@ -125,21 +185,32 @@ class AsyncCollection(AsyncKeys):
         w: int | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Delete the keys of a range, each for itself; return how many there were.
+        """Delete the keys of a range, by scanning it and deleting them in batches of 1,000.
 
-        None means no bound, and an empty `end` deletes nothing.
-        What is put meanwhile may stay. After an error what was deleted is: ask again for the rest.
-        The time-out is that of each thousand.
+        This is not atomic. A key that is written meanwhile may remain. After an error the keys that
+        were deleted stay deleted; call it again to delete the rest.
 
-        Raises: PartialFailure with those of the last thousand.
+        Args:
+            start: The first key, inclusive. None means no bound.
+            end: The end key, exclusive. None means no bound, and an empty key matches nothing.
+            prefix: Delete only the keys that begin with this.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for each page and for each batch. Defaults to the client's timeout.
+
+        Returns:
+            The number of keys that were deleted.
+
+        Raises:
+            PartialFailure: Some deletes failed. `results` covers only the last batch.
+            KVError: An argument is invalid, or a page could not be read.
         """
         deleted = 0
-        listed = self.keys(start, end, prefix=prefix, timeout=timeout)
-        while keys := await _next_batch(listed):
+        listing = self.keys(start, end, prefix=prefix, timeout=timeout)
+        while keys := await _next_batch(listing):
             deleted += len(await self.delete_many(keys, w=w, timeout=timeout))
         return deleted
 
-    def _asked(
+    def _scan_request(
         self,
         what: pb.ListWhat.ValueType,
         r: int | None,
@@ -160,7 +231,7 @@ class AsyncCollection(AsyncKeys):
 
 
 class AsyncTypedCollection(AsyncTypedKeys[T]):
-    """A collection whose values are text or JSON. Its `as_text` and `as_json` return one.
+    """A view of a collection whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
         raw: The collection itself, for bytes and for calls such as `get_record`.

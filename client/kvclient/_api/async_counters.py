@@ -1,9 +1,7 @@
-"""Counters: numbers that many add to at a time, of a keyspace's keys or of those in a collection.
+"""Counters, which many clients can increment concurrently, in a keyspace or a collection.
 
-Decides nothing: makes increments, waits for them and gives the numbers back. Laws: a number that is
-told covers every increment that was acknowledged before; two callers may be told the same one.
-Tests: tests/unit/client/api/test_counters.py.
-Source: docs/client.md. Left out: which increments leave together (`counting`).
+A returned count includes the increments that were acknowledged before the call; docs/guarantees.md
+lists the exceptions.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -21,7 +19,7 @@ from kvproto.counter_writers import TOTAL_MAX
 
 
 class AsyncCounters(KeyspaceView[AsyncConnection]):
-    """Counting in the keys of one place."""
+    """The counter methods of keyspaces and collections."""
 
     async def incr(
         self,
@@ -31,13 +29,25 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
         ttl: TTL = None,
         timeout: float | None = None,
     ) -> int:
-        """Add to a counter, and return what it has come to.
+        """Add to a counter. An absent or expired counter starts from 0.
 
-        It counts once, whatever is retried. The number is no id: others may be told the same. `ttl`
-        applies if this begins the counter or the counter has no expiry; it never extends an expiry.
-        Once a counter has expired, the next increment starts from 0.
-        A call that is cancelled may count. Raises: Uncertain if it may count yet: do not add again;
-        InvalidRequest if the key holds something else than a whole number; KVError.
+        The increment is applied once, however often the client retries it internally.
+
+        Args:
+            key: The key, as str or bytes.
+            by: The amount to add, which may be negative.
+            ttl: The counter's TTL, as for `put`. It applies only if the counter is new or has no
+                expiry, and never extends an expiry.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The new count. Concurrent callers can get the same number, so do not use it as an id.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not an integer, or `by` is too large.
+            Uncertain: The increment may still be applied. Do not repeat it.
+            KVError: Any other failure. The counter is unchanged.
         """
         operation = _increment(self._name, key, by, ttl, self._collection)
         await self._connection.finish(operation, timeout, self._session)
@@ -46,15 +56,42 @@ class AsyncCounters(KeyspaceView[AsyncConnection]):
     async def decr(
         self, key: Key, by: int = 1, *, ttl: TTL = None, timeout: float | None = None
     ) -> int:
-        """Take from a counter; otherwise as `incr`."""
+        """Subtract from a counter. This is `incr` with the amount negated.
+
+        Args:
+            key: The key, as str or bytes.
+            by: The amount to subtract.
+            ttl: The counter's TTL, as for `incr`.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The new count, which may be negative.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not an integer, or `by` is too large.
+            Uncertain: The decrement may still be applied. Do not repeat it.
+            KVError: Any other failure. The counter is unchanged.
+        """
         return await self.incr(key, -_checked(by), ttl=ttl, timeout=timeout)
 
     async def get_count(
         self, key: Key, *, r: int | None = None, timeout: float | None = None
     ) -> int:
-        """Return what a counter has come to; 0 if there is none.
+        """Read a counter.
 
-        Raises: InvalidRequest if the key holds something else than a whole number; KVError.
+        Args:
+            key: The key, as str or bytes.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The count, or 0 if the key is absent.
+
+        Raises:
+            InvalidRequest: The key holds a value that is not an integer.
+            KVError: The read failed.
         """
         operation = validation.get(self._name, key, r, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
@@ -72,7 +109,7 @@ def _checked(by: int) -> int:
     if isinstance(by, bool) or not isinstance(by, int):
         raise TypeError(f"by must be an int, got {type(by).__name__}")
     if abs(by) > TOTAL_MAX:
-        raise InvalidRequest(f"by must be at most {TOTAL_MAX:,} either way, got {by:,}")
+        raise InvalidRequest(f"by must be between -{TOTAL_MAX:,} and {TOTAL_MAX:,}, got {by:,}")
     return by
 
 
@@ -86,4 +123,4 @@ def _count_of(operation: Operation) -> int:
     try:
         return 0 if value is None else int(value)
     except ValueError:
-        raise InvalidRequest("the key holds a value that is no whole number") from None
+        raise InvalidRequest("the key's value is not an integer") from None

@@ -1,9 +1,6 @@
-"""When values end: `touch` and `ttl`, of a keyspace's keys or of those in a collection.
+"""Reads and renews the TTL of a key in a keyspace or a collection.
 
-Decides nothing: makes operations, waits for them and says what they came to. Laws: a touch leaves
-the value as it is, and what is put or deleted meanwhile stays so.
-Tests: tests/unit/client/api/test_expiry.py, tests/cluster/test_touches.py.
-Source: docs/client.md, "Arguments".
+A touch changes only the expiry time. It never undoes a concurrent put or delete.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -24,7 +21,7 @@ _NOTHING_THERE = b"0"
 
 
 class AsyncExpiry(KeyspaceView[AsyncConnection]):
-    """When the values of one place end."""
+    """The TTL methods of keyspaces and collections."""
 
     async def touch(
         self,
@@ -34,11 +31,22 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
         w: int | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Have a value live for `ttl` seconds from now on, whatever it had left; return whether
-        there is one.
+        """Set a key's TTL, counted from now, without changing its value.
 
-        Without a ttl the keyspace's counts; where there is none the value lives for ever. Raises:
-        KVError.
+        Args:
+            key: The key, as str or bytes.
+            ttl: The new TTL, as for `put`. Defaults to the keyspace's TTL; if the keyspace has
+                none, the value no longer expires.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            Whether the key exists.
+
+        Raises:
+            Uncertain: The write may or may not have been applied.
+            KVError: Any other failure. Nothing was written.
         """
         operation = validation.touch(self._name, key, w, ttl=ttl, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
@@ -47,8 +55,21 @@ class AsyncExpiry(KeyspaceView[AsyncConnection]):
     async def ttl(
         self, key: Key, *, r: int | None = None, timeout: float | None = None
     ) -> float | None:
-        """Return for how many seconds a value lives yet: `math.inf` if it does not expire, None if
-        there is none. Raises: KVError."""
+        """Read the remaining TTL of a key.
+
+        Args:
+            key: The key, as str or bytes.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The seconds until the value expires, `math.inf` if it does not expire, or None if the
+            key is absent.
+
+        Raises:
+            KVError: The read failed.
+        """
         operation = validation.get(self._name, key, r, explain=True, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session, as_stored=True)
         return _seconds_left(operation, self._connection.wall_ms())

@@ -1,9 +1,4 @@
-"""Gets and puts, for programs that have an event loop: of a keyspace's keys, or of those in a
-collection.
-
-Tests: tests/unit/client/api/test_async_client.py, test_collection.py.
-Source: docs/client.md. Left out: item access, which cannot be awaited.
-"""
+"""The reads, writes and batches that keyspaces and collections have in common."""
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
@@ -27,14 +22,25 @@ from kvproto.expiry import stored_expiry
 
 
 class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
-    """Gets and puts of the keys in one place: a keyspace, or a collection in it."""
+    """Reads and writes the keys of a keyspace or of a collection."""
 
     async def get(
         self, key: Key, *, r: int | None = None, timeout: float | None = None
     ) -> bytes | None:
-        """Return the value of a key, or None if it is absent.
+        """Read the value of a key.
 
-        Raises: MultipleValues where the keyspace keeps concurrent values; KVError.
+        Args:
+            key: The key, as str or bytes.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The value, or None if the key is absent.
+
+        Raises:
+            MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
+            KVError: The read failed.
         """
         operation = validation.get(self._name, key, r, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
@@ -48,7 +54,22 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> Record | None:
-        """Return a key's value with its context; None if absent, unless it is to be explained."""
+        """Read a key's value together with its causal context and its siblings.
+
+        Args:
+            key: The key, as str or bytes.
+            explain: Also report what each replica answered and which rule chose the result.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The record, or None if the key is absent. With `explain`, an absent key has a record
+            too, whose `value` is None.
+
+        Raises:
+            KVError: The read failed.
+        """
         operation = validation.get(self._name, key, r, explain=explain, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session)
         return responses.record_of(operation)
@@ -56,9 +77,21 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
     async def get_pieces(
         self, key: Key, *, r: int | None = None, timeout: float | None = None
     ) -> AsyncIterator[bytes] | None:
-        """Return the value of a key piece by piece, however large it is; None if it is absent.
+        """Read a value of any size in pieces, without holding all of it in memory.
 
-        Each piece has the time-out for itself. Raises: as get, also on the way.
+        Args:
+            key: The key, as str or bytes.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each read of pieces. Defaults to the client's timeout.
+
+        Returns:
+            An iterator of the value's pieces in order, or None if the key is absent.
+
+        Raises:
+            MultipleValues: The key has siblings, in a keyspace with `resolve = "siblings"`.
+            Unavailable: During iteration, if the value was replaced meanwhile.
+            CorruptData: During iteration, if a piece is missing or damaged.
+            KVError: A read failed, at the call or during iteration.
         """
         operation = validation.get(self._name, key, r, collection=self._collection)
         await self._connection.finish(operation, timeout, self._session, as_stored=True)
@@ -66,11 +99,12 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
             steps = large_values.pieces_of(operation, self._connection.topology)
         except MultipleValues:
             await self._connection.fill([operation], timeout)
-            responses.value_of(operation)  # the same, with whole values
+            # Raises MultipleValues again, now with the assembled values.
+            responses.value_of(operation)
             raise
-        return None if steps is None else self._taken(steps, timeout)
+        return None if steps is None else self._stream_pieces(steps, timeout)
 
-    async def _taken(
+    async def _stream_pieces(
         self, steps: Iterable[large_values.Step], timeout: float | None
     ) -> AsyncIterator[bytes]:
         for step in steps:
@@ -92,20 +126,20 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
     ) -> WriteResult:
         """Store a value, and return once w replicas have acknowledged it.
 
-        A call that is cancelled may or may not have taken effect.
-
         Args:
             key: The key, as str or bytes.
-            value: The value to store.
+            value: The value, as bytes, bytearray or memoryview.
             ttl: Seconds or a timedelta until the value expires, `math.inf` for no expiry, or an
                 `ExpiresAt`. Defaults to the keyspace's TTL, if any.
             keep_ttl: Keep the key's current expiry time, or its lack of one; `ttl` then applies
-                only if the key is absent. The expiry is read first and is not locked, so a TTL
-                that another client sets between the read and the write can be overwritten.
+                only if the key is absent. The expiry is read first and is not locked, so a TTL that
+                another client sets between the read and the write can be overwritten.
             context: From an earlier `get_record`. The write then replaces only the versions that
-                the read returned; concurrent writes remain as siblings.
+                the read returned; concurrent writes remain as siblings. This is not
+                compare-and-set.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
-            timeout: Seconds for the whole call, including retries.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
 
         Returns:
             The write's context and timestamp, and the nodes that acknowledged it.
@@ -132,7 +166,23 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         w: int | None = None,
         timeout: float | None = None,
     ) -> WriteResult:
-        """Delete a key; deleting an absent one is no error."""
+        """Delete a key. Deleting an absent key is not an error.
+
+        Args:
+            key: The key, as str or bytes.
+            context: From an earlier `get_record`. Only the versions that the read returned are then
+                deleted; concurrent writes remain.
+            w: Acknowledgements to wait for. Defaults to the keyspace's w.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
+
+        Returns:
+            The tombstone's context and timestamp, and the nodes that acknowledged it.
+
+        Raises:
+            Uncertain: The delete may or may not have been applied.
+            KVError: Any other failure. Nothing was deleted.
+        """
         operation = validation.delete(
             self._name, key, w, context=context, collection=self._collection
         )
@@ -149,20 +199,30 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         keep_ttl: bool = False,
         timeout: float | None = None,
     ) -> bytes | None:
-        """Change a key's value beside others who do, so that no change is lost; return what stands
-        in the end.
+        """Change a value, and merge the result with concurrent changes so that none is lost.
+
+        The client reads, writes the changed value with the read's context, and then reads and
+        merges until the key has no siblings.
 
         Args:
-            key: whose.
-            change: called once, with the value or None, returns the new one, or None to delete it.
-            merge: makes one value of several that came about at once: what has all that they had.
+            key: The key, as str or bytes.
+            change: Called once with the value, or with None if the key is absent. Returns the new
+                value, or None to delete the key.
+            merge: Combines concurrent values, given newest first. Every client must compute the
+                same bytes from the same values.
             ttl: The TTL of the new value, as for `put`.
             keep_ttl: Keep the expiry time of the value that is changed; `ttl` then applies only if
-                the key is absent. A merge of concurrent values gets the latest of their expiries.
-                A `touch` between the read and the write is overwritten.
-            timeout: for all of it, in seconds.
+                the key is absent. A merge of concurrent values gets the latest of their expiries. A
+                `touch` between the read and the write is overwritten.
+            timeout: Seconds for the whole call, including retries. Defaults to the client's
+                timeout.
 
-        Raises: Uncertain if it is changed and may stand beside another change; KVError.
+        Returns:
+            The value that the key has in the end, or None if it is absent.
+
+        Raises:
+            Uncertain: The change may have been applied, and may still have siblings.
+            KVError: Any other failure. Nothing was written.
         """
         steps = updated(
             self._name,
@@ -187,16 +247,19 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
 
         Args:
             items: A mapping, or an iterable of any length of `(key, value)` or `(key, value, ttl)`.
-            ttl: The TTL of the items that have none of their own, or None as theirs; see `put`.
+            ttl: The TTL of the items whose own TTL is missing or None; see `put`.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
-                counted from when its turn comes.
+                counted from when it is started.
 
         Returns:
             The result of each write, in the order of `items`.
 
         Raises:
             PartialFailure: Some writes failed. `results` has each key's result or error.
+            TypeError: A key or value has the wrong type.
+            InvalidRequest: A key, value or TTL is invalid, or `w` is out of range. After this error
+                or a TypeError nothing was written, except earlier items of an iterator.
         """
         puts = validation.puts(self._name, items, w, ttl=ttl, collection=self._collection)
         results = BatchResults(lambda put: responses.write_of(put, self._connection.names))
@@ -210,10 +273,10 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         """Delete many keys. Each delete succeeds or fails by itself; an absent key is no error.
 
         Args:
-            keys: An iterable of any length, such as a list or a generator (not an async one).
+            keys: A synchronous iterable of any length, such as a list or a generator.
             w: Acknowledgements to wait for. Defaults to the keyspace's w.
             timeout: Seconds for the whole batch. By default each key has the client's timeout,
-                counted from when its turn comes.
+                counted from when it is started.
 
         Returns:
             The result of each delete, in the order of `keys`.
@@ -221,8 +284,8 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         Raises:
             PartialFailure: Some deletes failed. `results` has each key's result or error.
             TypeError: `keys` is a single key, or contains something that is not a key.
-            InvalidRequest: A key is empty or too long, or `w` is out of range. After this error
-                or a TypeError nothing was deleted, except earlier keys of an iterator.
+            InvalidRequest: A key is empty or too long, or `w` is out of range. After this error or
+                a TypeError nothing was deleted, except earlier keys of an iterator.
         """
         deletes = validation.deletes(self._name, keys, w, collection=self._collection)
         results = BatchResults(lambda delete: responses.write_of(delete, self._connection.names))
@@ -233,7 +296,22 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
     async def get_many(
         self, keys: Iterable[Key], *, r: int | None = None, timeout: float | None = None
     ) -> list[bytes | None]:
-        """Return the values of many keys, in their order; time-out and errors as of `put_many`."""
+        """Read the values of many keys. Each read succeeds or fails by itself.
+
+        Args:
+            keys: A synchronous iterable of any length, such as a list or a generator.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for the whole batch. By default each key has the client's timeout,
+                counted from when it is started.
+
+        Returns:
+            The values in the order of `keys`, with None for each absent key.
+
+        Raises:
+            PartialFailure: Some reads failed. `results` has each key's value or error.
+            TypeError: `keys` is a single key, or contains something that is not a key.
+            InvalidRequest: A key is empty or too long, or `r` is out of range.
+        """
         gets = validation.gets(self._name, keys, r, collection=self._collection)
         results = BatchResults(responses.value_of)
         async for part in self._connection.finish_all(gets, timeout, self._session):
@@ -248,57 +326,73 @@ class AsyncKeys(AsyncCounters, AsyncExpiry, AsyncItemAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[Row]:
-        """Return keys with all that is needed to put them back, as `items` does."""
+        """List the keys with their values and expiry times, for example to copy them.
+
+        Args:
+            prefix: Include only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of `Row`, in the same order as `items`.
+
+        Raises:
+            MultipleValues: During iteration, if a key has siblings. The listing can be continued
+                with the next key.
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
+        """
 
         async def row(entry: pb.ListEntry) -> Row | None:
             value = await self._value_of(entry, timeout)
             return None if value is None else Row(entry.key, value, stored_expiry(entry.expires_ms))
 
-        asked = validation.listing(
+        request = validation.listing(
             self._name, pb.LIST_ITEMS, r, prefix=prefix, collection=self._collection
         )
-        walk = ScanPosition(asked, limit=None, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), row)
+        position = ScanPosition(request, limit=None, cursor=cursor)
+        return AsyncListing(position, lambda page: self._connection.page(page, timeout), row)
 
     def _keys_of(
-        self, asked: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
+        self, request: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
     ) -> AsyncListing[bytes]:
-        """List keys alone."""
+        """List keys without their values."""
 
         async def name(entry: pb.ListEntry) -> bytes:
             return entry.key
 
-        walk = ScanPosition(asked, limit=limit, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), name)
+        position = ScanPosition(request, limit=limit, cursor=cursor)
+        return AsyncListing(position, lambda page: self._connection.page(page, timeout), name)
 
     def _items_of(
-        self, asked: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
+        self, request: pb.ListRequest, limit: int | None, cursor: str | None, timeout: float | None
     ) -> AsyncListing[tuple[bytes, bytes]]:
-        """List keys with their values, as a get would tell them."""
+        """List keys with the values that `get` would return."""
 
         async def item(entry: pb.ListEntry) -> tuple[bytes, bytes] | None:
             value = await self._value_of(entry, timeout)
             return None if value is None else (entry.key, value)
 
-        walk = ScanPosition(asked, limit=limit, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), item)
+        position = ScanPosition(request, limit=limit, cursor=cursor)
+        return AsyncListing(position, lambda page: self._connection.page(page, timeout), item)
 
     async def _value_of(self, entry: pb.ListEntry, timeout: float | None) -> bytes | None:
         if is_whole(entry):
             return entry.value
         try:
             return await self.get(entry.key, timeout=timeout)
-        except MultipleValues as several:
-            several.key = entry.key
+        except MultipleValues as error:
+            error.key = entry.key
             raise
 
     async def _count_of(
-        self, asked: pb.ListRequest, timeout: float | None, watch: Watch | None
+        self, request: pb.ListRequest, timeout: float | None, watch: Watch | None
     ) -> int:
         """Count keys, page by page."""
-        walk, counted = ScanPosition(asked, limit=None, cursor=None), 0
-        while (page := walk.ask()) is not None:
-            counted += walk.take(await self._connection.page(page, timeout))
+        position, counted = ScanPosition(request, limit=None, cursor=None), 0
+        while (page := position.next_request()) is not None:
+            counted += position.accept_page(await self._connection.page(page, timeout))
             if watch is not None:
                 watch(counted)
         return counted

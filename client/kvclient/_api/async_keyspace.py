@@ -21,26 +21,41 @@ from kvproto.expiry import stored_expiry
 
 
 class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
-    """Gets and puts in one keyspace."""
+    """Reads, writes and scans the keys of one keyspace.
+
+    A scan reads r replicas of each partition. It returns a key that exists throughout the scan
+    exactly once, and may or may not return a key that is written or deleted meanwhile.
+    """
 
     def collection(self, key: Key) -> AsyncCollection:
-        """Return the keys that lie together, and in order, under one: `db.collection("room:7")`.
+        """Return a collection: a named, ordered set of keys that are stored in one partition.
 
-        It need not be made, and is there as long as anything is in it.
+        A collection does not have to be created. It exists as long as it contains a key.
+
+        Args:
+            key: The name of the collection, such as "room:7".
+
+        Returns:
+            A handle that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            InvalidRequest: The name is empty or too long.
         """
         return AsyncCollection(self._connection, self._name, self._session, key)
 
     def as_text(self) -> AsyncTypedKeyspace[str]:
         """Return a view of this keyspace whose values are str, stored as UTF-8.
 
-        The view shares the connection and the session, and making it sends no request.
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedKeyspace(self, TEXT)
 
     def as_json(self) -> AsyncTypedKeyspace[Any]:
         """Return a view of this keyspace whose values are Python objects, stored as JSON.
 
-        The view shares the connection and the session, and making it sends no request.
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
         """
         return AsyncTypedKeyspace(self, JSON)
 
@@ -52,14 +67,23 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
-        """Return all keys that begin with `prefix`, one by one: `async for key in db.keys()`.
+        """List the keys, in no particular order: `async for key in db.keys()`.
 
-        In no order that means anything, from r owners of each. One that is there all the while is
-        told once; one that comes or goes meanwhile may be told. The time-out is that of each page.
-        `cursor`: of an earlier listing of the same keys, which this one takes up.
+        Args:
+            prefix: Include only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of keys.
+
+        Raises:
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
         """
-        asked = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
-        return self._keys_of(asked, None, cursor, timeout)
+        request = validation.listing(self._name, pb.LIST_KEYS, r, prefix=prefix)
+        return self._keys_of(request, None, cursor, timeout)
 
     def collections(
         self,
@@ -69,9 +93,23 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[bytes]:
-        """Return the keys of all collections that have anything in them, as `keys` does."""
-        asked = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
-        return self._keys_of(asked, None, cursor, timeout)
+        """List the collections that have entries, in no particular order.
+
+        Args:
+            prefix: Include only the names that begin with this.
+            cursor: The `cursor` of an earlier listing of the same collections, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of collection names.
+
+        Raises:
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
+        """
+        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        return self._keys_of(request, None, cursor, timeout)
 
     def collection_rows(
         self,
@@ -81,20 +119,25 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, Row]]:
-        """Return the entries of all collections, as pairs of collection name and row.
+        """List the entries of all collections.
 
         The entries of one collection are adjacent and in order. A page holds entries of many
         collections, so this is much faster than listing many small collections one by one.
 
         Args:
-            prefix: Only collections whose names begin with this are listed.
-            cursor: From an earlier listing of the same collections, which this one continues.
-            r: Replicas to read. Defaults to the keyspace's r.
-            timeout: Seconds for each page.
+            prefix: Include only the collections whose names begin with this.
+            cursor: The `cursor` of an earlier listing of the same collections, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of pairs of collection name and `Row`.
 
         Raises:
-            MultipleValues: During iteration, for an entry with siblings. Iteration can continue.
-            KVError: During iteration, if a page cannot be read.
+            MultipleValues: During iteration, if a key has siblings. The listing can be continued
+                with the next key.
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
         """
 
         async def row(entry: pb.ListEntry) -> tuple[bytes, Row] | None:
@@ -104,9 +147,9 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
                 return None
             return name, Row(entry.key, value, stored_expiry(entry.expires_ms))
 
-        asked = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
-        walk = EntryPosition(asked, cursor=cursor)
-        return AsyncListing(walk, lambda page: self._connection.page(page, timeout), row)
+        request = validation.listing(self._name, pb.LIST_COLLECTIONS, r, prefix=prefix)
+        position = EntryPosition(request, cursor=cursor)
+        return AsyncListing(position, lambda page: self._connection.page(page, timeout), row)
 
     def items(
         self,
@@ -116,13 +159,25 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
         r: int | None = None,
         timeout: float | None = None,
     ) -> AsyncListing[tuple[bytes, bytes]]:
-        """Return keys with their values, likewise.
+        """List the keys with their values, in no particular order.
 
-        Raises, on the way: MultipleValues where the keyspace keeps concurrent values; the next one
-        comes after that.
+        Args:
+            prefix: Include only the keys that begin with this.
+            cursor: The `cursor` of an earlier listing of the same keys, to continue it.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+
+        Returns:
+            A one-pass iterator of `(key, value)` pairs.
+
+        Raises:
+            MultipleValues: During iteration, if a key has siblings. The listing can be continued
+                with the next key.
+            InvalidRequest: An argument or the cursor is invalid.
+            KVError: During iteration, if a page could not be read.
         """
-        asked = validation.listing(self._name, pb.LIST_ITEMS, r, prefix=prefix)
-        return self._items_of(asked, None, cursor, timeout)
+        request = validation.listing(self._name, pb.LIST_ITEMS, r, prefix=prefix)
+        return self._items_of(request, None, cursor, timeout)
 
     async def count(
         self,
@@ -132,14 +187,26 @@ class AsyncKeyspace(AsyncKeys, AsyncRawAccess):
         timeout: float | None = None,
         watch: Watch | None = None,
     ) -> int:
-        """Return how many keys begin with `prefix`. Looks at each; `watch` is told how many there
-        are so far, time and again."""
-        asked = validation.listing(self._name, pb.LIST_COUNT, r, prefix=prefix)
-        return await self._count_of(asked, timeout, watch)
+        """Count the keys by scanning the keyspace.
+
+        Args:
+            prefix: Include only the keys that begin with this.
+            r: Replicas that must answer. Defaults to the keyspace's r.
+            timeout: Seconds for each page. Defaults to the client's timeout.
+            watch: Called after each page with the number of keys counted so far.
+
+        Returns:
+            The number of keys.
+
+        Raises:
+            KVError: An argument is invalid, or a page could not be read.
+        """
+        request = validation.listing(self._name, pb.LIST_COUNT, r, prefix=prefix)
+        return await self._count_of(request, timeout, watch)
 
 
 class AsyncTypedKeyspace(AsyncTypedKeys[T]):
-    """A keyspace whose values are text or JSON. Its `as_text` and `as_json` return one.
+    """A view of a keyspace whose values are text or JSON, from its `as_text` or `as_json`.
 
     Attributes:
         raw: The keyspace itself, for bytes and for calls such as `get_record`.
@@ -156,6 +223,9 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T]):
 
         Args:
             key: The name of the collection, which need not exist yet.
+
+        Returns:
+            A view that shares the connection and the session. Making it sends no request.
 
         Raises:
             InvalidRequest: The name is empty or too long.
@@ -244,22 +314,39 @@ class AsyncTypedKeyspace(AsyncTypedKeys[T]):
 
 
 class AsyncSessionClient(AsyncKeyspace):
-    """The interface of a session, over a connection that others may use too.
+    """A session with read-your-writes and monotonic reads, on a connection that may be shared.
 
-    AsyncClient is one; further ones are made by `start_session`. Nothing needs to be closed.
+    An AsyncClient is itself a session, and `start_session` creates further ones. These do not need
+    to be closed.
     """
 
     def keyspace(self, name: str) -> AsyncKeyspace:
-        """Return the same interface on another keyspace; connection and session are shared."""
+        """Return a handle for another keyspace.
+
+        Args:
+            name: The keyspace's name. Whether it exists is checked by the first read or write.
+
+        Returns:
+            A handle that shares the connection and the session. Making it sends no request.
+
+        Raises:
+            InvalidRequest: The name is empty or too long.
+        """
         return AsyncKeyspace(self._connection, name, self._session)
 
     def start_session(self, token: str | None = None) -> AsyncSessionClient:
-        """Return the same interface over this connection, for a session of its own.
+        """Start a separate session on this connection, for example for one user of a server.
 
-        For parts of a program that act for different users. It has seen nothing yet, or what a
-        token of `session.export()` says.
+        Args:
+            token: A token from `session.export()`, to resume that session. Without one, the session
+                is new.
 
-        Raises: InvalidRequest if the token is damaged; if it is another cluster's, its calls do.
+        Returns:
+            A handle for the same keyspace that uses the new session. Making it sends no request.
+
+        Raises:
+            InvalidRequest: The token is damaged or belongs to another cluster. With asyncio, a
+                token of another cluster is detected only by the session's calls.
         """
         session = self._connection.new_session(token)
         return AsyncSessionClient(self._connection, self._name, session)

@@ -1,9 +1,9 @@
-"""Text and JSON views of a keyspace or a collection, for the async client.
+"""Text and JSON views of a keyspace or a collection.
 
 A view encodes the values that it is given, calls the object that it wraps, and decodes the result.
 It has no state of its own, so its guarantees are those of the wrapped object. The conversions are
-in `formats`. The subclasses that add listings are next to the classes that they wrap, in `aio`
-and `aiocollection`.
+in `formats`. The subclasses that add listings are next to the classes that they wrap, in
+`async_keyspace` and `async_collection`.
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design

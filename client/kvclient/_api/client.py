@@ -1,14 +1,10 @@
-"""Client: the client for programs without an event loop, safe to use from any of their threads.
+"""Client, the blocking client.
 
-Decides nothing about requests: makes them, waits for them and gives the answers back. Laws: a call
-returns or raises, whatever becomes of the thread behind it; `close` is quiet, idempotent, and
-happens by itself when the program ends.
-Tests: tests/unit/client/api/test_client.py.
-Source: docs/client.md.
-Left out: coroutines; see AsyncClient.
+This module only connects and closes. The methods come from the base classes, which are generated
+from those of AsyncClient.
 
-Cost: a call wakes the shared thread and is woken by it, about 0.1 ms; from many threads at once
-those wake-ups are shared, and `put_many` and `get_many` need one for all their keys.
+Each call wakes the shared background thread and is woken by it, which costs about 0.1 ms. Calls
+from many threads share these wake-ups, and a batch needs one for all its keys.
 """
 
 from __future__ import annotations
@@ -35,20 +31,32 @@ from kvclient.bounds import BOUNDS, Bounds
 
 
 class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
-    """A client of one cluster.
+    """A blocking, thread-safe client of one cluster.
+
+    The constructor connects, and waits up to `timeout` for a seed to respond. Close the client with
+    `close` or `with`; a program that is about to exit does not have to.
+
+    Keyspaces and collections of this client also support `db[key]` (KeyError if the key is absent),
+    `db[key] = value`, `del db[key]` and `key in db`. Every call raises TypeError for an argument of
+    the wrong type, and RuntimeError once the client is closed.
 
     Args:
-        seeds: "host:connection", a comma list of them, or an iterable; the rest is discovered.
-        keyspace: of the client's own methods.
-        timeout: seconds for each call that names none, and for finding the cluster now.
-        session: a token to resume, None for a new session, False for none.
-        tls: of a cluster that speaks TLS: what nodes are shown, or a folder that `kvnode certs` has
-            made. None: as KVNODE_CERTS says, else all is said in clear.
-        user: who is calling: by the certificate in that folder, or by `password`; else as
-            KVNODE_USER and KVNODE_PASSWORD say, or the administrator.
-        password: theirs.
+        seeds: The addresses of one or more nodes: "host:port", a comma-separated list, or an
+            iterable. The client discovers the other nodes.
+        keyspace: The keyspace on which the client's own methods operate.
+        timeout: The default timeout of each call, in seconds.
+        session: A token from `session.export()` to resume that session, None for a new session, or
+            False to do without session guarantees.
+        bounds: The client's limits and timing parameters.
+        tls: A `TLS` object, or a directory of certificates from `kvnode certs`. Defaults to the
+            directory in KVNODE_CERTS, or to plaintext if that is not set.
+        user: The user to authenticate as, with that user's certificate or with `password`. Defaults
+            to KVNODE_USER, or else to the administrator.
+        password: The user's password. Defaults to KVNODE_PASSWORD.
 
-    Raises: Unavailable, saying what was tried, if no seed answers.
+    Raises:
+        Unavailable: No seed responded. The message says what happened with each.
+        InvalidRequest: An argument is invalid, or the certificates cannot be loaded.
     """
 
     def __init__(
@@ -64,15 +72,15 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
         password: str | None = None,
     ) -> None:
         validation.keyspace_name(keyspace)
-        seen = make_session(session, bounds)
+        own_session = make_session(session, bounds)
         connection = Connection(
             parse_seeds(seeds),
             timeout_s=validation.timeout_seconds(timeout, DEFAULT_TIMEOUT_S),
-            session=seen,
+            session=own_session,
             bounds=bounds,
             tls=make_tls(tls, user, password),
         )
-        super().__init__(connection, keyspace, seen)
+        super().__init__(connection, keyspace, own_session)
 
     def __enter__(self) -> Self:
         return self
@@ -86,5 +94,7 @@ class Client(SessionClient, ConvergenceApi, AdminApi, UsersApi, StatusApi):
         self.close()
 
     def close(self) -> None:
-        """Disconnect. Calls of other threads end as at their deadline. Idempotent."""
+        """Disconnect. Other threads' calls fail as if they had timed out. Closing twice is
+        harmless.
+        """
         self._connection.close()

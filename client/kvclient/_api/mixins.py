@@ -35,7 +35,7 @@ class ItemAccess(KeyspaceView[Connection]):
         self.put(key, value)
 
     def __delitem__(self, key: Key) -> None:
-        # Without KeyError: to know whether it was there would take a read, and be out of date.
+        # No KeyError for an absent key: checking would cost a read, whose result could be stale.
         self.delete(key)
 
     def __contains__(self, key: object) -> bool:
@@ -84,5 +84,9 @@ class AsyncRawAccess(KeyspaceView[AsyncConnection]):
     """Adds access to a keyspace in its stored form."""
 
     def stored(self) -> RawKeyspace:
-        """Return the keyspace in the form in which it is stored: large values in parts."""
+        """Return raw access to the keyspace, which the CLI uses for backups and large files.
+
+        Returns:
+            A handle that does not assemble large values from their parts.
+        """
         return RawKeyspace(self._connection, self._name)

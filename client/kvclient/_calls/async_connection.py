@@ -1,10 +1,11 @@
-"""The connection behind an AsyncClient and its views, made when it is first needed.
+"""The connection of an AsyncClient, which is opened on first use.
 
-Laws: a cancelled call leaves nothing behind here; all views share one connection; in a forked child
-there is none yet, whatever the parent had; what is stored in parts is whole for the caller
-(`large`).
-Tests: tests/unit/client/api/test_async_client.py.
-Source: docs/client.md.
+Invariants:
+
+- A cancelled call leaves no state behind in the client.
+- All keyspace handles, views and sessions of a client share one connection.
+- A forked child opens its own connection and leaves the parent's alone.
+- A value that is stored in parts reaches the caller whole (see `large_values`).
 """
 
 # ruff: noqa: ASYNC109 -- every call takes a timeout, by design
@@ -17,7 +18,7 @@ from collections.abc import AsyncIterator, Iterable
 from kvclient._base.forks import leave, survive
 from kvclient._calls import large_values, responses, validation
 from kvclient._calls.async_connection_base import LEAST_S, AsyncConnectionBase, Work
-from kvclient._calls.batches import Batch, BatchOptions, BatchPart, steps
+from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
 from kvclient._routing.router import Topology
@@ -31,7 +32,7 @@ from kvproto.tls import TLS
 
 
 class AsyncConnection(AsyncConnectionBase):
-    """The connection behind a client and its views, made when it is first needed."""
+    """Submits a client's operations in the running event loop, and connects on first use."""
 
     def __init__(
         self,
@@ -48,11 +49,11 @@ class AsyncConnection(AsyncConnectionBase):
         self._seeds = seeds
         self._session = session
         self._names: responses.AckNames | None = None
-        self._begin()
+        self._reset()
         survive(self)
 
-    def _begin(self) -> None:
-        """Be as if nobody had called yet."""
+    def _reset(self) -> None:
+        """Reset to the unconnected state."""
         self._connecting = Connector(
             self._seeds,
             session=self._session,
@@ -61,26 +62,28 @@ class AsyncConnection(AsyncConnectionBase):
             tls=self._tls,
         )
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._shared = BatchOptions()
-        self._loser = weakref.finalize(self, self._connecting.lose)
-        self._loser.atexit = False
+        self._shared = SharedBatchState()
+        self._finalizer = weakref.finalize(self, self._connecting.lose)
+        self._finalizer.atexit = False
 
     def renew(self) -> None:
-        """In a forked child: belong to whatever loop calls first."""
+        """In a forked child, drop the parent's connection. The next call connects in its own
+        loop.
+        """
         was_closed = self._connecting.is_closed
         leave(self._connecting)
-        self._loser.detach()
-        self._begin()
+        self._finalizer.detach()
+        self._reset()
         self._connecting.is_closed = was_closed
 
     @property
     def cluster(self) -> ClusterConnection | None:
-        """The connection, if there is one yet."""
+        """The cluster connection, or None before the client has connected."""
         return self._connecting.cluster
 
     @property
     def topology(self) -> Topology:
-        """The topology in use. Raises: RuntimeError before the first call."""
+        """The current topology. Raises RuntimeError before the client has connected."""
         if self.cluster is None:
             raise RuntimeError("this client is not connected yet")
         return self.cluster.topology
@@ -104,17 +107,17 @@ class AsyncConnection(AsyncConnectionBase):
         return asyncio.get_running_loop().time()
 
     def wall_ms(self) -> int:
-        """Return the cluster's physical time, ms since 1970, once there is a connection."""
+        """Return the cluster's wall-clock time in ms since 1970. The client must be connected."""
         assert self.cluster is not None
         return self.cluster.engine.clock.wall_ms(asyncio.get_running_loop().time())
 
     async def close(self) -> None:
-        """Disconnect. Idempotent. Raises: RuntimeError in another loop than the client's."""
+        """Disconnect, if connected. Raises RuntimeError if called from another event loop."""
         await self._connecting.close()
 
     @property
     def names(self) -> responses.AckNames:
-        """Node ids for acknowledgements, by the topology in use."""
+        """Maps acknowledgements to node ids, for the current topology."""
         names = self._names
         if names is None or names.topology is not self.topology:
             names = self._names = responses.AckNames(self.topology, self.bounds)
@@ -128,9 +131,9 @@ class AsyncConnection(AsyncConnectionBase):
         *,
         as_stored: bool = False,
     ) -> None:
-        """Submit one operation of a session and wait until it is finished.
+        """Submit one operation in a session, and wait until it has finished.
 
-        `as_stored`: with values as they are stored, large ones in parts.
+        With `as_stored`, values are neither escaped nor assembled from their parts.
         """
         if not as_stored:
             large_values.prepare(operation)
@@ -156,7 +159,8 @@ class AsyncConnection(AsyncConnectionBase):
             cluster.engine.abandon(operation)
             raise
         finally:
-            operation.waiter = None  # they hold each other, and with them perhaps a large value
+            # Break the reference cycle, which could keep a large value alive.
+            operation.waiter = None
         if not as_stored and large_values.is_marked(operation):
             await self.fill([operation], timeout)
 
@@ -186,13 +190,15 @@ class AsyncConnection(AsyncConnectionBase):
                     batch.wake_when(step, waiter)
                     await waiter
         except BaseException:
-            batch.give_up()
+            batch.cancel()
             raise
 
     async def connected(self, timeout_s: float) -> tuple[ClusterConnection, float]:
-        """Return the connection, made if there is none yet, and how much of the time is left.
+        """Connect if necessary, and return the cluster connection and the remaining seconds.
 
-        Raises: Unavailable; RuntimeError if misused.
+        Raises:
+            Unavailable: No seed responded in time.
+            RuntimeError: The client is closed or belongs to another event loop.
         """
         if self._connecting.is_closed:
             raise RuntimeError(CLOSED)

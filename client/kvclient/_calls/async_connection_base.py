@@ -21,7 +21,7 @@ from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 
 LEAST_S = 0.001
-"""For a question that is asked at all."""
+"""The minimum timeout of a request, used when the call's deadline has nearly passed."""
 
 Work: TypeAlias = Callable[[ClusterConnection, float], Coroutine[Any, Any, ResultT]]
 """A coroutine function that takes the cluster connection and the remaining seconds."""
@@ -85,7 +85,7 @@ class AsyncConnectionBase(ForkAware, ABC):
         *,
         as_stored: bool = False,
     ) -> ResultT:
-        """Finish operations one after another, within one time-out; return what comes of them."""
+        """Run a generator's operations one by one within one timeout, and return its result."""
         until = self._now() + validation.timeout_seconds(timeout, self.timeout_s)
         while True:
             try:
@@ -96,9 +96,9 @@ class AsyncConnectionBase(ForkAware, ABC):
             left_s = max(LEAST_S, until - self._now())
             await self.finish(operation, left_s, session, as_stored=as_stored)
 
-    async def page(self, asked: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
-        """Return a page of a listing. Raises: KVError."""
-        return await self.call(lambda cluster, left_s: page_of(cluster, asked, left_s), timeout)
+    async def page(self, request: pb.ListRequest, timeout: float | None) -> pb.ListResponse:
+        """Return one page of a scan, or raise KVError."""
+        return await self.call(lambda cluster, left_s: page_of(cluster, request, left_s), timeout)
 
     async def finish_all(
         self,
@@ -106,9 +106,9 @@ class AsyncConnectionBase(ForkAware, ABC):
         timeout: float | None,
         session: Session | None,
     ) -> AsyncIterator[BatchPart]:
-        """Carry out the operations of a batch, each with its key; yield finished parts, in order.
+        """Run the operations of a batch, and yield its finished parts in order.
 
-        Without a time-out of the caller each operation has the client's from when it begins.
+        If `timeout` is None, each operation has the client's timeout, counted from when it starts.
         """
         parts = large_values.prepared(parts_of(operations, self.bounds))
         async for part in self._finish_parts(parts, timeout, session):
@@ -117,7 +117,7 @@ class AsyncConnectionBase(ForkAware, ABC):
             yield part
 
     async def fill(self, operations: Sequence[Operation], timeout: float | None) -> None:
-        """Read the parts of the large values among what was found."""
+        """Replace the manifests that these gets returned with the assembled large values."""
         for gets in large_values.fill(operations, self.topology, self.bounds):
             left_s = None
             if timeout is not None:
@@ -128,6 +128,6 @@ class AsyncConnectionBase(ForkAware, ABC):
     async def finish_all_stored(
         self, operations: Sequence[Operation], timeout: float | None, session: Session | None
     ) -> None:
-        """The same of a few operations."""
+        """Run a few operations as one batch, leaving their values in stored form."""
         async for _ in self._finish_parts([BatchPart((), operations)], timeout, session):
             pass

@@ -1,14 +1,9 @@
-"""What listings give their callers, row by row: iterators, plain and async.
-
-Laws: those of `listing`; after an error `next` goes on behind what it was about.
+"""The iterator that scans return. After an error about one row, it continues with the next row.
 
 A listing is a one-pass iterator. A new loop over one that has reached its end finds nothing, and
 issues a RuntimeWarning. It can neither raise nor start again, because a correct program that takes
 chunks with `while chunk := list(islice(listing, n))` makes exactly the same calls: that program
-would fail at its end, or never end. The iterator that `iter(listing)` returns does not warn.
-
-Tests: tests/unit/client/calls/test_scan_position.py.
-Source: docs/client.md.
+would fail at its end, or never end. The iterator that `aiter(listing)` returns does not warn.
 """
 
 from __future__ import annotations
@@ -49,24 +44,30 @@ class _Pass:
 
 
 class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
-    """The same for event loops: `async for`."""
+    """A one-pass iterator over the results of a scan: `async for row in listing`.
+
+    It requests each page when it is needed, and holds one page in memory.
+    """
 
     def __init__(
         self,
-        walk: ScanPosition,
-        ask: Callable[[pb.ListRequest], Awaitable[pb.ListResponse]],
-        made: Callable[[pb.ListEntry], Awaitable[RowT | None]],
+        position: ScanPosition,
+        fetch_page: Callable[[pb.ListRequest], Awaitable[pb.ListResponse]],
+        convert: Callable[[pb.ListEntry], Awaitable[RowT | None]],
     ) -> None:
-        self._walk = walk
-        self._ask = ask
-        self._made = made
+        self._position = position
+        self._fetch_page = fetch_page
+        self._convert = convert
         self._pass = _Pass()
         self._is_iterator = False
 
     @property
     def cursor(self) -> str:
-        """How far it has come: the same listing with `cursor=` goes on there. Empty: to the end."""
-        return self._walk.cursor
+        """The position after the last returned row, or "" once the scan is complete.
+
+        Pass it as `cursor=` to the same kind of listing to continue there, also in another process.
+        """
+        return self._position.cursor
 
     def decoded(
         self, decode: Callable[[RowT], DecodedT], decode_siblings: DecodeSiblings
@@ -76,17 +77,20 @@ class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
         Args:
             decode: Converts each row. Its errors are raised during iteration.
             decode_siblings: Converts the values of a MultipleValues before that is raised.
+
+        Returns:
+            A listing of the converted rows that shares this listing's position.
         """
 
-        async def made(entry: pb.ListEntry) -> DecodedT | None:
+        async def convert(entry: pb.ListEntry) -> DecodedT | None:
             try:
-                row = await self._made(entry)
-            except MultipleValues as several:
-                decode_siblings(several)
+                row = await self._convert(entry)
+            except MultipleValues as error:
+                decode_siblings(error)
                 raise
             return None if row is None else decode(row)
 
-        return AsyncListing(self._walk, self._ask, made)
+        return AsyncListing(self._position, self._fetch_page, convert)
 
     def __aiter__(self) -> Self:
         if self._is_iterator:
@@ -98,17 +102,17 @@ class AsyncListing(AsyncIterator[RowT], Generic[RowT]):
 
     async def __anext__(self) -> RowT:
         while True:
-            entry = self._walk.give()
+            entry = self._position.next_entry()
             if entry is None:
-                if (asked := self._walk.ask()) is None:
+                if (request := self._position.next_request()) is None:
                     self._pass.has_ended = True
                     raise StopAsyncIteration
-                self._walk.take(await self._ask(asked))
-            elif (row := await self._made(entry)) is not None:
+                self._position.accept_page(await self._fetch_page(request))
+            elif (row := await self._convert(entry)) is not None:
                 self._pass.has_rows = True
                 return row
 
 
 def is_whole(entry: pb.ListEntry) -> bool:
-    """Say whether an entry tells a value as a get would: not one of several, nor one in parts."""
+    """Return whether an entry's value is final: it has no siblings and is not stored in parts."""
     return entry.confidence != pb.SIBLINGS and not entry.value.startswith(MARK)

@@ -1,22 +1,19 @@
-"""Many gets or puts as one call: any number of them, in order, in bounded memory.
+"""Runs any number of gets or puts as one call, in order and in bounded memory.
 
-The caller's side takes them from whatever gives them, a part at a time, and hands each part over to
-the event loop; there they are begun in turn, as others finish. Parts that are finished leave on the
-other side, and with them their values.
+The caller's thread takes operations from the input one part at a time, and passes each part to the
+event loop. The loop queues them and starts them as earlier ones finish. Finished parts return to
+the caller in order, which releases their values.
 
-    caller      part, part, ...  --add-->  waiting  --begin, as there is room-->  under way
-                     ^                                                              |
-                     '--- finished parts, in order <--------------------------------'
+Each operation has its own timeout, counted from when it starts, unless the caller gave one timeout
+for the whole batch. If nothing succeeds for a whole timeout, the queued operations fail without
+being sent.
 
-Each has its own time from when it is begun, unless the caller gave one for all of them. Where
-nothing gets through for as long as that, what has not begun is not begun any more.
+Invariants:
 
-Laws: operations begin in the order in which they were given; a batch never has more under way than
-its bounds allow, answers included as far as they can be foreseen, nor what its client would refuse;
-every operation ends, and results are in order.
-Tests: tests/unit/client/calls/test_batches.py, test_api.py and test_aio.py.
-Source: docs/client.md.
-Left out: waiting, which differs between Client and AsyncClient.
+- Operations start in the order in which they were given, and results have the same order.
+- A batch never has more in flight than its bounds allow, including the expected size of the
+  responses, and never so much that the client would refuse an operation.
+- Every operation finishes.
 """
 
 from __future__ import annotations
@@ -45,17 +42,17 @@ T = TypeVar("T")
 
 RANGE_DELETE_KEYS = 1_000
 """The number of keys that `delete_range` deletes in one batch."""
-_FRESH = 8
-"""How many answers' sizes the average forgets after."""
-_LEAST = 32
-"""Operations that a batch may have under way, however many others have."""
-_LOOK_S = 0.01
-"""Between two looks for room, while a client has none for the next operation."""
-STUCK = "nothing of its batch got through in time, and it was not sent"
+_AVERAGE_WINDOW = 8
+"""The window of the moving average of response sizes, in responses."""
+_MIN_IN_FLIGHT = 32
+"""The number of operations that a batch may have in flight, however busy other batches are."""
+_POLL_S = 0.01
+"""The polling interval while the client has no capacity for the next operation."""
+STUCK = "not sent, because no operation of its batch succeeded within the timeout"
 
 
 class BatchPart:
-    """Some operations of a batch, one after another."""
+    """A run of consecutive operations of a batch, with their keys."""
 
     __slots__ = ("_on_finished", "keys", "left", "operations")
 
@@ -63,39 +60,42 @@ class BatchPart:
         self.keys = keys
         self.operations = operations
         self.left = len(operations)
-        """Not finished. Changes once an operation is as it will be: another thread may look."""
+        """The number of unfinished operations. The caller's thread reads it, so it is decremented
+        only after an operation's result is complete.
+        """
         self._on_finished: Callable[[Sequence[Operation]], None]
 
     def begin(
         self, session: Session | None, on_finished: Callable[[Sequence[Operation]], None]
     ) -> None:
-        """Wait for the operations on behalf of their batch."""
+        """Register as the waiter of each operation, and report their completion to the batch."""
         self._on_finished = on_finished
         for operation in self.operations:
             operation.session, operation.waiter = session, self
 
     def is_finished(self) -> bool:
-        """Whether all operations are."""
+        """Return whether all operations have finished."""
         return self.left <= 0
 
     def done(self) -> bool:
-        """Part of being a Waiter: a batch hears of each of its operations."""
+        """Implement Waiter. Always False, so that every operation reports its result."""
         return False
 
     def set_result(self, operation: Any, /) -> None:
-        """One operation is finished."""
+        """Record that one operation has finished."""
         self.set_results((operation,))
 
     def set_results(self, operations: Sequence[Any], /) -> None:
-        """Several are."""
+        """Record that several operations have finished."""
         for operation in operations:
-            operation.waiter = None  # nobody else holds a large value once the caller lets it go
+            # Break the cycle, so that a large value is freed as soon as the caller drops it.
+            operation.waiter = None
         self.left -= len(operations)
         self._on_finished(operations)
 
 
 def parts_of(pairs: Iterable[tuple[Key, Operation]], bounds: Bounds) -> Iterator[BatchPart]:
-    """Yield keys and their operations in parts, each taken when it is asked for."""
+    """Group keys and their operations into parts, consuming the input lazily."""
     keys: list[Key] = []
     operations: list[Operation] = []
     size = 0
@@ -110,36 +110,42 @@ def parts_of(pairs: Iterable[tuple[Key, Operation]], bounds: Bounds) -> Iterator
         yield BatchPart(keys, operations)
 
 
-class BatchOptions:
-    """What the batches of one client know of each other: each takes its share of what may be under
-    way, or many at once would ask for more than the nodes can do in time, and be refused."""
+class SharedBatchState:
+    """State that the concurrent batches of one client share.
 
-    __slots__ = ("in_flight", "running", "usual")
+    Each batch takes a share of the in-flight limits. Otherwise many batches together would send
+    more than the nodes can handle in time, and be refused.
+    """
+
+    __slots__ = ("average_size", "in_flight", "running")
 
     def __init__(self) -> None:
-        self.usual: float | None = None
-        """How large the values are that they get, in bytes: a moving average; None before the
-        first."""
+        self.average_size: float | None = None
+        """The moving average of the size of read values in bytes, or None before the first read."""
         self.running = 0
-        """Batches that are not finished."""
+        """The number of unfinished batches."""
         self.in_flight = 0
-        """Operations of all of them."""
+        """The number of operations in flight in all batches."""
 
     def note(self, size: float, count: int = 1) -> None:
-        """Take in one, or several of this size on average; an absent value takes nothing."""
-        usual = size if self.usual is None else self.usual
-        self.usual = usual + (size - usual) * min(1.0, count / _FRESH)
+        """Add `count` values of average size `size` to the moving average. Absent values count as
+        0.
+        """
+        average_size = size if self.average_size is None else self.average_size
+        self.average_size = average_size + (size - average_size) * min(1.0, count / _AVERAGE_WINDOW)
 
 
 class Batch:
-    """The operations of one call. Not safe to use from threads: lives in the event loop.
+    """Schedules the operations of one batch call. It must be used only in the event loop.
 
     Args:
-        cluster: carries them out.
-        loop: in which it does.
-        session: of all operations.
-        timeout_s: of each operation from when it is begun, unless there is an end for all.
-        ends_at: when all must have ended; None: each has its own time.
+        cluster: The connection that runs the operations.
+        loop: The connection's event loop.
+        session: The session of all operations.
+        shared: The state shared with the client's other batches.
+        bounds: The client's limits.
+        timeout_s: The timeout of each operation, counted from its start, if `ends_at` is None.
+        ends_at: The deadline of the whole batch in loop time, or None.
     """
 
     def __init__(
@@ -148,7 +154,7 @@ class Batch:
         loop: AbstractEventLoop,
         *,
         session: Session | None,
-        shared: BatchOptions,
+        shared: SharedBatchState,
         bounds: Bounds,
         timeout_s: float,
         ends_at: float | None,
@@ -160,22 +166,22 @@ class Batch:
         self._bounds = bounds
         self._timeout_s = timeout_s
         self._ends_at = ends_at
-        self._through_at = 0.0
-        """When something last got through."""
+        self._succeeded_at = 0.0
+        """When an operation last succeeded."""
         self._is_stuck = False
-        """Whether something had its whole time since, in vain."""
+        """Whether an operation that started after the last success has timed out."""
         self._queue: deque[Operation] = deque()
-        self._under_way: dict[Operation, None] = {}
+        self._in_flight: dict[Operation, None] = {}
         self._bytes = 0
-        self._is_feeding = self._is_looking = False
-        self._is_over = True  # until something is added
+        self._is_feeding = self._is_polling = False
+        self._is_over = True  # Until the first part is added.
         self._waiter: Waiter | None = None
         self._awaited: Callable[[], bool] = lambda: True
 
-    # ---- from the caller ----
+    # ---- Called on behalf of the caller ----
 
     def add(self, part: BatchPart) -> None:
-        """Take the next operations."""
+        """Queue the operations of a part, and start as many as the limits allow."""
         if self._is_over:
             self._is_over = False
             self._shared.running += 1
@@ -184,54 +190,54 @@ class Batch:
         self._feed()
 
     def has_room(self) -> bool:
-        """Whether another part may be added: little waits to begin."""
+        """Return whether the queue is short enough for another part."""
         return len(self._queue) <= self._bounds.batch_in_flight
 
     def wake_when(self, awaited: Callable[[], bool], waiter: Waiter) -> None:
-        """Wake the caller once something is so."""
+        """Wake `waiter` once `awaited()` is true."""
         self._awaited, self._waiter = awaited, waiter
-        self._tell()
+        self._wake_caller()
 
-    def give_up(self) -> None:
-        """Begin nothing more, and abandon what is under way. Idempotent."""
+    def cancel(self) -> None:
+        """Drop the queued operations and abandon those in flight. Idempotent."""
         self._queue.clear()
-        self._shared.in_flight -= len(self._under_way)
-        for operation in self._under_way:
+        self._shared.in_flight -= len(self._in_flight)
+        for operation in self._in_flight:
             self._cluster.engine.abandon(operation)
             operation.waiter = None
-        self._under_way.clear()
+        self._in_flight.clear()
         self._end()
 
-    # ---- inside ----
+    # ---- Scheduling ----
 
     def _on_finished(self, operations: Sequence[Operation]) -> None:
-        under_way = self._under_way
-        begun = [operation for operation in operations if operation in under_way]
+        in_flight = self._in_flight
+        begun = [operation for operation in operations if operation in in_flight]
         if begun:
             for operation in begun:
-                del under_way[operation]
+                del in_flight[operation]
             self._shared.in_flight -= len(begun)
             self._bytes -= sum([operation.size for operation in begun])
-            self._judge(begun)
+            self._record_outcomes(begun)
             if self._queue and not self._is_feeding:
                 half = self._share(self._bounds.batch_in_flight) // 2
-                if len(under_way) <= half:
+                if len(in_flight) <= half:
                     self._feed()
-        self._tell()
+        self._wake_caller()
 
-    def _judge(self, ended: Sequence[Operation]) -> None:
-        """Learn from how operations ended."""
+    def _record_outcomes(self, ended: Sequence[Operation]) -> None:
+        """Update the stall detection and the average response size from finished operations."""
         now = self._loop.time()
         if failed := [operation for operation in ended if operation.error is not None]:
             self._is_stuck |= any(
-                self._through_at <= operation.began and operation.deadline <= now
+                self._succeeded_at <= operation.began and operation.deadline <= now
                 for operation in failed
             )
-        if well := len(ended) - len(failed):
-            self._through_at, self._is_stuck = now, False
+        if succeeded := len(ended) - len(failed):
+            self._succeeded_at, self._is_stuck = now, False
             if not ended[0].is_put:
                 size = sum([codec.answer_bytes(each) for each in ended if each.error is None])
-                self._shared.note(size / well, well)
+                self._shared.note(size / succeeded, succeeded)
 
     def _feed(self) -> None:
         self._is_feeding = True
@@ -240,19 +246,19 @@ class Batch:
         while chunk := self._chunk():
             self._cluster.submit_all(chunk)
         self._is_feeding = False
-        if self._queue and not self._under_way and not self._is_looking:
-            self._is_looking = True
-            self._loop.call_later(_LOOK_S, self._look)
+        if self._queue and not self._in_flight and not self._is_polling:
+            self._is_polling = True
+            self._loop.call_later(_POLL_S, self._poll)
 
-    def _look(self) -> None:
-        self._is_looking = False
+    def _poll(self) -> None:
+        self._is_polling = False
         if self._queue:
             self._feed()
-            self._tell()
+            self._wake_caller()
 
-    def _tell(self) -> None:
-        """Wake the caller if it is time."""
-        if not (self._queue or self._under_way):
+    def _wake_caller(self) -> None:
+        """Wake the caller if the condition that it waits for is true."""
+        if not (self._queue or self._in_flight):
             self._end()
         if self._waiter is not None and self._awaited():
             waiter, self._waiter = self._waiter, None
@@ -260,73 +266,77 @@ class Batch:
                 waiter.set_result(self)
 
     def _end(self) -> None:
-        """Leave its share to others, until more is added."""
+        """Release this batch's share of the limits until another part is added."""
         if not self._is_over:
             self._is_over = True
             self._shared.running -= 1
 
     def _share(self, most: int) -> int:
-        """Return how much of what all batches may have under way is this one's: never nothing."""
+        """Return this batch's share of a limit that applies to all batches, and at least 1."""
         return max(1, most // max(1, self._shared.running))
 
     def _chunk(self) -> Sequence[Operation]:
-        """Return what may begin now, already counted as under way."""
+        """Dequeue the operations that may start now, and count them as in flight."""
         bounds, shared, now = self._bounds, self._shared, self._loop.time()
-        most, answer_bytes = self._foreseen()
-        queue, under_way = self._queue, self._under_way
-        if not queue or len(under_way) >= most:
+        most, answer_bytes = self._estimate()
+        queue, in_flight = self._queue, self._in_flight
+        if not queue or len(in_flight) >= most:
             return ()
         most_bytes = self._share(bounds.batch_bytes_in_flight)
         ends_at = now + self._timeout_s if self._ends_at is None else self._ends_at
         patience_s = self._timeout_s if self._ends_at is None else 0.0
         has_room = self._cluster.engine.has_room if ends_at > now else lambda *_: True
-        chunk = [*islice(queue, most - len(under_way))]
+        chunk = [*islice(queue, most - len(in_flight))]
         size = sum([operation.size for operation in chunk])
-        in_all = self._bytes + size + (len(under_way) + len(chunk)) * answer_bytes
+        total_bytes = self._bytes + size + (len(in_flight) + len(chunk)) * answer_bytes
         is_free = shared.in_flight + len(chunk) <= bounds.batch_in_flight
-        if not (in_all <= most_bytes and is_free and has_room(len(chunk), size)):
-            chunk, size = self._some(chunk, most_bytes, answer_bytes, has_room)
+        if not (total_bytes <= most_bytes and is_free and has_room(len(chunk), size)):
+            chunk, size = self._fitting(chunk, most_bytes, answer_bytes, has_room)
         for operation in chunk:
             operation.deadline, operation.patience_s = ends_at, patience_s
             queue.popleft()
-        under_way.update(dict.fromkeys(chunk))
+        in_flight.update(dict.fromkeys(chunk))
         shared.in_flight += len(chunk)
         self._bytes += size
         return chunk
 
-    def _some(
+    def _fitting(
         self,
         operations: Sequence[Operation],
         most_bytes: int,
         answer_bytes: float,
         has_room: Callable[[int, int], bool],
     ) -> tuple[list[Operation], int]:
-        """Return as many of these as there is room for, and their size."""
+        """Return the leading operations that fit within the limits, and their total size."""
         shared, most = self._shared, self._bounds.batch_in_flight
         chunk: list[Operation] = []
         size = 0
         for operation in operations:
-            count = len(self._under_way) + len(chunk)
-            in_all = self._bytes + size + operation.size + (count + 1) * answer_bytes
-            # Others may wait for long; what they leave is little, and enough to go on.
-            is_crowded = shared.in_flight + len(chunk) >= most and count >= _LEAST
-            is_too_much = count and (in_all > most_bytes or is_crowded)
+            count = len(self._in_flight) + len(chunk)
+            total_bytes = self._bytes + size + operation.size + (count + 1) * answer_bytes
+            # Other batches may hold the shared capacity for long, so each keeps a small minimum.
+            is_crowded = shared.in_flight + len(chunk) >= most and count >= _MIN_IN_FLIGHT
+            is_too_much = count and (total_bytes > most_bytes or is_crowded)
             if is_too_much or not has_room(len(chunk) + 1, size + operation.size):
                 break
             size += operation.size
             chunk.append(operation)
         return chunk, size
 
-    def _foreseen(self) -> tuple[int, float]:
-        """Return how many may be under way, and how large answers are likely to be."""
+    def _estimate(self) -> tuple[int, float]:
+        """Return the limit on operations in flight, and the expected size of a response."""
         most = self._share(self._bounds.batch_in_flight)
         if not self._queue or self._queue[0].is_put:
             return most, 0.0
-        usual = self._shared.usual
-        return (min(most, self._bounds.batch_unseen), 0.0) if usual is None else (most, usual)
+        average_size = self._shared.average_size
+        return (
+            (min(most, self._bounds.batch_unseen), 0.0)
+            if average_size is None
+            else (most, average_size)
+        )
 
     def _drop(self) -> None:
-        """Nothing gets through: end what has not begun."""
+        """Fail all queued operations, because the batch is stalled."""
         while self._queue:
             operation = self._queue.popleft()
             operation.is_done, operation.error = True, error_unsent(operation, STUCK)
@@ -335,49 +345,49 @@ class Batch:
 
 
 Step = BatchPart | Callable[[], bool]
-"""A part that is finished, or what to wait for (`Batch.wake_when`)."""
+"""A finished part, or a condition to wait for with `Batch.wake_when`."""
 
 
 def steps(
     parts: Iterable[BatchPart], batch: Batch, *, add: Callable[[BatchPart], None], bounds: Bounds
 ) -> Iterator[Step]:
-    """Carry parts out, from the caller's side.
+    """Drive a batch from the caller's side, yielding finished parts and conditions to wait for.
 
     Args:
-        parts: taken one by one, a little ahead of what is under way.
-        batch: that is to have them.
-        add: has the batch take one, in its loop, soon and in order.
-        bounds: of the client.
+        parts: The input. It is consumed a little ahead of the operations in flight.
+        batch: The batch that runs the parts.
+        add: Passes a part to the batch in the event loop, preserving the order.
+        bounds: The client's limits.
     """
-    under_way: deque[BatchPart] = deque()
+    in_flight: deque[BatchPart] = deque()
     for part in parts:
-        if under_way:
+        if in_flight:
             yield batch.has_room
-        if len(under_way) >= bounds.batch_parts:
-            yield under_way[0].is_finished
-        while under_way and under_way[0].is_finished():
-            yield under_way.popleft()
-        under_way.append(part)
+        if len(in_flight) >= bounds.batch_parts:
+            yield in_flight[0].is_finished
+        while in_flight and in_flight[0].is_finished():
+            yield in_flight.popleft()
+        in_flight.append(part)
         add(part)
-    while under_way:
-        yield under_way[0].is_finished
-        yield under_way.popleft()
+    while in_flight:
+        yield in_flight[0].is_finished
+        yield in_flight.popleft()
 
 
 class BatchResults(Generic[T]):
-    """What a batch comes to, part by part. Only keys and answers are kept."""
+    """Collects the results of a batch part by part, keeping only keys and results."""
 
     def __init__(self, answer: Callable[[Operation], T]) -> None:
         self._answer = answer
         self._keys: list[Key] = []
         self._answers: list[T] = []
         self._errors: dict[int, KVError] = {}
-        """By place."""
+        """The errors, by position in the batch."""
 
     def take(self, part: BatchPart) -> None:
-        """Take in a finished part."""
+        """Collect the results of a finished part."""
         self._keys += part.keys
-        with suppress(KVError):  # nearly always there is none
+        with suppress(KVError):  # Fast path: no operation failed.
             self._answers += [*map(self._answer, part.operations)]
             return
         for operation in part.operations:
@@ -387,16 +397,17 @@ class BatchResults(Generic[T]):
         try:
             self._answers.append(self._answer(operation))
         except KVError as error:
-            self._errors[len(self._answers)] = error.with_traceback(None)  # leads to all of them
-            self._answers.append(None)  # type: ignore[arg-type]  # never given back
+            # A traceback would keep all the operations alive.
+            self._errors[len(self._answers)] = error.with_traceback(None)
+            self._answers.append(None)  # type: ignore[arg-type]  # Never returned.
 
     def all(self) -> list[T]:
-        """Return the answers in order. Raises: PartialFailure with all, if one is an error."""
+        """Return the results in order, or raise PartialFailure if any operation failed."""
         if not self._errors:
             return self._answers
         results: dict[Key, object] = {}
         for place, key in enumerate(self._keys):
-            # A key that was given twice keeps its error, if either is one.
+            # If a key occurs twice and either operation failed, report the error.
             if not isinstance(results.get(key), KVError):
                 results[key] = self._errors.get(place, self._answers[place])
         raise PartialFailure(results)

@@ -1,11 +1,12 @@
-"""The connection behind a Client and its views: submits operations and waits for them.
+"""The connection of a Client: submits operations to the background thread and waits for them.
 
-Laws: a call returns or raises, whatever becomes of the thread behind it; closing is quiet and
-idempotent, and happens by itself when the client is lost; a program that ends need not close, and
-can use its clients until then; in a forked child the first call connects anew; what is stored in
-parts is whole for the caller (`large`).
-Tests: tests/unit/client/api/test_client.py.
-Source: docs/client.md.
+Invariants:
+
+- A call returns or raises, even if the background thread has ended.
+- Closing is silent and idempotent, and happens automatically when the client is garbage-collected.
+- A program can use its clients until it exits, and does not have to close them.
+- In a forked child, the first call opens a new connection.
+- A value that is stored in parts reaches the caller whole (see `large_values`).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from functools import partial
 
 from kvclient._base.forks import leave, survive
 from kvclient._calls import large_values, responses, validation
-from kvclient._calls.batches import Batch, BatchOptions, BatchPart, steps
+from kvclient._calls.batches import Batch, BatchPart, SharedBatchState, steps
 from kvclient._calls.connection_base import LEAST_S, ConnectionBase, Work
 from kvclient._calls.update_loop import ResultT
 from kvclient._routing.operation import Operation
@@ -39,7 +40,7 @@ CLOSE_S = 5.0
 
 
 class Connection(ConnectionBase):
-    """The connection behind a client and its views."""
+    """The connection that a Client shares with its keyspace handles, views and sessions."""
 
     thread: LoopThread
     cluster: ClusterConnection
@@ -59,9 +60,9 @@ class Connection(ConnectionBase):
         self._seeds = seeds
         self._session = session
         self._names: responses.AckNames | None = None
-        self._shared = BatchOptions()
+        self._shared = SharedBatchState()
         self._is_inherited = False
-        """Whether the connection is that of a parent process, and must be left alone."""
+        """Whether the connection belongs to the parent process and must not be used."""
         self._connecting = threading.Lock()
         self._connect(timeout_s)
         survive(self)
@@ -72,23 +73,25 @@ class Connection(ConnectionBase):
         self._closer()
 
     def renew(self) -> None:
-        """In a forked child: connect anew when that is first needed."""
+        """In a forked child, drop the parent's connection. The next call reconnects."""
         if self._closer.alive:
             self._is_inherited = True
             leave(self.thread, self.cluster)
             self._closer.detach()
         self._connecting = threading.Lock()
-        self._shared = BatchOptions()
+        self._shared = SharedBatchState()
 
     def require_open(self) -> None:
-        """Raises: RuntimeError if the client is closed."""
+        """Raise RuntimeError if the client is closed."""
         if not (self._closer.alive or self._is_inherited):
             raise RuntimeError(CLOSED)
 
     def opened(self, timeout_s: float) -> float:
-        """Return how much of the time is left once there is a connection of this process.
+        """Reconnect if this is a forked child, and return the remaining seconds.
 
-        Raises: RuntimeError if the client is closed; Unavailable.
+        Raises:
+            Unavailable: No seed responded in time.
+            RuntimeError: The client is closed.
         """
         if self._is_inherited:
             timeout_s = self._connect_in_child(timeout_s)
@@ -100,7 +103,7 @@ class Connection(ConnectionBase):
         if not self._connecting.acquire(timeout=timeout_s):
             raise too_late(self._seeds, timeout_s)
         try:
-            if self._is_inherited:  # else another thread was first
+            if self._is_inherited:  # Otherwise another thread has already connected.
                 self._connect(max(LEAST_S, deadline - time.monotonic()))
         finally:
             self._connecting.release()
@@ -123,7 +126,7 @@ class Connection(ConnectionBase):
             raise
         self.thread, self.cluster = thread, cluster
         self._closer = weakref.finalize(self, _close, thread, cluster)
-        # A program may save its last in a handler that runs after all others.
+        # Do not close at exit: a later atexit handler may still use the client.
         self._closer.atexit = False
         self._is_inherited = False
 
@@ -155,12 +158,12 @@ class Connection(ConnectionBase):
         return self.thread.loop.time()
 
     def wall_ms(self) -> int:
-        """Return the cluster's physical time, ms since 1970."""
+        """Return the cluster's wall-clock time in ms since 1970."""
         return self.cluster.engine.clock.wall_ms(self.thread.loop.time())
 
     @property
     def names(self) -> responses.AckNames:
-        """Node ids for acknowledgements, by the topology in use."""
+        """Maps acknowledgements to node ids, for the current topology."""
         names = self._names
         if names is None or names.topology is not self.cluster.topology:
             names = self._names = responses.AckNames(self.cluster.topology, self.bounds)
@@ -174,9 +177,9 @@ class Connection(ConnectionBase):
         *,
         as_stored: bool = False,
     ) -> None:
-        """Submit one operation of a session and wait until it is finished.
+        """Submit one operation in a session, and wait until it has finished.
 
-        `as_stored`: with values as they are stored, large ones in parts.
+        With `as_stored`, values are neither escaped nor assembled from their parts.
         """
         if not as_stored:
             large_values.prepare(operation)
@@ -220,7 +223,7 @@ class Connection(ConnectionBase):
             except RuntimeError:
                 if not has_begun:
                     raise
-                for operation in part.operations:  # closed meanwhile
+                for operation in part.operations:  # The client was closed during the batch.
                     operation.is_done, operation.error = True, Unavailable(WAS_CLOSED)
                 part.left = 0
             has_begun = True
@@ -233,17 +236,18 @@ class Connection(ConnectionBase):
                     waiter = Waiter()
                     begin = partial(batch.wake_when, step, waiter)
                     try:
-                        thread.carry_out(waiter, None, begin=begin, abandon=batch.give_up)
+                        thread.carry_out(waiter, None, begin=begin, abandon=batch.cancel)
                     except RuntimeError:
-                        if not step():  # with the loop all has ended
+                        if not step():  # A loop that stops finishes all its operations first.
                             raise
         except BaseException:
-            with suppress(RuntimeError):  # with the loop all has ended
-                thread.post(batch.give_up)
+            # If the loop has stopped, there is nothing left to abandon.
+            with suppress(RuntimeError):
+                thread.post(batch.cancel)
             raise
 
 
 def _close(thread: LoopThread, cluster: ClusterConnection) -> None:
-    """Close a client that its user closed or lost."""
+    """Close the connection of a client that was closed or garbage-collected."""
     thread.finish(cluster.close(), timeout_s=CLOSE_S)
     loop_thread.release(thread)

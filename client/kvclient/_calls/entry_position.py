@@ -4,8 +4,6 @@ The listing requests `LIST_COLLECTIONS` with `with_entries`, so that one page ho
 many collections. A node of 0.2.0 ignores that field and returns the names of the collections, which
 are then listed one by one. Each page may come from either kind of node, and the names can include a
 collection that an earlier page began, so entries up to the last one returned are always dropped.
-
-Tests: tests/unit/client/calls/test_entry_position.py.
 """
 
 from __future__ import annotations
@@ -22,14 +20,14 @@ _LENGTH_BYTES = 4
 class EntryPosition(ScanPosition):
     """A `ScanPosition` whose rows are identified by collection and key."""
 
-    def __init__(self, asked: pb.ListRequest, *, cursor: str | None) -> None:
+    def __init__(self, request: pb.ListRequest, *, cursor: str | None) -> None:
         """Start a listing, or continue one from its cursor.
 
         Raises:
             InvalidRequest: The cursor is not valid.
         """
-        asked.with_entries = True
-        super().__init__(asked, limit=None, cursor=cursor)
+        request.with_entries = True
+        super().__init__(request, limit=None, cursor=cursor)
         self._unlisted: deque[pb.ListRequest] = deque()
         """The next request for each collection of which an older node returned only the name."""
 
@@ -38,19 +36,19 @@ class EntryPosition(ScanPosition):
         """Where to continue; empty if the listing is complete."""
         return write_cursor(self._page, self._last) if self._unlisted else super().cursor
 
-    def ask(self) -> pb.ListRequest | None:
+    def next_request(self) -> pb.ListRequest | None:
         """Return the next page to request, or None if the listing is complete."""
-        return self._unlisted[0] if self._unlisted else super().ask()
+        return self._unlisted[0] if self._unlisted else super().next_request()
 
-    def take(self, page: pb.ListResponse) -> int:
+    def accept_page(self, page: pb.ListResponse) -> int:
         """Accept the page that was requested, and return its count."""
         if self._unlisted:
-            asked = self._unlisted[0]
-            asked.cursor = page.next
+            request = self._unlisted[0]
+            request.cursor = page.next
             if not page.next:
                 self._unlisted.popleft()
             for entry in page.entries:
-                entry.collection = asked.collection
+                entry.collection = request.collection
         else:
             self._next = page.next
         for entry in page.entries:
@@ -60,9 +58,9 @@ class EntryPosition(ScanPosition):
                 self._rows.append(entry)
         return page.count
 
-    def give(self) -> pb.ListEntry | None:
+    def next_entry(self) -> pb.ListEntry | None:
         """Return the next entry, or None if another page is needed first."""
-        entry = super().give()
+        entry = super().next_entry()
         if entry is not None:
             length = len(entry.collection).to_bytes(_LENGTH_BYTES, "big")
             self._last = self._skipped = length + entry.collection + entry.key
@@ -77,11 +75,11 @@ class EntryPosition(ScanPosition):
         return self._order(entry.collection, entry.key) > last
 
     def _order(self, collection: bytes, key: bytes) -> tuple[int, bytes, bytes]:
-        return token(self._asked.keyspace, collection), collection, key
+        return token(self._request.keyspace, collection), collection, key
 
     def _request_for(self, collection: bytes) -> pb.ListRequest:
-        asked = pb.ListRequest()
-        asked.CopyFrom(self._asked)
-        asked.what, asked.collection, asked.with_entries = pb.LIST_ITEMS, collection, False
-        asked.prefix = asked.cursor = b""
-        return asked
+        request = pb.ListRequest()
+        request.CopyFrom(self._request)
+        request.what, request.collection, request.with_entries = pb.LIST_ITEMS, collection, False
+        request.prefix = request.cursor = b""
+        return request

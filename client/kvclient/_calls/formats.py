@@ -2,7 +2,7 @@
 
 Nothing but the encoded value is stored, so other clients, the CLI and exports see ordinary UTF-8
 text or JSON. Equal objects are encoded to equal bytes, which `update` needs in order to finish when
-several clients merge the same siblings. This module does no I/O; `typed` and `aiotyped` use it.
+several clients merge the same siblings. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TypedItems: TypeAlias = (
     | Mapping[Key, T]
     | Iterable[tuple[Key, T] | tuple[Key, T, TTL]]
 )
-"""What a view's `put_many` takes."""
+"""The argument of a view's `put_many`."""
 
 
 @dataclass(frozen=True)
@@ -93,19 +93,19 @@ class Format(Generic[T]):
         key = decode_key(item[0])
         return key, self.decode(key, item[1])
 
-    def decode_siblings(self, several: MultipleValues, key: Key | None = None) -> None:
+    def decode_siblings(self, multiple: MultipleValues, key: Key | None = None) -> None:
         """Decode the values of the error in place. An error from a listing names its own key."""
-        key = key or several.key
+        key = key or multiple.key
         assert key is not None
-        several.values = tuple(self.decode(key, each) for each in several.values)
+        multiple.values = tuple(self.decode(key, each) for each in multiple.values)
 
     @contextmanager
     def decoding_siblings(self, key: Key) -> Iterator[None]:
         """Decode the values of a MultipleValues that a get of this key raises."""
         try:
             yield
-        except MultipleValues as several:
-            self.decode_siblings(several, key)
+        except MultipleValues as multiple:
+            self.decode_siblings(multiple, key)
             raise
 
     def decode_batch(

@@ -1,8 +1,4 @@
-"""What the plain and the async client have in common: a keyspace, looked at in somebody's session.
-
-Tests: tests/unit/client/api/test_client.py, tests/unit/client/api/test_async_client.py.
-Left out: what awaits, or waits, for an answer (`api`, `aio`).
-"""
+"""The state of every keyspace or collection handle: a connection, a keyspace and a session."""
 
 from __future__ import annotations
 
@@ -14,22 +10,22 @@ from kvclient.bounds import Bounds
 
 DEFAULT_TIMEOUT_S = 5.0
 STATUS_TIMEOUT_S = 1.0
-NO_SESSION = "this client keeps no session (session=False)"
+NO_SESSION = "this client has no session, because it was created with session=False"
 
 SessionOption = str | Literal[False] | None
-"""None: a new session. A token: resume that one. False: none at all."""
+"""None starts a new session, a token resumes that session, and False disables sessions."""
 
 ConnectionT = TypeVar("ConnectionT")
 
 
 class KeyspaceView(Generic[ConnectionT]):
-    """One keyspace behind one connection."""
+    """The base class of handles for one keyspace, in both the sync and the async API."""
 
     _collection = b""
-    """Which one its keys are in; empty: they are in none."""
+    """The name of the collection that the handle addresses, or empty for the keyspace itself."""
 
-    def __init__(self, connection: ConnectionT, name: str, session: Session | None) -> None:
-        self._connection = connection
+    def __init__(self, port: ConnectionT, name: str, session: Session | None) -> None:
+        self._connection = port
         self._session = session
         self._name = validation.keyspace_name(name)
 
@@ -40,12 +36,15 @@ class KeyspaceView(Generic[ConnectionT]):
 
     @property
     def session(self) -> Session:
-        """What has been seen here."""
+        """The session, which tracks what this handle has read and written.
+
+        Reading it raises RuntimeError if the client was created with `session=False`.
+        """
         if self._session is None:
             raise RuntimeError(NO_SESSION)
         return self._session
 
 
 def make_session(option: SessionOption, bounds: Bounds) -> Session | None:
-    """Return the session that a client's option asks for."""
+    """Return the session for a client's `session` argument, or None if sessions are disabled."""
     return None if option is False else Session(option, bounds=bounds)

@@ -1,9 +1,7 @@
-"""A keyspace in the form in which it is stored: for what stores large values in parts, and for
-backups.
+"""Access to a keyspace in its stored form, for backups and for writing large values in parts.
 
-Everybody else gets and puts whole values. Laws: memory is that of two pages; what is restored is
-written once, however often it is sent. Tests: tests/unit/client/test_large_values.py,
-tests/cluster/test_backup.py. Source: docs/other-languages.md.
+A scan holds at most two pages in memory. Restoring a record is idempotent. docs/other-languages.md
+describes the stored forms.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from kvclient._base.ttl import TTL
 from kvclient._calls import responses as answers
 from kvclient._calls import validation
 from kvclient._calls.async_connection import AsyncConnection
-from kvclient._calls.scan_pages import brought_back
+from kvclient._calls.scan_pages import restore_page
 from kvclient._routing.router import KeyspaceSettings
 from kvclient._transport.conflict_merge import message_of
 from kvclient.errors import Reply, Unavailable
@@ -28,7 +26,7 @@ _REFRESH_S = 2.0
 
 
 class SavedRecord(NamedTuple):
-    """All that is stored under a key: its versions, as nodes take them back."""
+    """A key with all its encoded versions, in the form that the Restore RPC accepts."""
 
     collection: bytes
     key: bytes
@@ -36,7 +34,7 @@ class SavedRecord(NamedTuple):
 
 
 class RawKeyspace:
-    """Gets and puts what stands under the very key.
+    """Reads and writes stored bytes directly, without escaping or assembling large values.
 
     All writes through one instance go to one generation of the keyspace. If it is dropped and
     created again they raise UnknownKeyspace, so that a load or a restore cannot succeed with half
@@ -62,36 +60,41 @@ class RawKeyspace:
         return cluster.topology.keyspaces.get(self._name)
 
     async def get(self, key: bytes, /) -> bytes | None:
-        """Return what is stored, or None."""
+        """Return the stored bytes of a key, or None if it is absent."""
         operation = validation.get(self._name, key, None)
         await self._connection.finish(operation, None, None, as_stored=True)
         return answers.value_of(operation)
 
     async def put(self, key: bytes, value: bytes, /, *, ttl: TTL = None) -> None:
-        """Store a value as it is."""
+        """Store bytes without escaping them."""
         operation = validation.put(self._name, key, value, None, ttl=ttl)
         operation.generation = await self._generation()
         await self._connection.finish(operation, None, None, as_stored=True)
         answers.write_of(operation, self._connection.names)
 
     async def saved(self) -> AsyncGenerator[SavedRecord, None]:
-        """Yield all that is stored, deleted keys included, as r owners tell it, in an order that is
-        the same each time. The next page is on its way meanwhile. Raises: KVError."""
-        asked = validation.listing(self._name, pb.LIST_RECORDS, None)
-        coming = asyncio.create_task(self._connection.page(asked, None))
+        """Yield every record, including tombstones, from r replicas and in a stable order.
+
+        The next page is prefetched while the caller consumes the current one.
+
+        Raises:
+            KVError: A page could not be read.
+        """
+        request = validation.listing(self._name, pb.LIST_RECORDS, None)
+        next_page = asyncio.create_task(self._connection.page(request, None))
         try:
             while True:
-                page = await coming
+                page = await next_page
                 if page.next:
-                    asked.cursor = page.next
-                    coming = asyncio.create_task(self._connection.page(asked, None))
+                    request.cursor = page.next
+                    next_page = asyncio.create_task(self._connection.page(request, None))
                 for row in page.entries:
                     yield SavedRecord(row.collection, row.key, row.value)
                 if not page.next:
                     return
         finally:
-            coming.cancel()
-            await asyncio.gather(coming, return_exceptions=True)
+            next_page.cancel()
+            await asyncio.gather(next_page, return_exceptions=True)
 
     def first_owner(self, key: SavedRecord) -> int:
         """Return the number of a key's first replica. The client must be connected.
@@ -104,27 +107,38 @@ class RawKeyspace:
         partition = router.partition(self._name, key.collection or key.key)
         return router.owners_of[partition][0].number
 
-    async def restore(self, several: Iterable[SavedRecord]) -> int:
-        """Write what `saved` told, of whatever keyspace and cluster, as it was; return how many of
-        these keys were left out, as they have expired. Raises: KVError: send them again."""
-        rows = [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in several]
-        asked = pb.RestoreRequest(
+    async def restore(self, records: Iterable[SavedRecord]) -> int:
+        """Write records from `saved` unchanged. They may come from any keyspace or cluster.
+
+        Returns:
+            The number of keys that were skipped because they have expired.
+
+        Raises:
+            KVError: The write failed. It is safe to send the same records again.
+        """
+        rows = [pb.ListEntry(collection=one[0], key=one[1], value=one[2]) for one in records]
+        request = pb.RestoreRequest(
             keyspace=self._name, entries=rows, generation=await self._generation()
         )
         cluster, left_s = await self._connection.connected(self._connection.timeout_s)
-        return await brought_back(cluster, asked, left_s)
+        return await restore_page(cluster, request, left_s)
 
     async def restore_conflicts(self, settled: Iterable[Conflict]) -> None:
-        """Put settled conflicts into the logs of their keys' owners, under this keyspace's name.
-        Raises: Unavailable, if fewer than w owners of any key may have them."""
+        """Add settled conflicts to the conflict logs of their keys' replicas, in this keyspace.
+
+        Raises:
+            Unavailable: So many nodes failed that a key may have reached fewer than w replicas.
+        """
         messages = [message_of(conflict, self._name) for conflict in settled]
-        asked = pb.RestoreConflictsRequest(conflicts=messages)
+        request = pb.RestoreConflictsRequest(conflicts=messages)
         cluster, left_s = await self._connection.connected(self._connection.timeout_s)
         kind = pb.RestoreConflictsResponse
-        answers = await cluster.ask_members("RestoreConflicts", asked, kind, left_s)
-        away = tuple(Reply(node, "unreached", 0) for node, said in answers.items() if said is None)
+        answers = await cluster.ask_members("RestoreConflicts", request, kind, left_s)
+        failed = tuple(
+            Reply(node, "unreached", 0) for node, response in answers.items() if response is None
+        )
         space = cluster.topology.keyspaces[self._name]
-        if len(away) > space.n - space.w:
-            missing = ", ".join(reply.node for reply in away)
-            text = f"the conflict log was not taken by {missing}: unreached, or without room for it"
-            raise Unavailable(text, replies=away)
+        if len(failed) > space.n - space.w:
+            missing = ", ".join(reply.node for reply in failed)
+            text = f"could not restore the conflict log on {missing}: unreachable or out of space"
+            raise Unavailable(text, replies=failed)

@@ -1,10 +1,4 @@
-"""From a finished operation to what the caller gets.
-
-Laws: an error that is raised belongs to its caller alone.
-Tests: tests/unit/client/api/test_client.py and test_aio.py.
-Source: docs/client.md.
-Left out: waiting, which differs between Client and AsyncClient; several at once (`batches`).
-"""
+"""Converts a finished operation to the result or the error that the caller receives."""
 
 from __future__ import annotations
 
@@ -19,14 +13,17 @@ from kvclient.results import Record, WriteResult
 
 
 def require_answer(operation: Operation) -> None:
-    """Raises: a copy of an operation's error. What is raised leads to the frames that it passes,
-    and from there to the client, while the event loop's thread may still hold the error itself."""
+    """Raise a copy of the operation's error, if it has one.
+
+    A raised error references the caller's frames, and through them the client. The event loop's
+    thread may still hold the original, which would then keep the client alive.
+    """
     if operation.error is not None:
         raise copy(operation.error)
 
 
 def value_of(operation: Operation) -> bytes | None:
-    """Return what a get found. Raises: its error; MultipleValues if there are several."""
+    """Return a get's value. Raise its error, or MultipleValues if the key has siblings."""
     require_answer(operation)
     if operation.detail is not None and (values := codec.live_values(operation)):
         raise MultipleValues(values, operation.seen)
@@ -34,19 +31,19 @@ def value_of(operation: Operation) -> bytes | None:
 
 
 def record_of(operation: Operation) -> Record | None:
-    """Return a get's record, None if the key is absent. Raises: its error."""
+    """Return a get's record or None if the key is absent, or raise the get's error."""
     require_answer(operation)
     return codec.record_of(operation)
 
 
 def is_found(operation: Operation) -> bool:
-    """Return whether a get found anything. Raises: its error."""
+    """Return whether a get found a value, or raise its error."""
     require_answer(operation)
     return operation.value is not None
 
 
 class AckNames(dict[bytes, tuple[str, ...]]):
-    """From acknowledgements to node ids, for one topology; remembers those it has seen. Bounded."""
+    """A bounded cache that maps encoded acknowledgements to node ids, for one topology."""
 
     def __init__(self, topology: Topology, bounds: Bounds) -> None:
         super().__init__()
@@ -63,6 +60,6 @@ class AckNames(dict[bytes, tuple[str, ...]]):
 
 
 def write_of(operation: Operation, names: AckNames) -> WriteResult:
-    """Return what a put or delete was answered. Raises: the operation's error."""
+    """Return the result of a put or delete, or raise its error."""
     require_answer(operation)
     return WriteResult(operation.seen, names[operation.detail], operation.timestamp)

@@ -1,10 +1,7 @@
-"""Asking for one page of a listing, or to have one written back: at any node, and at others where
-that one cannot.
+"""Requests one page of a scan, or restores one page of records, with failover between nodes.
 
-Laws: a page comes within the time-out, or an error that says who was asked; what no node would
-answer differently ends it at once.
-Tests: tests/unit/client/calls/test_scan_position.py, tests/cluster/test_collections.py.
-Source: docs/client.md. Left out: which page comes next (`listing`).
+A request returns within its timeout, or fails with an error that names the nodes that were tried.
+An error that every node would return, such as an unknown keyspace, is raised at once.
 """
 
 from __future__ import annotations
@@ -31,9 +28,9 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 _SLOW_S = 1.0
-"""A node that has not answered for so long gets company: a page is told after half of that."""
+"""After this time without a response, another node is tried too. Nodes answer within half of it."""
 _PAUSES_S = 0.05, 0.5
-"""Nodes that cannot say now are asked again after the first, in time after the second."""
+"""The first and the longest pause before retrying nodes that are temporarily unable to answer."""
 _FINAL: dict[pb.ErrorCode.ValueType, type[KVError]] = {
     pb.INVALID_REQUEST: InvalidRequest,
     pb.UNKNOWN_KEYSPACE: UnknownKeyspace,
@@ -49,11 +46,11 @@ _REFUSED: dict[Code, type[KVError]] = {
     Code.PERMISSION_DENIED: PermissionDenied,
 }
 _WRITES_S = 5.0
-"""As `_SLOW_S`, of what is written."""
+"""The equivalent of `_SLOW_S` for restores."""
 
 
-def _places(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
-    """Return where to ask: first at nodes that are there, and own what is named."""
+def _addresses(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[str]:
+    """Return the addresses to try: connected nodes first, in the key's order of preference."""
     router = cluster.engine.router
     lanes = router.order(router.partition(keyspace, hashed))
     order = sorted(lanes, key=lambda lane: lane.state is not ConnectionState.READY)
@@ -63,10 +60,10 @@ def _places(cluster: ClusterConnection, keyspace: str, hashed: bytes) -> list[st
 async def page_of(
     cluster: ClusterConnection, request: pb.ListRequest, timeout_s: float
 ) -> pb.ListResponse:
-    """Return a page. Raises: KVError."""
+    """Return one page of a scan, or raise KVError."""
     request.cluster_id = cluster.cluster_id
 
-    async def question(address: str, left_s: float) -> pb.ListResponse | KVError:
+    async def attempt(address: str, left_s: float) -> pb.ListResponse | KVError:
         request.timeout_ms = time_left_ms(left_s)
         page = await cluster.pages.ask(address, request, left_s)
         if not page.HasField("failure"):
@@ -76,26 +73,28 @@ async def page_of(
             return _FINAL[failure.code](failure.message)
         raise StreamEnded(Code.UNAVAILABLE, failure.message)
 
-    # Each listing of a keyspace goes to another node, page by page.
-    places = _places(cluster, request.keyspace, request.collection or os.urandom(8))
+    # A keyspace scan picks a random partition for each page, to spread its load over the nodes.
+    addresses = _addresses(cluster, request.keyspace, request.collection or os.urandom(8))
     try:
         answer = await first_answer(
-            places, question, timeout_s, stagger_s=_SLOW_S, pauses_s=_PAUSES_S
+            addresses, attempt, timeout_s, stagger_s=_SLOW_S, pauses_s=_PAUSES_S
         )
-    except Unavailable as nobody:
-        replies = told(cluster, nobody.replies)
-        raise Unavailable(f"nobody could list it: {listed(replies)}", replies=replies) from None
+    except Unavailable as error:
+        replies = told(cluster, error.replies)
+        raise Unavailable(
+            f"scan failed on every node: {listed(replies)}", replies=replies
+        ) from None
     if isinstance(answer, KVError):
         raise answer
     return answer
 
 
-async def brought_back(
+async def restore_page(
     cluster: ClusterConnection, request: pb.RestoreRequest, timeout_s: float
 ) -> int:
-    """Have records written as they were; return how many keys have expired. Raises: KVError."""
+    """Restore records unchanged and return how many keys had expired, or raise KVError."""
 
-    async def question(address: str, left_s: float) -> pb.RestoreResponse | KVError:
+    async def attempt(address: str, left_s: float) -> pb.RestoreResponse | KVError:
         kind = pb.RestoreResponse
         try:
             return await cluster.asker.ask(address, "Restore", request, kind, left_s, service="KV")
@@ -105,9 +104,9 @@ async def brought_back(
             raise
 
     first = request.entries[0]
-    places = _places(cluster, request.keyspace, first.collection or first.key)
+    addresses = _addresses(cluster, request.keyspace, first.collection or first.key)
     answer = await first_answer(
-        places, question, timeout_s, stagger_s=_WRITES_S, pauses_s=_PAUSES_S
+        addresses, attempt, timeout_s, stagger_s=_WRITES_S, pauses_s=_PAUSES_S
     )
     if isinstance(answer, KVError):
         raise answer

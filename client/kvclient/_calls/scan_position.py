@@ -1,12 +1,10 @@
-"""Listings: what is there in a keyspace or a collection, page by page.
+"""Tracks the position of a paged scan of a keyspace or a collection. Does no I/O.
 
-    Walk.ask --a page--> Walk.take --> Walk.give, row by row --> Walk.ask ... --None: that was all
+The caller fetches the page that `next_request` describes, passes it to `accept_page`, and calls
+`next_entry` until that returns None. The scan is complete when `next_request` returns None.
 
-Laws: memory is that of a page; `cursor` says after each row how far a walk has come, and another
-goes on from there, at any node, in any program: what stays is told once.
-Tests: tests/unit/client/calls/test_scan_position.py, tests/cluster/test_collections.py.
-Source: docs/client.md. Left out: asking for pages (`paging`), and waiting for them, which differs
-between Client and AsyncClient.
+Only one page is held in memory. After each row, `cursor` encodes the position, from which another
+scan can continue on any node and in any process. A key that exists throughout is returned once.
 """
 
 from __future__ import annotations
@@ -21,67 +19,70 @@ from kvproto import kv_pb2 as pb
 from kvproto.token import token
 
 Watch: TypeAlias = Callable[[int], object]
-"""Is told how many keys were counted so far."""
+"""A callback that receives the number of keys counted so far."""
 _LENGTH_BYTES = 4
-_NO_CURSOR = "this is no cursor of a listing"
+_INVALID_CURSOR = "invalid cursor: pass the `cursor` of an earlier listing"
 
 
 class ScanPosition:
-    """How far one listing has come."""
+    """The position of one scan, and the rows of its current page."""
 
-    def __init__(self, asked: pb.ListRequest, *, limit: int | None, cursor: str | None) -> None:
-        """Begin, or go on from where another walk had come to.
+    def __init__(self, request: pb.ListRequest, *, limit: int | None, cursor: str | None) -> None:
+        """Start a scan, or continue one from its cursor.
 
         Args:
-            asked: what each page is to tell.
-            limit: rows at most; None: all.
-            cursor: another walk's.
+            request: The request to send for each page.
+            limit: The maximum number of rows, or None for all.
+            cursor: The cursor of an earlier scan, or None to start at the beginning.
 
-        Raises: InvalidRequest, if the cursor is none.
+        Raises:
+            InvalidRequest: The cursor is not valid.
         """
-        self._asked = asked
+        self._request = request
         self._left = limit
         self._rows: deque[pb.ListEntry] = deque()
-        self._page, self._last = _read(cursor) if cursor else (b"", b"")
-        """Where the page begins that the rows are of, or that comes next; and the row of it up to
-        which all was given out."""
+        self._page, self._last = _read_cursor(cursor) if cursor else (b"", b"")
+        """The start of the current (or next) page, and the last key of it that was returned."""
         self._skipped = self._last
-        """The last row of the walk that this one continues, until a later row has arrived. Pages
-        can be shorter this time, so the rows up to it may span several pages."""
+        """The last row of the scan that this one continues, until a later row has arrived. Pages
+        can be shorter this time, so the rows up to it may span several pages.
+        """
         self._next: bytes | None = b"" if cursor == "" else None
-        """Where the page behind these rows begins; empty: there is none; None: there are no rows,
-        and a page is to be asked for."""
+        """The start of the following page. Empty if there is none, and None if the current page has
+        not been fetched yet.
+        """
 
     @property
     def cursor(self) -> str:
-        """Where to go on; empty: there is nothing more."""
+        """Where to continue; empty if the scan is complete."""
         if self._rows or self._next is None:
             return write_cursor(self._page, self._last)
         return write_cursor(self._next, self._skipped) if self._next else ""
 
-    def ask(self) -> pb.ListRequest | None:
-        """Return the next page to ask for; None: none is needed."""
+    def next_request(self) -> pb.ListRequest | None:
+        """Return the request for the next page, or None if the scan is complete."""
         if self._next is not None:
             if not self._next:
                 return None
             self._page, self._last, self._next = self._next, self._skipped, None
         if self._left == 0:
             return None
-        self._asked.cursor = self._page
-        self._asked.limit = 0 if self._last else self._left or 0  # some may have been given out
-        return self._asked
+        self._request.cursor = self._page
+        # A resumed page starts with rows to skip, so the limit cannot be applied to it.
+        self._request.limit = 0 if self._last else self._left or 0
+        return self._request
 
-    def take(self, page: pb.ListResponse) -> int:
-        """Take in the page that was asked for; return how many it counts."""
+    def accept_page(self, page: pb.ListResponse) -> int:
+        """Accept the page that was requested, and return its count."""
         last = self._last
-        self._rows.extend(row for row in page.entries if not last or self._is_behind(row.key, last))
+        self._rows.extend(row for row in page.entries if not last or self._is_after(row.key, last))
         if self._rows:
             self._skipped = b""
         self._next = page.next
         return page.count
 
-    def give(self) -> pb.ListEntry | None:
-        """Return the next row; None: another page is needed first, if there is any."""
+    def next_entry(self) -> pb.ListEntry | None:
+        """Return the next row, or None if the page is exhausted or the limit is reached."""
         if not self._rows or self._left == 0:
             return None
         row = self._rows.popleft()
@@ -90,11 +91,13 @@ class ScanPosition:
             self._left -= 1
         return row
 
-    def _is_behind(self, key: bytes, last: bytes) -> bool:
-        """Say whether a key comes after another: those of a keyspace lie by their tokens."""
-        if self._asked.collection:
-            return key < last if self._asked.reverse else key > last
-        keyspace = self._asked.keyspace
+    def _is_after(self, key: bytes, last: bytes) -> bool:
+        """Return whether `key` comes after `last` in the scan. A keyspace is scanned in token
+        order.
+        """
+        if self._request.collection:
+            return key < last if self._request.reverse else key > last
+        keyspace = self._request.keyspace
         return (token(keyspace, key), key + b"\0") > (token(keyspace, last), last + b"\0")
 
 
@@ -104,12 +107,12 @@ def write_cursor(page: bytes, last: bytes) -> str:
     return base64.urlsafe_b64encode(data).decode()
 
 
-def _read(cursor: str) -> tuple[bytes, bytes]:
+def _read_cursor(cursor: str) -> tuple[bytes, bytes]:
     try:
         data = base64.urlsafe_b64decode(cursor.encode("ascii"))
     except ValueError as exc:
-        raise InvalidRequest(_NO_CURSOR) from exc
+        raise InvalidRequest(_INVALID_CURSOR) from exc
     end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "big")
     if len(data) < max(end, _LENGTH_BYTES):
-        raise InvalidRequest(_NO_CURSOR)
+        raise InvalidRequest(_INVALID_CURSOR)
     return data[_LENGTH_BYTES:end], data[end:]

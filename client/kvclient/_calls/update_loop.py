@@ -1,16 +1,16 @@
-"""Read, change, put back, until nothing stands beside what was put.
+"""The read-modify-write loop behind `update`, and the read before a put that keeps the TTL.
 
-    read --> one value, or several merged --change--> put --> read again
-                                                       ^        |-- one value: done
-                                                       '-merged-'-- several
+`update` reads the key, merges any siblings, calls `change` once, and writes the result with the
+read's context. It then reads again, and merges and writes until the key has a single value. Two
+clients that update a key concurrently both write, and each then finds the other's value as a
+sibling.
 
-Two who change a key at once both put; each then finds the other's value beside its own, and merges.
-`change` is called once. Laws: what is put replaces all that was merged into it and nothing else;
-two who merge the same values in the same way put the same bytes, and that ends it.
-A write that keeps a key's TTL also reads first, and then writes with the expiry time that it read.
-Tests: tests/unit/client/calls/test_update_loop.py, tests/cluster/test_updating.py.
-Source: docs/client.md.
-Left out: waiting, which differs between Client and AsyncClient.
+Invariants:
+
+- A write replaces exactly the versions that were merged into it.
+- Clients that merge the same values write the same bytes, which ends the loop.
+
+The functions do no I/O. They yield operations for the connection to run.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from kvclient.errors import DecodeError, InvalidRequest, KVError, Uncertain
 from kvproto.expiry import requested_expiry, stored_expiry
 
 Change: TypeAlias = Callable[[bytes | None], Value | None]
-"""From the value, None if absent, to the new one; None deletes it."""
+"""Maps the current value (None if absent) to the new value (None to delete the key)."""
 Merge: TypeAlias = Callable[[Sequence[bytes]], Value]
-"""From concurrent values, newest first, to the one that has what all of them had."""
+"""Combines concurrent values, given newest first, into one."""
 ResultT = TypeVar("ResultT")
 Steps: TypeAlias = Generator[Operation, None, ResultT]
-"""Operations, each to be finished before the next is asked for; in the end the result."""
+"""A generator of operations that returns a result. Each operation must finish before the next."""
 
 
 def put_keeping_ttl(put: Operation) -> Steps[None]:
@@ -60,19 +60,19 @@ def updated(
     keep_ttl: bool = False,
     collection: bytes = b"",
 ) -> Steps[bytes | None]:
-    """Yield what is to be done; return the value that stands alone in the end."""
+    """Yield the reads and writes of an update, and return the key's final value."""
     is_changed = False
     while True:
         # Only an explained read reports the expiry of a value that has no siblings.
         explain = keep_ttl and not is_changed
-        asked = validation.get(keyspace, key, None, explain=explain, collection=collection)
-        yield asked
-        if asked.error is not None and is_changed:
-            told = f"it is changed, but what stands beside it could not be read: {asked.error}"
-            raise Uncertain(told, replies=asked.error.replies)
-        responses.require_answer(asked)
+        read = validation.get(keyspace, key, None, explain=explain, collection=collection)
+        yield read
+        if read.error is not None and is_changed:
+            text = f"the key is changed, but the read that checks for siblings failed: {read.error}"
+            raise Uncertain(text, replies=read.error.replies)
+        responses.require_answer(read)
         try:
-            values, context = _standing(asked)
+            values, context = _sibling_values(read)
             if is_changed and len(values) < 2:
                 return next(iter(values), None)
             live = [value for value in values if value is not None]
@@ -86,7 +86,7 @@ def updated(
         if value is None:
             written = validation.delete(keyspace, key, None, context=context, collection=collection)
         else:
-            expiry = _latest_expiry(asked) if keep_ttl and live else ttl
+            expiry = _latest_expiry(read) if keep_ttl and live else ttl
             written = validation.put(
                 keyspace, key, value, None, ttl=expiry, context=context, collection=collection
             )
@@ -112,17 +112,19 @@ def _stored(value: Value | None) -> bytes | None:
     return None if value is None else validation.value_bytes(value)
 
 
-def _standing(asked: Operation) -> tuple[list[bytes | None], bytes]:
-    """Return what nothing has superseded, each value once, newest first, None for a deletion; and
-    the context that covers it.
+def _sibling_values(read: Operation) -> tuple[list[bytes | None], bytes]:
+    """Return the distinct sibling values, newest first, and the context that covers them.
 
-    Raises: InvalidRequest, if that is too large to be told.
+    A tombstone is returned as None.
+
+    Raises:
+        InvalidRequest: The siblings are too large to fit in one response.
     """
-    siblings = () if asked.detail is None else asked.detail.siblings
+    siblings = () if read.detail is None else read.detail.siblings
     if len(siblings) < 2:
-        return [asked.value], asked.shown
+        return [read.value], read.shown
     if any(one.left_out for one in siblings):
         text = f"{len(siblings)} concurrent values are together too large to be merged"
         raise InvalidRequest(f"{text}: read one, and put it with its record's context")
     newest = sorted(siblings, key=lambda one: (one.timestamp, one.actor, one.counter), reverse=True)
-    return list(dict.fromkeys(None if one.tombstone else one.value for one in newest)), asked.seen
+    return list(dict.fromkeys(None if one.tombstone else one.value for one in newest)), read.seen

@@ -1,13 +1,11 @@
-"""From a caller's arguments to an operation: the edge at which input is checked, once.
+"""Validates a caller's arguments and builds operations from them.
 
-Decides what is refused before anything is sent, in the words in which a node would refuse it. Laws:
-an operation made here fits the wire; wrong types are TypeError, wrong values InvalidRequest.
-Tests: tests/unit/client/calls/test_validation.py.
-Source: docs/client.md.
-Left out: limits that only nodes know (of values), and unknown keyspaces.
+All input is checked here, once, before anything is sent.
+A wrong type raises TypeError and a wrong value InvalidRequest. Every operation built here can
+be encoded. The cluster's own value size limit and unknown keyspaces are left to the nodes.
 
-Keys are str (as UTF-8) or bytes. Values are bytes, bytearray or memoryview; the latter two are
-copied. `collection` is the one that a key is in; empty: it is in none.
+Keys are str (encoded as UTF-8) or bytes. Values are bytes, bytearray or memoryview; the latter two
+are copied. A `collection` argument names the key's collection, and is empty if there is none.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ Items: TypeAlias = (
     | Mapping[Key, Value]
     | Iterable[tuple[Key, Value] | tuple[Key, Value, TTL]]
 )
-"""What `put_many` takes. Mappings one by one, since the type of their keys is invariant."""
+"""The argument of `put_many`. Each mapping type is listed, because key types are invariant."""
 
 _LEAST_KEY = b"\0"
 """No key sorts before this one. It is sent for an empty upper bound, because on the wire an empty
@@ -44,13 +42,13 @@ _LEAST_KEY = b"\0"
 def gets(
     keyspace: str, keys: Iterable[Key], r: int | None, *, collection: bytes = b""
 ) -> Iterator[tuple[Key, Operation]]:
-    """Yield the gets of a batch with their keys, each made when it is asked for.
+    """Lazily yield the gets of a batch with their keys.
 
-    What can be read twice is checked first, as a whole.
+    Unless `keys` is an iterator, all keys are validated before the first get is built.
     """
     keys = _checked_keys(keys, collection)
-    asked = 0 if r is None else quorum("r", r)
-    return ((key, _get(keyspace, collection, key, asked)) for key in keys)
+    replicas = 0 if r is None else quorum("r", r)
+    return ((key, _get(keyspace, collection, key, replicas)) for key in keys)
 
 
 def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
@@ -66,7 +64,7 @@ def _checked_keys(keys: Iterable[Key], collection: bytes) -> Iterable[Key]:
 def puts(
     keyspace: str, items: Items, w: int | None, *, ttl: TTL, collection: bytes = b""
 ) -> Iterator[tuple[Key, Operation]]:
-    """Yield the puts of a batch with their keys, likewise.
+    """Lazily yield the puts of a batch with their keys, validated as in `gets`.
 
     An item is (key, value) or (key, value, ttl). An item without a TTL, or with None, gets `ttl`.
     """
@@ -78,9 +76,9 @@ def puts(
             key, value, _ = _item(item, 0)
             _name_of(collection, key)
             _require_value(value)
-    asked, ttl_ms = 0 if w is None else quorum("w", w), ttl_milliseconds(ttl)
+    replicas, ttl_ms = 0 if w is None else quorum("w", w), ttl_milliseconds(ttl)
     return (
-        (key, _put(keyspace, collection, key, value, asked, lifetime))
+        (key, _put(keyspace, collection, key, value, replicas, lifetime))
         for key, value, lifetime in map(_item, pairs, repeat(ttl_ms))
     )
 
@@ -114,7 +112,7 @@ def listing(
     bounds: tuple[Key | None, Key | None] = (None, None),
     is_reverse: bool = False,
 ) -> pb.ListRequest:
-    """Return the request for the keys from the first bound on and before the second.
+    """Return the scan request for the keys from the first bound up to, but excluding, the second.
 
     None means no bound. An empty upper bound matches nothing, because no key sorts before it.
     """
@@ -135,7 +133,7 @@ def listing(
 
 
 def row_limit(limit: int | None) -> int | None:
-    """Return how many rows a listing may have; None: all."""
+    """Validate and return the row limit of a listing. None means no limit."""
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int)):
         raise TypeError(f"limit must be an int, got {type(limit).__name__}")
     if limit is not None and limit < 0:
@@ -151,14 +149,14 @@ def _part_bytes(part: Key | None) -> bytes:
     return b"" if is_empty else key_bytes(part)
 
 
-def require_several(given: object, complaint: str) -> None:
-    """Raises: TypeError for a text: each of its characters would be taken for one."""
+def require_several(given: object, message: str) -> None:
+    """Raise TypeError for a str or bytes, whose characters would otherwise be taken as items."""
     if isinstance(given, str | bytes):
-        raise TypeError(f"{complaint}, got {type(given).__name__}")
+        raise TypeError(f"{message}, got {type(given).__name__}")
 
 
 def key_bytes(key: Key) -> bytes:
-    """Return a key as it is stored."""
+    """Validate a key and return it as bytes."""
     if isinstance(key, str):
         try:
             raw = key.encode()
@@ -174,10 +172,10 @@ def key_bytes(key: Key) -> bytes:
 
 
 def _name_of(collection: bytes, key: Key) -> Name:
-    """Return what a key is called, in this collection or in none."""
+    """Validate a key and return its full name, which includes its collection if it has one."""
     raw = key_bytes(key)
     if not collection:
-        return raw  # nearly always
+        return raw  # The usual case.
     if (size := len(collection) + len(raw)) > KEY_BYTES:
         limit = f"{KEY_BYTES:,} bytes"
         raise InvalidRequest(
@@ -187,16 +185,17 @@ def _name_of(collection: bytes, key: Key) -> Name:
 
 
 def value_bytes(value: Value) -> bytes:
-    """Return a value as it is stored."""
+    """Validate a value and return it as bytes."""
     if isinstance(value, bytes) and len(value) <= VALUE_BYTES:
-        return value  # nearly always
+        return value  # The usual case.
     _require_value(value)
     return value if isinstance(value, bytes) else bytes(value)
 
 
 def _require_value(value: Value) -> None:
-    """Raises: TypeError, InvalidRequest."""
-    if not isinstance(value, (bytes, bytearray, memoryview)):  # a union is made anew each time
+    """Raise TypeError if a value is not bytes-like, or InvalidRequest if it is too large."""
+    # A tuple is faster than a union, which would be built on every call.
+    if not isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError(f"value must be bytes, got {type(value).__name__}")
     size = value.nbytes if isinstance(value, memoryview) else len(value)
     if size > VALUE_BYTES:
@@ -204,7 +203,7 @@ def _require_value(value: Value) -> None:
 
 
 def quorum(name: str, count: int | None) -> int:
-    """Return r or w as it travels: 0, which nobody can ask for, stands for the keyspace's."""
+    """Validate r or w and return its wire form, in which 0 means the keyspace's default."""
     if count is None:
         return 0
     if isinstance(count, bool) or not isinstance(count, int):
@@ -215,7 +214,7 @@ def quorum(name: str, count: int | None) -> int:
 
 
 def timeout_seconds(timeout: float | None, default_s: float) -> float:
-    """Return a time-out in seconds, cut to the longest allowed."""
+    """Validate a timeout and return it in seconds, capped at TIMEOUT_S."""
     if timeout is None:
         return default_s
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
@@ -243,7 +242,7 @@ def ttl_milliseconds(ttl: TTL) -> Lifetime:
 
 
 def keyspace_name(name: str) -> str:
-    """Return a keyspace's name if it can be one."""
+    """Validate and return a keyspace name."""
     if not isinstance(name, str):
         raise TypeError(f"keyspace must be a str, got {type(name).__name__}")
     try:
@@ -256,9 +255,10 @@ def keyspace_name(name: str) -> str:
 
 
 def explicit_context(context: bytes | None) -> tuple[bytes, int]:
-    """Return a caller's context, and the flag of a write that has one.
+    """Return a caller's context, and the flag that marks a write as having an explicit context.
 
-    That of a key which was never there is empty, and replaces nothing; None is none at all.
+    An empty context comes from a key that never existed, and replaces nothing. None means that the
+    caller gave no context.
     """
     if context is None:
         return b"", 0
@@ -270,13 +270,13 @@ def explicit_context(context: bytes | None) -> tuple[bytes, int]:
 def get(
     keyspace: str, key: Key, r: int | None, *, explain: bool = False, collection: bytes = b""
 ) -> Operation:
-    """Return a get, without its deadline."""
-    asked = 0 if r is None else quorum("r", r)
-    return _get(keyspace, collection, key, asked, GET_EXPLAIN if explain else 0)
+    """Build a get. The connection sets its deadline."""
+    replicas = 0 if r is None else quorum("r", r)
+    return _get(keyspace, collection, key, replicas, GET_EXPLAIN if explain else 0)
 
 
 def _get(keyspace: str, collection: bytes, key: Key, r: int, flags: int = 0) -> Operation:
-    """Return a get of a key that is to be checked, by numbers that were."""
+    """Build a get. Validates the key; `r` must already be valid."""
     return Operation(keyspace, _name_of(collection, key), is_put=False, quorum=r, flags=flags)
 
 
@@ -290,11 +290,14 @@ def put(
     context: bytes | None = None,
     collection: bytes = b"",
 ) -> Operation:
-    """Return a put, without its deadline."""
-    asked, ttl_ms = 0 if w is None else quorum("w", w), 0 if ttl is None else ttl_milliseconds(ttl)
+    """Build a put. The connection sets its deadline."""
+    replicas, ttl_ms = (
+        0 if w is None else quorum("w", w),
+        0 if ttl is None else ttl_milliseconds(ttl),
+    )
     if context is None:
-        return _put(keyspace, collection, key, value, asked, ttl_ms)
-    return _put(keyspace, collection, key, value, asked, ttl_ms, *explicit_context(context))
+        return _put(keyspace, collection, key, value, replicas, ttl_ms)
+    return _put(keyspace, collection, key, value, replicas, ttl_ms, *explicit_context(context))
 
 
 def _put(
@@ -307,7 +310,7 @@ def _put(
     context: bytes = b"",
     flags: int = 0,
 ) -> Operation:
-    """Return a put of what is to be checked, by numbers that were."""
+    """Build a put. Validates the key and the value; the other arguments must already be valid."""
     return Operation(
         keyspace,
         _name_of(collection, key),
@@ -323,7 +326,7 @@ def _put(
 def touch(
     keyspace: str, key: Key, w: int | None, *, ttl: TTL = None, collection: bytes = b""
 ) -> Operation:
-    """Return a touch, without its deadline."""
+    """Build a touch. The connection sets its deadline."""
     return Operation(
         keyspace,
         _name_of(collection, key),
@@ -342,7 +345,7 @@ def delete(
     context: bytes | None = None,
     collection: bytes = b"",
 ) -> Operation:
-    """Return a delete, without its deadline."""
+    """Build a delete. The connection sets its deadline."""
     given, flag = explicit_context(context)
     return Operation(
         keyspace,

@@ -121,7 +121,7 @@ def test_a_part_that_is_gone_is_damage_and_never_a_shorter_value(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     store(cluster, b"big", VALUE, but=(3,))
-    with pytest.raises(kvclient.CorruptData, match="from byte 150 on"):
+    with pytest.raises(kvclient.CorruptData, match="starts at byte 150 is missing"):
         db.get("big")
     with pytest.raises(kvclient.PartialFailure) as caught:
         db.get_many(["absent", "big"])
@@ -131,7 +131,9 @@ def test_a_part_that_is_gone_is_damage_and_never_a_shorter_value(
 def test_parts_of_another_value_are_damage(db: kvclient.Client, cluster: FakeCluster) -> None:
     manifest = store(cluster, b"big", VALUE)
     cluster.table["default", next(manifest.keys(b"big"))] = (b"x" * PART, b"", 1)
-    with pytest.raises(kvclient.CorruptData, match="do not make up its 776 bytes"):
+    with pytest.raises(
+        kvclient.CorruptData, match="do not match its checksum or its size of 776 bytes"
+    ):
         db.get("big")
 
 
@@ -152,7 +154,7 @@ def test_a_value_that_is_replaced_meanwhile_is_read_anew(
     cluster.script(replace)
     pieces = db.get_pieces("big")
     assert pieces is not None
-    with pytest.raises(kvclient.Unavailable, match="replaced while it was read"):
+    with pytest.raises(kvclient.Unavailable, match="replaced while it was being read"):
         list(pieces)
     last = list(store(cluster, b"big", VALUE).keys(b"big"))[-1]
     assert db.get("big") == new
@@ -171,7 +173,7 @@ def test_more_than_a_client_holds_is_refused_with_the_other_way(cluster: FakeClu
 def test_concurrent_values_are_whole_too() -> None:
     manifest = manifest_of(VALUE)
     table = dict(zip(manifest.keys(b"k"), _cut(VALUE), strict=True))
-    get = large_values.Asked("default", b"k", 0, 3).gets([b"k"])[0]
+    get = large_values.ReadParameters("default", b"k", 0, 3).gets([b"k"])[0]
     get.value = manifest.encoded()
     get.detail = pb.Detail(
         siblings=[
@@ -210,7 +212,7 @@ def test_a_manifest_whose_parts_are_all_gone_is_never_returned_as_the_value(
 ) -> None:
     db.put("big", parts.manifest_of(size, parts.digest(b"gone"), part_bytes).encoded())
     for read in (db.get, db.get_record, lambda key: list(db.get_pieces(key))):
-        with pytest.raises(kvclient.CorruptData, match="from byte 0 on"):
+        with pytest.raises(kvclient.CorruptData, match="starts at byte 0 is missing"):
             read("big")
 
 
@@ -218,11 +220,11 @@ def test_a_card_shows_that_a_manifest_of_another_part_size_had_parts(db, cluster
     manifest = store(cluster, b"big", VALUE, but=tuple(range(16)))
     card = parts.Card(count=manifest.count, key=b"big").encoded()
     cluster.table["default", manifest.card(b"big")] = (card, b"", 1)
-    with pytest.raises(kvclient.CorruptData, match="from byte 0 on"):
+    with pytest.raises(kvclient.CorruptData, match="starts at byte 0 is missing"):
         db.get("big")
 
 
 def test_a_manifest_is_recognised_when_the_detail_does_not_repeat_it() -> None:
-    get = large_values.Asked("default", b"k", 0, 3).gets([b"k"])[0]
+    get = large_values.ReadParameters("default", b"k", 0, 3).gets([b"k"])[0]
     get.value, get.detail = manifest_of(VALUE).encoded(), pb.Detail(repair_failed=True)
     assert large_values.is_marked(get)

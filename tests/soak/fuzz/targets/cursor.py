@@ -77,9 +77,9 @@ def _check_client(listing, text):
         for walk in (plain, EntryPosition(kv_pb2.ListRequest(), cursor=text)):
             again = ScanPosition(kv_pb2.ListRequest(), limit=None, cursor=walk.cursor)
             assert again.cursor == walk.cursor
-            if walk.ask() is not None:
-                walk.take(page)
-                walk.give()
+            if walk.next_request() is not None:
+                walk.accept_page(page)
+                walk.next_entry()
 
 
 def check(data):

@@ -103,7 +103,7 @@ def test_what_is_not_named_stays(run: Run, far: Changing) -> None:
     assert run("keyspace", "alter", "default", "--ttl", "0", "--seeds", far.node.address)[0] == 0
     assert far.asked[0].alter_keyspace == kv_pb2.KeyspaceSettings(name="default", ttl_ms=0)
     status, _, said = run("keyspace", "alter", "default", "--seeds", far.node.address)
-    assert (status, "name a setting that is to change" in said) == (2, True)
+    assert (status, "specify at least one setting to change" in said) == (2, True)
 
 
 def test_another_n_is_agreed_to_once_its_plan_was_shown(run: Run, far: Changing) -> None:

@@ -69,7 +69,7 @@ def test_a_wrong_value_is_told_with_what_would_be_right(named: dict[str, Any], w
 
 
 def test_a_name_with_blanks_around_it_is_asked_about_and_not_made() -> None:
-    with pytest.raises(errors.InvalidRequest, match=r"' carts' begins or ends with a blank"):
+    with pytest.raises(errors.InvalidRequest, match=r"' carts' begins or ends with whitespace"):
         change_requests.creation(settings(" carts"))
     assert (
         change_requests.removal(" carts").drop_keyspace == " carts"
@@ -77,6 +77,6 @@ def test_a_name_with_blanks_around_it_is_asked_about_and_not_made() -> None:
 
 
 def test_to_alter_nothing_is_refused() -> None:
-    with pytest.raises(errors.InvalidRequest, match="name a setting"):
+    with pytest.raises(errors.InvalidRequest, match="specify at least one setting"):
         change_requests.alteration(settings())
     assert change_requests.alteration(settings(ttl=0)).alter_keyspace.HasField("ttl_ms")

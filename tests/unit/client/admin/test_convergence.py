@@ -96,7 +96,7 @@ def test_pending_hints_are_named_by_node_and_owner() -> None:
     ("more", "text"),
     [
         ({"unproven": [0, 1]}, "n2 is unproven in 2 partitions"),
-        ({"unknown": [1]}, "n2 rebuilds the trees of 1 partition"),
+        ({"unknown": [1]}, "n2 is rebuilding the Merkle trees of 1 partition"),
     ],
 )
 def test_what_cannot_be_relied_on_is_outstanding(more: dict[str, list[int]], text: str) -> None:

@@ -29,7 +29,7 @@ def test_at_rest_nothing_moves() -> None:
         True,
         0,
         0,
-        "nothing moves",
+        "no transfers in progress",
     )
 
 

@@ -332,7 +332,7 @@ def test_a_session_can_be_resumed_elsewhere(db: kvclient.Client, cluster: FakeCl
     assert cluster.received[-1].context == context_of((7, 1))
     with kvclient.Client(cluster.seeds, session=False) as without:
         without.get("k")
-        with pytest.raises(RuntimeError, match="keeps no session"):
+        with pytest.raises(RuntimeError, match="has no session"):
             _ = without.session
     assert cluster.received[-1].context == b""
 

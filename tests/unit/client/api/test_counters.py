@@ -67,7 +67,7 @@ def test_a_counter_that_nobody_has_counted_in_is_at_nothing() -> None:
 
 
 def test_a_key_that_holds_something_else_is_no_counter() -> None:
-    with pytest.raises(InvalidRequest, match="no whole number"):
+    with pytest.raises(InvalidRequest, match="not an integer"):
         place(shows(b"text"))[0].get_count("k")
 
 
@@ -75,7 +75,7 @@ def test_what_cannot_be_added_is_refused_before_it_is_sent() -> None:
     counters, port = place(shows(b"1"))
     with pytest.raises(TypeError, match="by must be an int"):
         counters.incr("k", 1.5)  # type: ignore[arg-type]
-    with pytest.raises(InvalidRequest, match="by must be at most"):
+    with pytest.raises(InvalidRequest, match="by must be between"):
         counters.incr("k", 1 << 62)
     assert port.seen == []
 

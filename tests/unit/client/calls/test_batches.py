@@ -12,9 +12,9 @@ import pytest
 from kvclient._calls.batches import (
     STUCK,
     Batch,
-    BatchOptions,
     BatchPart,
     BatchResults,
+    SharedBatchState,
     parts_of,
     steps,
 )
@@ -33,7 +33,7 @@ class Running:
         operations: list[Operation],
         bounds: Bounds,
         *,
-        shared: BatchOptions | None = None,
+        shared: SharedBatchState | None = None,
         ends_at: float | None = None,
     ) -> None:
         self.now = 100.0
@@ -49,7 +49,7 @@ class Running:
             cast("Any", SimpleNamespace(submit_all=self._submit_all, engine=engine)),
             cast("asyncio.AbstractEventLoop", self),
             session=None,
-            shared=shared or BatchOptions(),
+            shared=shared or SharedBatchState(),
             bounds=bounds,
             timeout_s=5.0,
             ends_at=ends_at,
@@ -112,7 +112,7 @@ def test_once_answers_are_seen_to_be_small_the_whole_bound_is_used() -> None:
 
 
 def test_the_next_batch_goes_by_what_was_seen() -> None:
-    shared, bounds = BatchOptions(), Bounds(batch_unseen=50, batch_in_flight=1_000)
+    shared, bounds = SharedBatchState(), Bounds(batch_unseen=50, batch_in_flight=1_000)
     Running(gets(1), bounds, shared=shared).answer(1, b"small")
     small = Running(gets(2_000), bounds, shared=shared)
     assert len(small.under_way) == 1_000
@@ -139,7 +139,7 @@ def test_puts_are_counted_by_what_they_carry() -> None:
 
 
 def test_batches_that_run_at_once_share_what_one_alone_may_have_under_way() -> None:
-    shared, bounds = BatchOptions(), Bounds(batch_in_flight=1_000)
+    shared, bounds = SharedBatchState(), Bounds(batch_in_flight=1_000)
     many = [Running(puts(500), bounds, shared=shared) for _ in range(10)]
     # Those that came first have most of it; each has something, whatever the others wait for.
     assert [len(one.under_way) for one in many] == [500, 500, *[32] * 8]
@@ -151,20 +151,20 @@ def test_batches_that_run_at_once_share_what_one_alone_may_have_under_way() -> N
 
 
 def test_a_batch_that_is_given_up_leaves_its_share_to_the_others() -> None:
-    shared, bounds = BatchOptions(), Bounds(batch_in_flight=1_000)
+    shared, bounds = SharedBatchState(), Bounds(batch_in_flight=1_000)
     first, second = (Running(puts(2_000), bounds, shared=shared) for _ in range(2))
     assert (len(first.under_way), len(second.under_way)) == (1_000, 32)
-    first.batch.give_up()
+    first.batch.cancel()
     assert len(first.abandoned) == 1_000
     second.answer(1)
     assert len(second.under_way) == 1_000
-    first.batch.give_up()
+    first.batch.cancel()
     assert shared.running == 1
 
 
 def test_one_that_is_given_up_before_it_began_had_no_share() -> None:
-    shared = BatchOptions()
-    Running([], Bounds(), shared=shared).batch.give_up()
+    shared = SharedBatchState()
+    Running([], Bounds(), shared=shared).batch.cancel()
     assert shared.running == 0
 
 
@@ -176,11 +176,11 @@ def test_what_is_answered_holds_its_batch_no_more() -> None:
 
 
 def test_a_get_that_failed_says_nothing_of_how_large_values_are() -> None:
-    shared = BatchOptions()
+    shared = SharedBatchState()
     shared.note(MIB)
     running = Running(gets(10), Bounds(), shared=shared)
     running.answer(10, error=Timeout("late"))
-    assert shared.usual == MIB
+    assert shared.average_size == MIB
 
 
 # --- time -----------------------------------------------------------------------------------------

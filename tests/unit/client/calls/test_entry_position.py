@@ -41,10 +41,10 @@ def begin(cursor=None):
 
 def entries(walk, ages):
     while True:
-        if (entry := walk.give()) is not None:
+        if (entry := walk.next_entry()) is not None:
             yield entry.collection, entry.key
-        elif (asked := walk.ask()) is not None:
-            walk.take(answer(asked, is_old=next(ages)))
+        elif (asked := walk.next_request()) is not None:
+            walk.accept_page(answer(asked, is_old=next(ages)))
         else:
             return
 

@@ -33,12 +33,12 @@ def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) ->
 
 def walked(walk: ScanPosition, count: int | None = None, most: int = 3) -> Iterator[bytes]:
     while count != 0:
-        entry = walk.give()
+        entry = walk.next_entry()
         if entry is not None:
             yield entry.key
             count = None if count is None else count - 1
-        elif (asked := walk.ask()) is not None:
-            walk.take(page_of(asked, most=most))
+        elif (asked := walk.next_request()) is not None:
+            walk.accept_page(page_of(asked, most=most))
         else:
             return
 
@@ -72,7 +72,7 @@ def test_a_resumed_listing_repeats_no_row_when_its_pages_are_shorter(collection,
 
     # The same holds for a cursor that is taken while the earlier rows are being skipped.
     second = begun(first.cursor)
-    second.take(page_of(second.ask(), most=2))
+    second.accept_page(page_of(second.next_request(), most=2))
     assert list(walked(begun(second.cursor), most=2)) == whole[7:]
 
 
@@ -121,7 +121,7 @@ def test_what_every_node_would_refuse_is_refused_at_once(
     with pytest.raises(kvclient.UnknownKeyspace, match="'x'"):
         db.keyspace("x").count()
     for wrong in ("nonsense", "é", "////"):
-        with pytest.raises(kvclient.InvalidRequest, match="no cursor"):
+        with pytest.raises(kvclient.InvalidRequest, match="invalid cursor"):
             db.keys(cursor=wrong)
     with pytest.raises(kvclient.InvalidRequest, match="limit"):
         db.collection(ROOM).range(limit=-1)

@@ -113,7 +113,7 @@ def test_a_change_that_could_not_be_looked_at_again_is_uncertain() -> None:
     key.finish(next(steps))
     next(steps).error = Timeout("late")
 
-    with pytest.raises(Uncertain, match=r"it is changed, but .*late"):
+    with pytest.raises(Uncertain, match=r"the key is changed, but .*late"):
         next(steps)
 
 

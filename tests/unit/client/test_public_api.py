@@ -1,0 +1,131 @@
+"""The public API of kvclient: its compatibility with releases, its names, and its docstrings."""
+
+import inspect
+import json
+import pickle
+import re
+import subprocess
+import typing
+
+import pytest
+
+import kvclient
+from tests.support import client_surface
+from tests.support.releases import RELEASES, unpack
+
+CLASSES = {name: getattr(kvclient, name) for name in kvclient.__all__}
+
+
+def test_every_call_that_the_latest_release_accepts_is_still_accepted(tmp_path):
+    *_, latest = RELEASES.values()
+    command = unpack(latest, tmp_path).python(inspect.getsource(client_surface))
+    released, current = json.loads(subprocess.check_output(command)), client_surface.surface()
+    assert "Client.put" in released
+    assert sorted(released.keys() - current.keys()) == []
+    broken = {
+        name: (old, current[name])
+        for name, old in released.items()
+        if not is_compatible(old, current[name])
+    }
+    assert broken == {}
+
+
+def is_compatible(old, new):
+    """Return whether `new` keeps the old parameters, and adds only optional ones after them."""
+    old_positional, new_positional = (
+        [each for each in member["parameters"] if each[1] != "KEYWORD_ONLY"]
+        for member in (old, new)
+    )
+    added = [each for each in new["parameters"] if each not in old["parameters"]]
+    return (
+        old["kind"] == new["kind"]
+        and new_positional[: len(old_positional)] == old_positional
+        and all(each in new["parameters"] for each in old["parameters"])
+        and all(default is not None for _, _, default in added)
+    )
+
+
+@pytest.mark.parametrize(
+    ("new", "expected"),
+    [
+        (lambda a, b=1, *, c=2, d=3: None, True),
+        (lambda a, b=1, d=3, *, c=2: None, True),
+        (lambda a, d=3, b=1, *, c=2: None, False),
+        (lambda a, b=1, *, c=2, d: None, False),
+        (lambda a, b=1, *, c=3: None, False),
+        (lambda a, b=1: None, False),
+    ],
+    ids=["keyword", "appended", "inserted", "required", "other default", "removed"],
+)
+def test_only_new_optional_parameters_count_as_compatible(new, expected):
+    old = client_surface.describe(lambda a, b=1, *, c=2: None)
+    assert is_compatible(old, client_surface.describe(new)) is expected
+
+
+def test_public_classes_are_shown_and_pickled_under_their_public_names():
+    for name, cls in CLASSES.items():
+        assert f"{cls.__module__}.{cls.__qualname__}" == f"kvclient.{name}"
+        assert pickle.dumps(cls, protocol=0).startswith(f"ckvclient\n{name}\n".encode())
+
+
+def test_annotations_of_public_classes_can_be_resolved():
+    hints = {name: typing.get_type_hints(cls) for name, cls in CLASSES.items()}
+    assert hints["Record"]["siblings"] == tuple[kvclient.Sibling, ...]
+    assert "Mapping" in str(hints["Convergence"]["hints"])
+
+
+# ---- Docstrings ----
+
+HANDLES = [
+    cls
+    for name, cls in CLASSES.items()
+    if re.search("Client|^(Async)?(Typed)?(Keyspace|Collection|Listing)$", name)
+]
+CANNOT_FAIL = {"as_text", "as_json", "stored", "decoded", "close"}
+"""The methods that send no request and validate no argument, and so need no `Raises:` section."""
+
+
+def section(docstring, title):
+    """Return the lines of a docstring section that start an entry, or None without the section."""
+    found = re.search(rf"^{title}:\n((?:    .+\n?)+)", docstring, re.MULTILINE)
+    return found and re.findall(r"^    (\S.*)", found[1], re.MULTILINE)
+
+
+def entry_names(docstring, title):
+    return [entry.partition(":")[0].lstrip("*") for entry in section(docstring, title) or []]
+
+
+def documentation_faults(function, docstring):
+    signature, faults = inspect.signature(function), []
+    if entry_names(docstring, "Args") != [name for name in signature.parameters if name != "self"]:
+        faults.append("Args")
+    if (signature.return_annotation not in (None, "None")) != bool(section(docstring, "Returns")):
+        faults.append("Returns")
+    errors = entry_names(docstring, "Raises")
+    known = {*CLASSES, "TypeError", "ValueError", "RuntimeError"}
+    if not (errors or function.__name__ in CANNOT_FAIL) or not set(errors) <= known:
+        faults.append("Raises")
+    return faults
+
+
+def test_missing_or_wrong_docstring_sections_are_detected():
+    def get(key, r) -> bytes: ...
+
+    wrong = "Read.\n\nArgs:\n    key: The key.\n\nRaises:\n    NoSuchError: Never.\n"
+    assert documentation_faults(get, wrong) == ["Args", "Returns", "Raises"]
+
+
+@pytest.mark.parametrize("cls", HANDLES, ids=lambda cls: cls.__name__)
+def test_every_public_method_documents_its_arguments_result_and_errors(cls):
+    faults = {
+        name: documentation_faults(method, inspect.getdoc(method) or "")
+        for name, method in inspect.getmembers(cls, inspect.isfunction)
+        if not name.startswith("_")
+    }
+    assert faults
+    assert {name: found for name, found in faults.items() if found} == {}
+
+
+@pytest.mark.parametrize("cls", [kvclient.Client, kvclient.AsyncClient])
+def test_client_constructors_document_their_arguments_and_errors(cls):
+    assert documentation_faults(cls.__init__, inspect.getdoc(cls)) == []
