@@ -227,6 +227,12 @@ def generate(args: list[str]) -> None:
     become("python", str(ROOT / "client/generate_sync.py"), *args)
 
 
+def docs(args: list[str]) -> None:
+    """Regenerate the reference pages in docs/reference from the source."""
+    setup("dev")
+    become("python", str(ROOT / "docs/generate.py"), *args)
+
+
 def soak(args: list[str]) -> None:
     """Run the long randomised tests: python -m tests.soak ARGS."""
     setup("dev")
@@ -253,6 +259,7 @@ VERBS = {
     "format": tidy,
     "proto": proto,
     "generate": generate,
+    "docs": docs,
     "soak": soak,
     "lock": lock,
 }

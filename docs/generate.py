@@ -1,0 +1,472 @@
+#!/usr/bin/env python3
+"""Generates the pages in docs/reference from the source; `--check` fails if one is out of date.
+
+Run it with `python3 dev.py docs`. The pages come from kvclient's docstrings, the CLI's argument
+parsers, the settings tables and the constants. For the metrics, it starts a temporary node on
+loopback and reads its /metrics. The output is the same on every supported version of Python.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import dataclasses
+import enum
+import inspect
+import json
+import re
+import ssl
+import sys
+import textwrap
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from http.client import HTTPSConnection
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from prometheus_client.parser import text_string_to_metric_families
+
+import kvclient
+import kvclient.testing
+from kvclient import bounds
+from kvnode.cli.commands import ALIASES, GROUPS, all_parsers
+from kvnode.core import constants
+from kvnode.core.settings import Limits
+from kvnode.runtime.settings import keys, toml
+from kvproto.parts import PART_BYTES
+
+REFERENCE = Path(__file__).resolve().parent / "reference"
+NOTICE = "<!-- Generated from the source by `python3 dev.py docs`. Do not edit. -->"
+
+Blocks = Iterator[str]
+"""Markdown paragraphs, headings, tables and code blocks."""
+
+# ---- Markdown ------------------------------------------------------------------------------------
+
+SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\s*(.*)", re.DOTALL)
+ATTRIBUTES = re.compile(r"^Attributes:((?:\n    .*)+)", re.MULTILINE)
+
+
+def one_line(text: str) -> str:
+    """Join the lines of a text, and escape what Markdown would read as HTML or emphasis."""
+    parts = " ".join(text.split()).split("`")
+    parts[::2] = [re.sub(r"([<*])", r"\\\1", part) for part in parts[::2]]
+    return "`".join(parts)
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a Markdown table."""
+    cells = [[one_line(cell).replace("|", r"\|") for cell in row] for row in (header, *rows)]
+    lines = [f"| {' | '.join(row)} |" for row in cells]
+    return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
+
+
+def docstring_blocks(docstring: str | None) -> Blocks:
+    """Convert a Google-style docstring to Markdown."""
+    for paragraph in filter(None, re.split(r"\n\n+", inspect.cleandoc(docstring or ""))):
+        if section := SECTION.match(paragraph):
+            heading, body = section.groups()
+            entries = re.split(r"\n    (?=\S)", body)
+            if heading in ("Returns", "Yields") or ":" not in entries[0]:
+                yield f"**{heading}:** {one_line(body)}"
+                continue
+            items = [re.sub(r"^([\w*, .]+):", r"`\1`:", entry) for entry in entries]
+            yield f"**{heading}:**"
+            yield "\n".join(f"- {one_line(item)}" for item in items)
+        elif paragraph.startswith("    "):
+            yield f"```python\n{textwrap.dedent(paragraph)}\n```"
+        else:
+            yield "\n".join(map(one_line, re.split(r"\n(?=- )", paragraph)))
+
+
+def amount(value: object, unit: str = "") -> str:
+    """Format a number for a reader, with sizes in binary units."""
+    if not isinstance(value, int | float):
+        return str(value)
+    if unit == "bytes":
+        for power, name in ((30, "GiB"), (20, "MiB"), (10, "KiB")):
+            if value and value % (1 << power) == 0:
+                return f"{int(value) >> power:,} {name}"
+    return f"{int(value) if value == int(value) else value:,} {unit}".strip()
+
+
+# ---- the Python API ------------------------------------------------------------------------------
+
+MAIN_CLASSES = (
+    "Client", "SessionClient", "Keyspace", "Collection", "TypedKeyspace", "TypedCollection",
+    "Session",
+)  # fmt: skip
+CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
+
+
+def signature(name: str, function: Callable[..., object]) -> str:
+    """Return a function's signature without `self`, as a code block."""
+    found = inspect.signature(function)
+    words: list[str] = []
+    for each in (one for one in found.parameters.values() if one.name not in ("self", "cls")):
+        if each.kind is each.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
+            words.append("*")
+        stars = "*" if each.kind is each.VAR_POSITIONAL else ""
+        stars = "**" if each.kind is each.VAR_KEYWORD else stars
+        is_plain = each.default is None or type(each.default) in (bool, bytes, float, int, str)
+        default = f" = {each.default!r}" if is_plain or each.default == () else " = ..."
+        default = "" if each.default is each.empty else default
+        words.append(f"{stars}{each.name}: {each.annotation}{default}")
+    result = "" if function.__name__ == "__init__" else f" -> {found.return_annotation}"
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    line = f"{prefix}{name}({', '.join(words)}){result}"
+    if len(line) > 100:
+        line = "\n".join([f"{prefix}{name}(", *(f"    {word}," for word in words), f"){result}"])
+    return f"```python\n{line}\n```"
+
+
+def public_members(cls: type) -> dict[str, Any]:
+    """Return the public methods and properties that kvnode's own classes give to `cls`."""
+    members = {
+        name: member
+        for base in reversed(cls.__mro__)
+        if base.__module__.startswith(("kvclient", "kvproto"))
+        for name, member in vars(base).items()
+    }
+    unwrapped = {name: getattr(member, "__func__", member) for name, member in members.items()}
+    return {
+        name: member
+        for name, member in sorted(unwrapped.items())
+        if not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, property))
+    }
+
+
+def field_docs(cls: type) -> dict[str, tuple[str, str]]:
+    """Return the annotation (or enum value) and the docstring of each public field of a class."""
+    (definition,) = ast.parse(inspect.getsource(cls)).body
+    assert isinstance(definition, ast.ClassDef)
+    section = ATTRIBUTES.search(inspect.cleandoc(cls.__doc__ or ""))
+    entries = re.split(r"\n    (?=\S)", section[1])[1:] if section else []
+    described = {
+        name: text
+        for names, _, text in (entry.partition(":") for entry in entries)
+        for name in names.split(", ")
+    }
+    fields = {}
+    for statement, following in pairwise([*definition.body, ast.Pass()]):
+        if isinstance(statement, ast.AnnAssign):
+            name, kind = ast.unparse(statement.target), ast.unparse(statement.annotation)
+        elif isinstance(statement, ast.Assign) and issubclass(cls, enum.Enum):
+            name, kind = ast.unparse(statement.targets[0]), ast.unparse(statement.value)
+        else:
+            continue
+        if not name.startswith("_") and not kind.startswith(("ClassVar", "InitVar")):
+            doc = ast.literal_eval(following.value) if isinstance(following, ast.Expr) else ""
+            fields[name] = kind, described.get(name, doc)
+    return fields
+
+
+def without_attributes(cls: type) -> str:
+    """Return the docstring of a class without the section that `field_docs` reads."""
+    return ATTRIBUTES.sub("", inspect.cleandoc(cls.__doc__ or "")).strip()
+
+
+def class_blocks(cls: type, home_of: Mapping[object, type]) -> Blocks:
+    """Describe a class. `home_of` gives the class under which a shared method is described."""
+    yield f"### {cls.__name__}"
+    if cls.__name__ in CONSTRUCTED_BY_USERS:
+        yield signature(cls.__name__, inspect.getattr_static(cls, "__init__"))
+    fields = field_docs(cls)
+    yield from docstring_blocks(without_attributes(cls) if fields else cls.__doc__)
+    if fields:
+        yield "**Values:**" if issubclass(cls, enum.Enum) else "**Fields:**"
+        yield "\n".join(
+            f"- `{name}` (`{kind}`){doc and ': ' + one_line(doc)}"
+            for name, (kind, doc) in fields.items()
+        )
+    members = public_members(cls)
+    shared = {name: home_of.get(member, cls) for name, member in members.items()}
+    links = [
+        f"[`{name}`](#{home.__name__.lower()}{name})"
+        for name, home in shared.items()
+        if home is not cls
+    ]
+    if links:
+        yield f"It also has {', '.join(links)}."
+    for name, member in members.items():
+        if shared[name] is cls:
+            yield f"#### {cls.__name__}.{name}"
+            if isinstance(member, property):
+                assert member.fget is not None
+                yield f"Property of type `{member.fget.__annotations__['return']}`."
+            else:
+                yield signature(name, member)
+            yield from docstring_blocks(member.__doc__)
+
+
+def python_page() -> Blocks:
+    """Describe the public names of kvclient."""
+    yield "# Python API"
+    yield (
+        "This page lists the public classes of `kvclient`. The [client guide](../client.md) shows "
+        "how to use them. The exceptions are in [Errors](errors.md), and the fields of `Bounds` "
+        "are in [Limits](limits.md#client-settings)."
+    )
+    classes: dict[str, type] = {name: getattr(kvclient, name) for name in kvclient.__all__}
+    main = [classes.pop(name) for name in MAIN_CLASSES]
+    home_of: dict[object, type] = {}
+    for cls in sorted(main, key=lambda cls: (cls is not kvclient.Keyspace, len(cls.__mro__))):
+        home_of = dict.fromkeys(public_members(cls).values(), cls) | home_of
+    yield "## Clients, keyspaces and collections"
+    for cls in main:
+        yield from class_blocks(cls, home_of)
+    yield "## asyncio"
+    yield (
+        "Each async class has the methods of its synchronous counterpart, with the same arguments. "
+        "Await the methods that send requests, and iterate over scans with `async for`."
+    )
+    twins = [name for name in MAIN_CLASSES if classes.pop(f"Async{name}", None)]
+    rows = [(f"`Async{name}`", f"[`{name}`](#{name.lower()})") for name in twins]
+    yield table(("async class", "counterpart"), rows)
+    yield "## Results and options"
+    for cls in classes.values():
+        if not issubclass(cls, kvclient.KVError | kvclient.Bounds):
+            yield from class_blocks(cls, {})
+    yield "## kvclient.testing"
+    yield "[Chaos testing](../chaos.md) shows how to test an application against a real cluster."
+    yield from class_blocks(kvclient.testing.Cluster, {})
+
+
+def errors_page() -> Blocks:
+    """Describe the exceptions of kvclient."""
+    exported = [getattr(kvclient, name) for name in kvclient.__all__]
+    errors = [cls for cls in exported if kvclient.KVError in cls.__mro__[1:]]
+    yield "# Errors"
+    yield (
+        "These are the exceptions of `kvclient`. All of them derive from [`KVError`](#kverror). "
+        "[Other languages](../other-languages.md) lists the gRPC status codes, and "
+        "[Troubleshooting](../troubleshooting.md) explains common messages."
+    )
+    yield (
+        "The table shows the usual `outcome` and `retry_safe` of each class. An individual error "
+        "can differ, so read these attributes from the exception that you catch."
+    )
+    rows = [
+        (
+            f"[`{cls.__name__}`](#{cls.__name__.lower()})",
+            *(
+                ("depends on the failed keys",) * 2
+                if cls is kvclient.PartialFailure
+                else (f"`{cls.default_outcome}`", f"`{cls.default_retry_safe}`")
+            ),
+        )
+        for cls in errors
+    ]
+    yield table(("exception", "`outcome`", "`retry_safe`"), rows)
+    for cls in (kvclient.KVError, *errors):
+        yield f"## {cls.__name__}"
+        yield from docstring_blocks(cls.__doc__)
+
+
+# ---- the CLI -------------------------------------------------------------------------------------
+
+
+def argument_name(action: argparse.Action) -> str:
+    """Return an argument as it appears in a usage line, without brackets."""
+    if isinstance(action.metavar, tuple):
+        names = action.metavar
+        nested = (
+            f"[{' ['.join(names)}{']' * len(names)}" if action.nargs == "*" else " ".join(names)
+        )
+        return " ".join([*action.option_strings, nested])
+    choices = "|".join(map(str, action.choices or ()))
+    value = str(action.metavar or choices or action.dest.upper())
+    if not action.option_strings:
+        return value + " …" * (action.nargs in ("*", "+"))
+    flags = ", ".join(action.option_strings)
+    if action.nargs == 0:
+        return flags
+    return f"{flags} [{value}]" if action.nargs == "?" else f"{flags} {value}"
+
+
+def command_blocks(name: str, parser: argparse.ArgumentParser) -> Blocks:
+    """Describe one command. This avoids `format_help`, whose output depends on Python's version."""
+    actions = parser._actions  # noqa: SLF001 (argparse has no public way to list them)
+    shown = [each for each in actions if each.dest != "help" and each.help != argparse.SUPPRESS]
+    shown.sort(key=lambda each: bool(each.option_strings))
+    words = [
+        f"[{argument_name(each)}]" if each.nargs in ("?", "*") else argument_name(each)
+        for each in shown
+        if each.required or not each.option_strings
+    ]
+    usage = parser.usage or " ".join(["%(prog)s", *words, "[OPTIONS]"])
+    yield f"### kvnode {name}"
+    yield f"```text\n{usage % {'prog': parser.prog}}\n```"
+    yield one_line(parser.description or "")
+    if aliases := [f"`{alias}`" for alias, command in ALIASES.items() if command == name]:
+        yield f"Aliases: {', '.join(aliases)}."
+    rows = [(f"`{argument_name(each)}`", (each.help or "") % vars(each)) for each in shown]
+    yield table(("argument", "meaning"), rows)
+    if parser.epilog:
+        yield f"```text\n{parser.epilog.strip(chr(10)) % {'prog': parser.prog}}\n```"
+
+
+def cli_page() -> Blocks:
+    """Describe every command."""
+    yield "# CLI reference"
+    yield (
+        "This page has the same content as `kvnode COMMAND --help`. The [CLI guide](../cli.md) "
+        "explains the conventions and the exit statuses."
+    )
+    rows = [
+        (heading, ", ".join(f"[`{name}`](#kvnode-{name.replace(' ', '-')})" for name in names))
+        for heading, names in GROUPS.items()
+    ]
+    yield table(("task", "commands"), rows)
+    parsers = all_parsers()
+    for heading, names in GROUPS.items():
+        yield f"## {heading}"
+        for name in names:
+            yield from command_blocks(name, parsers[name])
+
+
+# ---- configuration, limits and metrics -----------------------------------------------------------
+
+
+def setting_row(setting: toml.Setting) -> tuple[str, ...]:
+    """Describe one setting of cluster.toml."""
+    if setting.default is toml.REQUIRED:
+        default = "required"
+    elif setting.default is None:
+        default = "none"
+    else:
+        default = f"`{json.dumps(setting.default)}`"
+        if setting.unit == "bytes":
+            default += f" ({amount(setting.default, 'bytes')})"
+    allowed = setting.kind.words + (f" ({setting.unit})" if setting.unit else "")
+    return f"`{setting.key}`", default, allowed, setting.doc
+
+
+def configuration_page() -> Blocks:
+    """Describe every setting of cluster.toml."""
+    yield "# Configuration"
+    yield (
+        "These are the settings of cluster.toml. `kvnode config --defaults` prints them as a "
+        "commented file. [Deployment](../deployment.md#changing-the-configuration) explains which "
+        "ones you can change later."
+    )
+    sections = {
+        "[cluster]": keys.CLUSTER,
+        "[[node]]": keys.NODE,
+        "[keyspace.NAME]": keys.KEYSPACE,
+        "[limits]": keys.LIMITS,
+    }
+    for heading, settings in sections.items():
+        yield f"## `{heading}`"
+        yield table(("setting", "default", "allowed values", "meaning"), map(setting_row, settings))
+    yield "A node refuses to start unless its limits satisfy these rules:"
+    yield "\n".join(
+        f"- `{rule.larger}` is at least {rule.times} times `{rule.smaller}`; "
+        f"otherwise {rule.otherwise}."
+        for rule in keys.RATIOS
+    )
+
+
+def limits_page() -> Blocks:
+    """List the limits that an application or an operator can run into."""
+    yield "# Limits"
+    yield "## Data and cluster limits"
+    yield "The [configuration reference](configuration.md) lists the limits that you can adjust."
+    (value,) = (each for each in dataclasses.fields(Limits) if each.name == "value_bytes")
+    limits = (
+        ("Key size; in a collection, its name plus the key", constants.KEY_BYTES_MAX, "bytes"),
+        ("Value size in one request, by default (`value_bytes`)", value.default, "bytes"),
+        ("Highest allowed `value_bytes`", value.metadata["high"], "bytes"),
+        ("Size of the parts into which kvclient splits a larger value", PART_BYTES, "bytes"),
+        ("Siblings of one key", constants.SIBLINGS_MAX, ""),
+        ("Total size of all siblings of one key", constants.RECORD_BYTES_MAX, "bytes"),
+        ("Writers that one counter tracks at a time", constants.COUNTER_WRITERS_MAX, ""),
+        ("TTL of a value written by kvclient", bounds.TTL_S, "seconds"),
+        ("Default TTL of a keyspace", keys.TTL_S_MAX, "seconds"),
+        ("Deadline of a request on a node", constants.CLIENT_TIMEOUT_MS_MAX, "ms"),
+        ("Timeout of a call in kvclient", bounds.TIMEOUT_S, "seconds"),
+        ("Keys in one page of a scan", constants.PAGE_KEYS, ""),
+        ("Keyspace name", constants.KEYSPACE_NAME_BYTES_MAX, "bytes"),
+        ("Keyspaces in a cluster", constants.KEYSPACES_MAX, ""),
+        ("Replication factor", keys.REPLICAS_MAX, ""),
+        ("Nodes in a cluster", constants.NODES_MAX, ""),
+        ("Partitions in a cluster", keys.PARTITIONS_MAX, ""),
+        ("Users in a cluster", constants.USERS_MAX, ""),
+        ("Rights of one user", constants.RIGHTS_MAX, ""),
+    )
+    yield table(("subject", "limit"), [(what, amount(most, unit)) for what, most, unit in limits])
+    yield "## Client settings"
+    yield "To change these, pass `bounds=kvclient.Bounds(…)` when you create a client."
+    yield from docstring_blocks(without_attributes(kvclient.Bounds))
+    rows = [
+        (
+            f"`{name}`",
+            amount(getattr(kvclient.Bounds(), name), "bytes" if "bytes" in name else ""),
+            doc,
+        )
+        for name, (_, doc) in field_docs(kvclient.Bounds).items()
+    ]
+    yield table(("field", "default", "meaning"), rows)
+
+
+def scrape() -> str:
+    """Return the /metrics of a new node. It uses TLS, because that adds metrics."""
+    command = (sys.executable, "-m", "kvnode.cli.main")
+    with kvclient.testing.Cluster(1, links=False, command=command, is_secured=True) as cluster:
+        certs = cluster.directory / "certs"
+        context = ssl.create_default_context(cafile=certs / "ca.crt")
+        context.load_cert_chain(certs / "admin.crt", certs / "admin.key")
+        address = toml.http_address(cluster.seeds)
+        with closing(HTTPSConnection(address, context=context, timeout=60)) as connection:
+            connection.request("GET", "/metrics")
+            return connection.getresponse().read().decode()
+
+
+def metrics_page() -> Blocks:
+    """Describe every metric whose name begins with kvnode_."""
+    yield "# Metrics"
+    yield (
+        "Every node exports these metrics at `/metrics`, along with the standard `process_…` and "
+        "`python_…` metrics. The certificate metrics exist only in a secured cluster. "
+        "[Monitoring](../monitoring.md) explains how to scrape them, and which matter most."
+    )
+    rows = []
+    for family in text_string_to_metric_families(scrape()):
+        name = family.name + "_total" * (family.type == "counter")
+        labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
+        if name.startswith("kvnode_"):
+            names = ", ".join(f"`{label}`" for label in labels)
+            rows.append((f"`{name}`", family.type, names, family.documentation))
+    yield table(("metric", "type", "labels", "meaning"), sorted(rows))
+
+
+# ---- writing and checking ------------------------------------------------------------------------
+
+PAGES: dict[str, Callable[[], Blocks]] = {
+    "python.md": python_page,
+    "cli.md": cli_page,
+    "configuration.md": configuration_page,
+    "metrics.md": metrics_page,
+    "limits.md": limits_page,
+    "errors.md": errors_page,
+}
+
+
+def main(argv: list[str]) -> None:
+    """Write the pages, or with --check exit with an error if any is out of date."""
+    if argv not in ([], ["--check"]):
+        sys.exit("usage: docs/generate.py [--check]")
+    stale = []
+    for name, page in PAGES.items():
+        path, text = REFERENCE / name, "\n\n".join([NOTICE, *page()]) + "\n"
+        if not argv:
+            path.write_text(text, "utf-8")
+        elif not path.exists() or path.read_text("utf-8") != text:
+            stale.append(name)
+    if stale:
+        sys.exit(f"out of date in docs/reference: {', '.join(stale)}; run: python3 dev.py docs")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
