@@ -1,7 +1,8 @@
-"""The page that shows the cluster, as people see it: in a real browser, while a node dies.
+"""Tests of the web UI against real nodes, most of them in a real browser.
 
-Where there is no Chromium the browser's tests are skipped; what the page is told is tried all the
-same. `KVNODE_PICTURES=DIR` keeps what the browser showed.
+The browser tests are skipped if Chromium is not installed. Set `KVNODE_PICTURES=DIR` to save
+screenshots. On a loaded machine a node can miss one poll and briefly show as not responding, so the
+tests wait for each state of the page instead of asserting it once.
 """
 
 from __future__ import annotations
@@ -15,141 +16,187 @@ from pathlib import Path
 
 import pytest
 
-import kvclient
 from kvnode.runtime.settings.toml import http_address
 from tests.support.browser import BROWSER, Browser
 from tests.support.nodes import Nodes, until
 
 needs_browser = pytest.mark.skipif(
-    BROWSER is None, reason="no browser here: it is Debian's package chromium"
+    BROWSER is None, reason="Chromium is not installed (Debian package: chromium)"
 )
 MARKUP = "<img src=x onerror=\"document.title='broken out'\">"
 PICTURES = os.environ.get("KVNODE_PICTURES")
 
 
 @pytest.fixture
-def asked(trio: Nodes) -> Iterator[Nodes]:
-    """Three nodes, of which clients ask something all the while."""
-    over = threading.Event()
+def loaded(trio: Nodes) -> Iterator[Nodes]:
+    """Three nodes under a light, continuous client load."""
+    stop = threading.Event()
 
-    def ask() -> None:
-        with kvclient.Client(trio.seeds) as db:
-            while not over.wait(0.02):
+    def send_requests() -> None:
+        with trio.client(timeout=60) as db:
+            while not stop.wait(0.05):
                 db.put_many(dict.fromkeys(("a", "b", MARKUP), b"v"))
                 db.get_many([MARKUP] * 20)
 
-    asking = threading.Thread(target=ask)
-    asking.start()
+    thread = threading.Thread(target=send_requests)
+    thread.start()
     try:
         yield trio
     finally:
-        over.set()
-        asking.join()
+        stop.set()
+        thread.join()
 
 
-def told(nodes: Nodes, name: str = "n1") -> dict:
-    status, text = nodes.page(name, "/cluster.json")
-    assert status == 200, text
-    return json.loads(text)
+def cluster_json(nodes: Nodes, name: str = "n1") -> dict:
+    status, body = nodes.page(name, "/cluster.json")
+    assert status == 200, body
+    return json.loads(body)
 
 
 def url(nodes: Nodes, name: str = "n1") -> str:
     return f"http://{http_address(nodes.node(name).address)}/"
 
 
-def test_every_node_tells_the_whole_cluster(asked: Nodes) -> None:
+def test_every_node_reports_the_whole_cluster(loaded: Nodes) -> None:
     def with_samples(name: str) -> dict | None:
-        seen = told(asked, name)
-        is_sampled = MARKUP in {each["key"] for each in seen["keys"]}
-        return seen if is_sampled and seen["work"]["operations"][0]["per_s"] > 0 else None
+        document = cluster_json(loaded, name)
+        is_sampled = MARKUP in {each["key"] for each in document["keys"]}
+        is_up = all(each["state"] == "up" for each in document["nodes"])
+        return (
+            document
+            if is_sampled and is_up and document["work"]["operations"][0]["per_s"] > 0
+            else None
+        )
 
-    for name in asked.ids:
-        seen = until(partial(with_samples, name), what="sampling the rate and the busiest keys")
-        assert seen["node"] == name
-        assert [(each["id"], each["state"]) for each in seen["nodes"]] == [
-            (each, "up") for each in asked.ids
+    for name in loaded.ids:
+        document = until(partial(with_samples, name), what="sampling the rate and the busiest keys")
+        assert document["node"] == name
+        assert [(each["id"], each["state"]) for each in document["nodes"]] == [
+            (each, "up") for each in loaded.ids
         ]
-        assert all(each["memory_bytes"] > 1 << 20 for each in seen["nodes"])
+        assert all(each["memory_bytes"] > 1 << 20 for each in document["nodes"])
 
 
-def test_a_name_that_somebody_gave_to_loopback_shows_nothing(trio: Nodes) -> None:
-    """A browser that is led here by his page would let him read along."""
-    status, text = trio.page("n1", "/cluster.json", host="evil.example:8001")
-    assert (status, "by that name" in text) == (403, True)
+def test_loopback_node_rejects_a_foreign_host_header(trio: Nodes) -> None:
+    """This prevents DNS rebinding, by which another site's script could read the data."""
+    status, body = trio.page("n1", "/cluster.json", host="evil.example:8001")
+    assert (status, "by that name" in body) == (403, True)
     assert trio.page("n1", "/cluster.json", host="localhost:8001")[0] == 200
 
 
+def text(selector: str) -> str:
+    """Return a JavaScript expression for the text of an element."""
+    return f"document.querySelector('{selector}').textContent"
+
+
+def count(selector: str) -> str:
+    """Return a JavaScript expression for the number of matching elements."""
+    return f"document.querySelectorAll('{selector}').length"
+
+
+ALL_UP = f"{count('#nodes [data-state=up]')} === 3"
+
+
+def ring_is(health: str) -> str:
+    """Return a JavaScript expression that is true if the whole ring has this health."""
+    return f"{count('#ring [data-health]')} === 1 && {count(f'#ring [data-health={health}]')} === 1"
+
+
+@pytest.mark.slow
 @needs_browser
-def test_a_person_sees_that_all_is_well_then_who_died_and_what_to_do(asked: Nodes) -> None:
+def test_web_ui_shows_a_loaded_cluster_and_then_a_failed_node(loaded: Nodes) -> None:
     with Browser() as browser:
-        browser.show(url(asked))
-        browser.until("document.querySelectorAll('#keys tr').length >= 3")
-        # On a machine that is as busy as one of tests there may be no headroom.
+        browser.show(url(loaded))
+        # A busy test machine may cause a warning about low headroom.
         browser.until(
-            "/^(All is well|Clients are served)/.test(document.querySelector('#title').textContent)"
+            f"{ALL_UP} && {ring_is('healthy')} && /^(Healthy|Available)/.test({text('#title')})"
         )
-        assert "is down" not in browser.run("document.querySelector('#verdict').innerText")
-        assert MARKUP in browser.run("document.querySelector('#keys').innerText")
-        pictures(browser, "well")
-        asked.kill("n3")
+        browser.until(f"{text('#keys')}.includes({json.dumps(MARKUP)})")
+        browser.until(f"{text('#nodes')}.includes('{loaded.node('n2').address}')")
+        browser.until(f"{text('#stat-keys')} === '3' && {text('#keyspaces th')} === 'default'")
+        for chart in ("#throughput", "#latency"):
+            assert "now" in browser.run(text(chart)), "the time axis is labelled"
+        save_screenshots(browser, "healthy")
+        loaded.kill("n3")
         try:
-            browser.until("/n3 is down/.test(document.querySelector('#findings').innerText)")
-            assert "kvnode start n3" in browser.run("document.querySelector('#verdict').innerText")
-            assert browser.run("document.querySelector('#title').textContent").startswith("Clients")
-            pictures(browser, "one-down")
+            browser.until(
+                f"{ring_is('degraded')} && {text('#title')}.startsWith('Available')"
+                f" && /n3 is down.*kvnode start n3/.test({text('#findings')})"
+            )
+            save_screenshots(browser, "one-down")
         finally:
-            asked.start("n3")
-            asked.wait_linked()
-        browser.until("document.querySelectorAll('#nodes [data-state=up]').length === 3")
-        assert browser.run("document.title") != "broken out"
+            loaded.start("n3")
+            loaded.wait_linked()
+        browser.until(f"{ALL_UP} && {ring_is('healthy')}")
+        assert browser.run(count("img")) == 0
         assert browser.errors == []
 
 
+@pytest.mark.slow
 @needs_browser
-def test_it_fits_a_phone_and_works_without_a_mouse(trio: Nodes) -> None:
+def test_web_ui_is_neutral_while_loading_and_works_on_a_phone_and_by_keyboard(trio: Nodes) -> None:
     with Browser() as browser:
+        browser.call("Fetch.enable", patterns=[{"urlPattern": "*cluster.json*"}])  # Hold the data.
         browser.show(url(trio), width=360, height=640, dark=True)
-        browser.until("document.querySelectorAll('#nodes tr').length === 3")
+        browser.until("document.readyState === 'complete'")
+        icon = "getComputedStyle(document.querySelector('#title'), '::before').content"
+        assert browser.run(icon) in ('"…"', '"!"'), "loading, or timed out, but not healthy"
+        browser.call("Fetch.disable")
+
+        browser.until(ALL_UP)
         assert browser.run("document.documentElement.scrollWidth") <= 360
-        light, dark = "rgb(247, 247, 245)", "rgb(20, 21, 22)"
-        paper = "getComputedStyle(document.body).backgroundColor"
-        assert browser.run(paper) == dark
-        browser.look(width=360)
-        assert browser.run(paper) == light
+        background = "getComputedStyle(document.body).backgroundColor"
+        assert browser.run(background) == "rgb(14, 17, 23)"
+        browser.set_viewport(width=360)
+        browser.until(f"{background} === 'rgb(244, 245, 247)'")
+
         browser.press("Tab")
-        assert browser.run("document.activeElement.textContent") == "n1"
+        focused = browser.run("document.activeElement.textContent")
+        assert focused in trio.ids
         browser.press("Enter")
-        assert "What n1 owns" in browser.run("document.querySelector('#legend').textContent")
-        dimmed = "document.querySelectorAll('#ring .dim[data-node=n1]').length"
-        assert browser.run(dimmed) == 0
-        assert browser.run(dimmed.replace("n1", "n2")) > 0
+        browser.until(f"{text('#legend')}.includes('replicas on {focused} are highlighted')")
+        selected = (
+            "[...document.querySelectorAll('#ring .selected')].map((arc) => arc.dataset.node)"
+        )
+        assert set(browser.run(selected)) == {focused}
+        assert browser.errors == []
 
 
+@pytest.mark.slow
 @needs_browser
-def test_a_page_whose_own_node_dies_says_so_and_names_the_others(trio: Nodes) -> None:
+def test_web_ui_shows_lost_quorum_and_links_to_other_nodes_if_its_own_fails(trio: Nodes) -> None:
     with Browser() as browser:
         browser.show(url(trio, "n2"))
-        browser.until("document.querySelectorAll('#nodes tr').length === 3")
-        trio.kill("n2")
+        browser.until(ALL_UP)
         try:
-            browser.until("document.querySelectorAll('#text a').length === 2")
-            title = browser.run("document.querySelector('#title').textContent")
-            assert title == "This node does not answer"
+            trio.kill("n1", "n3")
+            browser.until(
+                f"{ring_is('unavailable')} && {text('#title')} === 'Keys are unavailable'"
+                f" && !{text('#status')}.includes('serving')"
+            )
+            save_screenshots(browser, "two-down")
+            trio.kill("n2")
+            browser.until(
+                f"{count('#text a')} === 2 && {text('#title')} === 'This node is not responding'"
+            )
             assert browser.run("document.querySelector('#text a').href") == url(trio)
+            assert browser.run("document.body.dataset.connection") == "stale"
+            save_screenshots(browser, "stale")
         finally:
-            trio.start("n2")
+            trio.start()
             trio.wait_linked()
+        browser.until(f"{ALL_UP} && document.body.dataset.connection === 'live'")
+        assert browser.errors == []
 
 
-def pictures(browser: Browser, name: str) -> None:
-    """Keep what is to be seen, on a desk and a phone, by day and by night."""
+def save_screenshots(browser: Browser, name: str) -> None:
+    """Save screenshots at desktop and phone width, in the light and the dark colour scheme."""
     if PICTURES is None:
         return
     for width in (1280, 390):
         for dark in (False, True):
-            browser.look(width=width, dark=dark)
+            browser.set_viewport(width=width, dark=dark)
             height = browser.run("document.documentElement.scrollHeight")
-            browser.look(width=width, height=height, dark=dark)
-            file = f"{name}-{width}{'-dark' if dark else ''}.png"
-            browser.picture(Path(PICTURES) / file)
-    browser.look(width=1280)
+            browser.set_viewport(width=width, height=height, dark=dark)
+            browser.screenshot(Path(PICTURES) / f"{name}-{width}{'-dark' if dark else ''}.png")
+    browser.set_viewport(width=1280)

@@ -1,8 +1,9 @@
-"""A real browser for tests: Chromium without a window, driven through a pipe.
+"""A real browser for tests: headless Chromium, driven through a pipe.
 
-Speaks the Chrome DevTools Protocol as far as tests need it, one question at a time. Law: whatever
-becomes of a test, its browser ends. Where there is no Chromium `BROWSER` is None; in Debian it is
-the package `chromium`. Source: https://chromedevtools.github.io/devtools-protocol/
+This module implements as much of the Chrome DevTools Protocol as the tests need, with one request
+in flight at a time (https://chromedevtools.github.io/devtools-protocol/). The browser's processes
+are killed when the `with` block ends. `BROWSER` is None if Chromium is not installed; on Debian,
+install the package `chromium`.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import fcntl
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -21,41 +23,48 @@ from typing import Any, Self
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser"))), None)
 _FLAGS = (
-    "--headless=new", "--remote-debugging-pipe", "--no-sandbox", "--disable-gpu", "--mute-audio",
+    "--headless=new", "--remote-debugging-pipe", "--disable-quic", "--disable-gpu", "--mute-audio",
     "--disable-dev-shm-usage", "--disable-background-networking", "--disable-component-update",
     "--no-first-run", "--disable-sync", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )  # fmt: skip
+if os.geteuid() == 0:
+    _FLAGS += ("--no-sandbox",)  # Chromium refuses to run its sandbox as root.
 _START = """
 import os, sys
-hears, speaks, *command = sys.argv[1:]
-os.dup2(int(hears), 3)
-os.dup2(int(speaks), 4)
+commands, replies, *command = sys.argv[1:]
+os.dup2(int(commands), 3)
+os.dup2(int(replies), 4)
 os.execv(command[0], command)
 """
-"""Chromium hears on descriptor 3 and speaks on 4."""
+"""Starts Chromium, which reads commands from file descriptor 3 and writes replies to 4."""
 
 
 class Browser:
-    """One page in a browser of its own."""
+    """A Chromium process with a single tab and a temporary profile."""
 
     def __init__(self) -> None:
         self._profile = tempfile.TemporaryDirectory(prefix="kvbrowser-", ignore_cleanup_errors=True)
-        hears, self._out = os.pipe()
-        self._in, speaks = os.pipe()
-        # Above 4, or one would be laid over the other.
-        ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (hears, speaks)]
+        commands, self._out = os.pipe()
+        self._in, replies = os.pipe()
+        # Move both ends above 4, so that duplicating one onto 3 or 4 cannot overwrite the other.
+        ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (commands, replies)]
         command = [sys.executable, "-c", _START, *map(str, ends), BROWSER, *_FLAGS]
         command += [f"--user-data-dir={self._profile.name}", "about:blank"]
         self._process = subprocess.Popen(
-            command, pass_fds=ends, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            command,
+            pass_fds=ends,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
         )
-        for end in (hears, speaks, *ends):
+        for end in (commands, replies, *ends):
             os.close(end)
-        self._said = b""
+        self._buffer = b""
         self._number = 0
         self._session = ""
+        self._has_navigated = False
         self.errors: list[str] = []
-        """What pages complained of."""
+        """Uncaught exceptions and console errors of the page."""
 
     def __enter__(self) -> Self:
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
@@ -66,33 +75,37 @@ class Browser:
         return self
 
     def __exit__(self, *how: object) -> None:
-        self._process.kill()
+        os.killpg(self._process.pid, signal.SIGKILL)  # The group includes the renderers.
         self._process.wait(10)
         os.close(self._in)
         os.close(self._out)
         self._profile.cleanup()
 
     def call(self, method: str, **params: Any) -> dict[str, Any]:
-        """Have the browser do something; return what it answers."""
+        """Send a DevTools command and return its result."""
         self._number += 1
-        asked: dict[str, Any] = {"id": self._number, "method": method, "params": params}
+        request: dict[str, Any] = {"id": self._number, "method": method, "params": params}
         if self._session:
-            asked["sessionId"] = self._session
-        os.write(self._out, json.dumps(asked).encode() + b"\0")
+            request["sessionId"] = self._session
+        os.write(self._out, json.dumps(request).encode() + b"\0")
         while True:
-            told = self._hear()
-            if told.get("id") == self._number:
-                assert "error" not in told, told
-                return told["result"]
-            self._note(told)
+            message = self._receive()
+            if message.get("id") == self._number:
+                assert "error" not in message, message
+                return message["result"]
+            self._handle_event(message)
 
     def show(self, url: str, *, width: int = 1280, height: int = 900, dark: bool = False) -> None:
-        """Open a page, on a screen of this size."""
-        self.look(width=width, height=height, dark=dark)
+        """Open a URL in a viewport of the given size."""
+        self.set_viewport(width=width, height=height, dark=dark)
+        self._has_navigated = False
         self.call("Page.navigate", url=url)
+        # A script that is evaluated while the document is being replaced fails.
+        while not self._has_navigated:
+            self._handle_event(self._receive())
 
-    def look(self, *, width: int, height: int = 900, dark: bool = False) -> None:
-        """Change the screen."""
+    def set_viewport(self, *, width: int, height: int = 900, dark: bool = False) -> None:
+        """Set the viewport's size and colour scheme."""
         self.call(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -104,19 +117,20 @@ class Browser:
         self.call("Emulation.setEmulatedMedia", features=[scheme])
 
     def run(self, script: str) -> Any:
-        """Return what an expression of JavaScript comes to."""
-        told = self.call("Runtime.evaluate", expression=script, returnByValue=True)
-        assert "exceptionDetails" not in told, told
-        return told["result"].get("value")
+        """Evaluate a JavaScript expression and return its value."""
+        message = self.call("Runtime.evaluate", expression=script, returnByValue=True)
+        assert "exceptionDetails" not in message, message
+        return message["result"].get("value")
 
     def until(self, script: str, within_s: float = 40) -> None:
-        """Return once an expression is true."""
+        """Wait until a JavaScript expression is true. An exception counts as false."""
         ends_at = time.monotonic() + within_s
-        sound = f"(() => {{ try {{ return Boolean({script}) }} catch {{ return false }} }})()"
-        while not self.run(sound):
-            said = self.run("document.body?.innerText")
-            assert time.monotonic() < ends_at, f"not within {within_s} s: {script}; it says\n{said}"
-            time.sleep(0.05)
+        guarded = f"(() => {{ try {{ return Boolean({script}) }} catch {{ return false }} }})()"
+        while not self.run(guarded):
+            assert time.monotonic() < ends_at, (
+                f"still false after {within_s} s: {script}\n{self.run('document.body?.innerText')}"
+            )
+            time.sleep(0.1)
 
     def press(self, key: str) -> None:
         """Press a key."""
@@ -127,23 +141,25 @@ class Browser:
                 "Input.dispatchKeyEvent", type=kind, key=key, text=text, windowsVirtualKeyCode=code
             )
 
-    def picture(self, file: Path) -> None:
-        """Write the whole page as PNG."""
-        told = self.call("Page.captureScreenshot", captureBeyondViewport=True, format="png")
-        file.write_bytes(base64.b64decode(told["data"]))
+    def screenshot(self, file: Path) -> None:
+        """Save a screenshot of the whole page as a PNG file."""
+        message = self.call("Page.captureScreenshot", captureBeyondViewport=True, format="png")
+        file.write_bytes(base64.b64decode(message["data"]))
 
-    def _hear(self) -> dict[str, Any]:
-        while b"\0" not in self._said:
+    def _receive(self) -> dict[str, Any]:
+        while b"\0" not in self._buffer:
             more = os.read(self._in, 1 << 16)
-            assert more, "the browser has ended"
-            self._said += more
-        told, _, self._said = self._said.partition(b"\0")
-        return json.loads(told)
+            assert more, "the browser has exited"
+            self._buffer += more
+        message, _, self._buffer = self._buffer.partition(b"\0")
+        return json.loads(message)
 
-    def _note(self, event: dict[str, Any]) -> None:
-        if event.get("method") == "Runtime.exceptionThrown":
+    def _handle_event(self, event: dict[str, Any]) -> None:
+        if event.get("method") == "Page.frameNavigated":
+            self._has_navigated |= event["params"]["frame"]["url"] != "about:blank"
+        elif event.get("method") == "Runtime.exceptionThrown":
             self.errors.append(str(event["params"]["exceptionDetails"]))
         elif event.get("method") == "Log.entryAdded":
             entry = event["params"]["entry"]
-            if entry["source"] != "network":  # a node that is busy may say so
+            if entry["source"] != "network":  # A busy node may respond with 503.
                 self.errors.append(str(entry["text"]))

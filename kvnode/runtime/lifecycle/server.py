@@ -278,7 +278,7 @@ class Server:
         )  # fmt: skip
         self._leftovers = OrphanCollector.of(self.node, self._clients, self._validator)
         self._heed_hindrances()
-        self._site.tell_cluster = page.tell
+        self._site.tell_cluster = page.cluster_json
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.identity, self._links, stop)
             work = (health.follow(), self._leftovers.run(), leaving, page.run(), watch(self._gate))

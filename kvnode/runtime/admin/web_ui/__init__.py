@@ -1,1 +1,1 @@
-"""The page that shows the cluster: what every node tells of its last seconds, and what follows."""
+"""The web UI: collects each node's recent activity, assesses the cluster's health, and shows it."""

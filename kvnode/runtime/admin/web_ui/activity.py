@@ -1,9 +1,11 @@
-"""A node's last seconds: operations, latencies, load and the busiest keys.
+"""Samples a node's recent activity: operations, latencies, load and hot keys.
 
-A copy of the counters is taken each second, so that whoever asks hears of what is going on now, and
-need not ask twice. Laws: a beat costs some ten microseconds, whether anyone looks or not; a node
-that stood still tells of the time that really passed.
-Tests: tests/unit/runtime/admin/web_ui/test_activity.py.
+The node's counters only ever grow. This module copies them once a second, so that a single request
+can return current rates.
+
+Invariants:
+- Taking a sample costs about ten microseconds, whether or not the web UI is open.
+- Rates are divided by the time that actually passed, so they stay correct after a node stalls.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ from kvnode.runtime.clients.latencies import Latencies
 from kvnode.runtime.load import busy_seconds, free_memory_bytes, memory_bytes
 from kvproto import kv_pb2, page_pb2
 
-_BEAT_S = 1.0
+_SAMPLE_INTERVAL_S = 1.0
 _SPAN = 10
-"""Seconds that are told of."""
+"""The length of the window that rates are computed over, in seconds."""
 _HISTORY = 60
 _KEYS = 10
 
 Counts = dict[tuple[str, str], tuple[int, ...]]
-"""Buckets of latencies, by operation and outcome."""
+"""Latency histogram buckets, by operation and outcome."""
 
 
 class Sample(NamedTuple):
@@ -39,12 +41,12 @@ class Sample(NamedTuple):
 
     @property
     def operations(self) -> int:
-        """How many were answered by then."""
+        """The number of operations completed up to this sample."""
         return sum(map(sum, self.counts.values()))
 
 
 class ActivitySampler:
-    """Remembers the last seconds of one node."""
+    """Keeps the recent samples of one node's counters."""
 
     def __init__(
         self,
@@ -59,29 +61,29 @@ class ActivitySampler:
         self._busy = busy
         self._samples = deque([self._sample()], _SPAN + 1)
         self._history: deque[int] = deque(maxlen=_HISTORY)
-        self._beats = 0
+        self._samples_taken = 0
         self._spans = deque([self._samples[0].at], 2)
-        """When those began that the busiest keys are of."""
+        """The start times of the two periods that the hot key counts cover."""
 
     async def run(self) -> None:
-        """Beat until cancelled."""
+        """Take a sample every second until cancelled."""
         while True:
-            await asyncio.sleep(_BEAT_S)
-            self.beat()
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            self.take_sample()
 
-    def beat(self) -> None:
-        """Take a sample."""
+    def take_sample(self) -> None:
+        """Record the counters, and start a new period for hot keys when one is due."""
         last, now = self._samples[-1], self._sample()
         seconds = max(1, now.at - last.at) / 1e6
         self._history.append(round((now.operations - last.operations) / seconds))
         self._samples.append(now)
-        self._beats += 1
-        if self._beats % (_SPAN // 2) == 0:
+        self._samples_taken += 1
+        if self._samples_taken % (_SPAN // 2) == 0:
             self._keys.begin_span()
             self._spans.append(now.at)
 
     def work(self, status: kv_pb2.Status) -> page_pb2.Work:
-        """Return what the last seconds were like for the node of this status."""
+        """Return the node's recent activity, together with the given status."""
         first, now = self._samples[0], self._sample()
         seconds = max(1, now.at - first.at) / 1e6
         return page_pb2.Work(
@@ -103,23 +105,23 @@ class ActivitySampler:
         return Sample(self._now_us(), self._busy(), counts)
 
     def _busiest(self, seconds: float) -> list[page_pb2.BusyKey]:
-        told = []
+        hot_keys = []
         for key, times in self._keys.busiest(_KEYS):
             keyspace, collection, name = decode_key(key)
             if is_plain(key):
                 collection, name = b"", collection
             elif not name:
-                continue  # a part of a large value, which no user has named
-            told.append(
+                continue  # A chunk of a large value has no user-visible name.
+            hot_keys.append(
                 page_pb2.BusyKey(
                     keyspace=keyspace, collection=collection, key=name, per_s=times / seconds
                 )
             )
-        return told
+        return hot_keys
 
 
 def _between(first: Counts, now: Counts) -> Counts:
-    """Return what was added, where anything was."""
+    """Return the growth of each histogram between two samples, omitting unchanged ones."""
     added = {}
     for name, counts in now.items():
         before = first.get(name)

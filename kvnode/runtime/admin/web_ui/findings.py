@@ -1,12 +1,11 @@
-"""What a person has to know of the cluster now, most urgent first, each with what to do.
+"""Turns a snapshot of the cluster into the findings at the top of the web UI.
 
-    now    clients notice: some of what they ask fails
-    soon   nobody notices yet, and nothing will mend it by itself
-    none   it goes by itself; said so that nobody wonders
-
-Laws: what a healthy cluster does by itself is no finding; every finding names a next step, and none
-that destroys data comes without its condition.
-Tests: tests/unit/runtime/admin/web_ui/test_findings.py.
+Invariants:
+- The routine background work of a healthy cluster is not a finding.
+- Every finding says what to do next. A step that destroys data comes with the condition under which
+  it is safe.
+- Findings do not contradict each other: none claims that keys are available while a partition
+  lacks a read quorum.
 """
 
 from __future__ import annotations
@@ -15,8 +14,9 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
+from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Member
-from kvnode.runtime.admin.web_ui.headroom import FULL, FailureImpact
+from kvnode.runtime.admin.web_ui.headroom import FULL
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
     SILENT,
@@ -29,184 +29,194 @@ from kvproto import failed_jobs
 from kvproto.formatting import count, listed, size
 
 _FAILING = 0.01
-"""Of all operations: fewer are what clients try again."""
+"""The share of failed operations that raises a finding. Client retries absorb a smaller one."""
 _DISK = 0.1
 _MEMORY = 0.05
 _CERTIFICATE_S = 14 * 86_400
 
 
 class Urgency(StrEnum):
-    """How soon somebody must act."""
+    """How soon an operator must act."""
 
     NOW = "now"
+    """Client requests are failing."""
     SOON = "soon"
+    """Clients are not affected yet, but the problem will not resolve itself."""
     NONE = "none"
+    """The finding is for information only."""
 
 
 class Finding(NamedTuple):
-    """One thing to know."""
+    """A problem or notable condition, and what to do about it."""
 
     urgency: Urgency
     what: str
     todo: str
+    """The advice. The web UI shows text between backticks as a command."""
 
 
-def findings(seen: ClusterSnapshot) -> list[Finding]:
-    """Return all that there is to know, most urgent first."""
-    checks = (_clients, _away, _refusing, _failed_jobs, _short, _by_itself)
-    found = [each for check in checks for each in check(seen)]
+def findings(cluster: ClusterSnapshot) -> list[Finding]:
+    """Return all findings, the most urgent first."""
+    checks = (_client_impact, _unreachable, _refusing, _failed_jobs, _low_resources, _notices)
+    found = [each for check in checks for each in check(cluster)]
     return sorted(found, key=lambda each: [*Urgency].index(each.urgency))
 
 
-def headline(seen: ClusterSnapshot, found: list[Finding]) -> tuple[Urgency, str, str]:
-    """Return how it is on the whole: the urgency, and a title with a line below it."""
+def headline(cluster: ClusterSnapshot, found: list[Finding]) -> tuple[Urgency, str, str]:
+    """Return the overall urgency, a title, and a one-line summary."""
     urgency = found[0].urgency if found else Urgency.NONE
-    soon = sum(each.urgency is Urgency.SOON for each in found)
+    warnings = sum(each.urgency is Urgency.SOON for each in found)
     titles = {
-        Urgency.NOW: "Clients notice: act now",
-        Urgency.SOON: f"Clients are served; {count(soon, 'thing')} to do",
-        Urgency.NONE: "All is well",
+        Urgency.NOW: "Keys are unavailable" if cluster.unavailable else "Requests are failing",
+        Urgency.SOON: f"Available, with {count(warnings, 'warning')}",
+        Urgency.NONE: "Healthy",
     }
-    up = len(seen.members_in("up", "unproven"))
-    text = f"{up} of {count(len(seen.topology.members), 'node')} up"
-    return urgency, titles[urgency], f"{text}. {_next(seen)}" if seen.falls else text
+    up = len(cluster.members_in("up", "unproven"))
+    text = f"{up} of {count(len(cluster.topology.members), 'node')} up."
+    if cluster.impacts and urgency is not Urgency.NOW:
+        text += f" {_next_failure(cluster)}"
+    return urgency, titles[urgency], text
 
 
-def _next(seen: ClusterSnapshot) -> str:
-    """Say what the next failure means."""
-    fall, name = seen.falls[0], _who(seen, seen.falls[0])
-    if not fall.busiest:
-        return f"If {name} dies, nobody is left"
-    if fall.unread > seen.unread:
-        return f"If {name} dies now, some keys cannot be read"
-    if fall.load > FULL:
-        return f"If {name} dies now, the others have too much to do"
-    return f"If {name}, the busiest, dies now, the others carry on"
+def _next_failure(cluster: ClusterSnapshot) -> str:
+    """Describe what would happen if one more node failed."""
+    impact = cluster.impacts[0]
+    name = _name(cluster, impact.nodes[0])
+    if not impact.busiest:
+        return f"If {name} fails, no node is left."
+    # The busiest node is not always the one that a read quorum depends on.
+    if not cluster.overlap.tolerates_any_failure(cluster.online):
+        return "One more node failure can make some keys unavailable."
+    if impact.load > FULL:
+        return f"If {name} fails, the other nodes will be overloaded."
+    return "The cluster can tolerate the failure of any one node."
 
 
-# ---- what clients notice -------------------------------------------------------------------------
+# ---- Problems that affect clients ----------------------------------------------------------------
 
 
-def _clients(seen: ClusterSnapshot) -> Iterator[Finding]:
-    if seen.unread:
-        names = listed([each.id for each in seen.members_in(DOWN, SILENT, UNHEARD, "starting")])
-        parts = f"{count(seen.unread)} of {count(seen.topology.partitions, 'partition')}"
-        todo = f"Start {names} first: they have the copies that reads lack."
-        yield Finding(Urgency.NOW, f"{parts} cannot be read", todo)
-    done = OperationRates.together(seen.work.values())
-    failed = done.failures
-    if done.per_s and sum(failed.values()) > _FAILING * done.per_s:
-        most = max(failed, key=lambda what: failed[what])
-        share = f"{sum(failed.values()) / done.per_s:.0%}"
-        todo = _TODO.get(most, "See the log of the nodes for lines with `alarm`.")
-        what = f"{share} of operations fail, mostly as {most.replace('_', ' ')}"
+def _client_impact(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    if cluster.unavailable:
+        total = count(cluster.topology.partitions, "partition")
+        what = f"{count(cluster.unavailable)} of {total} have no read quorum"
+        if names := listed([each.id for each in cluster.offline]):
+            todo = f"Too few of their replicas are up, so reads can fail. Bring back {names}."
+        else:
+            todo = "The cluster has too few nodes for a keyspace's r. Add nodes (`kvnode add`)."
+        yield Finding(Urgency.NOW, what, todo)
+    rates = OperationRates.together(cluster.work.values())
+    failed = rates.failures
+    if rates.per_s and sum(failed.values()) > _FAILING * rates.per_s:
+        error = max(failed, key=lambda outcome: failed[outcome])
+        share = f"{sum(failed.values()) / rates.per_s:.0%}"
+        todo = _ADVICE.get(error, "Search the nodes' logs for lines that contain `alarm`.")
+        what = f"{share} of operations are failing, mostly with '{error.replace('_', ' ')}'"
         yield Finding(Urgency.NOW, what, todo)
 
 
-_AWAY = "Start the nodes that are away."
-_LESS = "Add nodes (`kvnode add`), or have clients ask less at a time."
-_TODO = {
-    "unavailable": _AWAY,
-    "uncertain": _AWAY,
-    "timeout": "Look below for a node whose load or disk stands out.",
-    "overloaded": _LESS,
+_START_NODES = "Start the nodes that are down."
+_REDUCE_LOAD = "Add nodes (`kvnode add`), or reduce the load from clients."
+_ADVICE = {
+    "unavailable": _START_NODES,
+    "uncertain": _START_NODES,
+    "timeout": "Check the table of nodes for one with a high load or a full disk.",
+    "overloaded": _REDUCE_LOAD,
     "storage_full": "Give the nodes larger disks, add nodes, or delete keys.",
 }
-"""By the error of most."""
+"""The advice for each error, shown when that error is the most frequent one."""
 
 
-# ---- nodes ---------------------------------------------------------------------------------------
+# ---- Problems with a node ------------------------------------------------------------------------
 
 
-def _away(seen: ClusterSnapshot) -> Iterator[Finding]:
-    for member in seen.members_in(DOWN):
-        lost = f"kvnode replace {member.id} NEW HOST:PORT --lost"
-        todo = f"{_start(member)} Only if its disk is lost for good: `{lost}`."
-        yield Finding(Urgency.SOON, f"{member.id} is down; the others serve its keys", todo)
-    for member in seen.members_in(SILENT):
-        todo = "Its machine hangs, or the network does. If it stays so, start the node anew."
-        yield Finding(Urgency.SOON, f"{member.id} does not answer", todo)
-    for member in seen.members_in(UNHEARD):
-        todo = f"Look for what keeps other machines from reaching {member.address}."
-        yield Finding(Urgency.SOON, f"No other node hears {member.id}", todo)
+def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    covered = "" if cluster.unavailable else "Other replicas are serving its keys. "
+    for member in cluster.members_in(DOWN):
+        replace = f"kvnode replace {member.id} NEW HOST:PORT --lost"
+        todo = f"{_how_to_start(member)} Only if its disk is permanently lost, run `{replace}`."
+        yield Finding(Urgency.SOON, f"{member.id} is down", covered + todo)
+    for member in cluster.members_in(SILENT):
+        todo = "Its machine or the network may be stalled. If this continues, restart the node."
+        yield Finding(Urgency.SOON, f"{member.id} is not responding", todo)
+    for member in cluster.members_in(UNHEARD):
+        todo = f"Check the network and firewalls between the other nodes and {member.address}."
+        yield Finding(Urgency.SOON, f"{member.id} is running, but its peers cannot reach it", todo)
 
 
-def _start(member: Member) -> str:
-    if is_loopback(member.address.rpartition(":")[0]):
-        return f"Start it again: `kvnode start {member.id}`."
-    return f"Start it again on its machine, {member.address.rpartition(':')[0]}."
+def _how_to_start(member: Member) -> str:
+    host = member.address.rpartition(":")[0]
+    if is_loopback(host):
+        return f"Start it with `kvnode start {member.id}`."
+    return f"Start it on its machine, {host}."
 
 
-def _refusing(seen: ClusterSnapshot) -> Iterator[Finding]:
-    for member in seen.members_in("refusing"):
-        why = seen.living[member.number].status.why
-        todo = "Once that is over it takes requests again by itself."
-        yield Finding(Urgency.SOON, f"{member.id} takes no requests: {why}", todo)
+def _refusing(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    for member in cluster.members_in("refusing"):
+        why = cluster.living[member.number].status.why
+        todo = "It accepts requests again automatically once the cause is resolved."
+        yield Finding(Urgency.SOON, f"{member.id} is rejecting requests: {why}", todo)
 
 
-def _failed_jobs(seen: ClusterSnapshot) -> Iterator[Finding]:
-    for work in seen.living.values():
+def _failed_jobs(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    for work in cluster.living.values():
         for failed in work.status.failed_jobs:
             what = failed_jobs.describe(work.status.node, failed)
             yield Finding(Urgency.SOON, what, failed_jobs.ADVICE)
 
 
-# ---- what runs out -------------------------------------------------------------------------------
+# ---- Resources that are running out --------------------------------------------------------------
 
 
-def _short(seen: ClusterSnapshot) -> Iterator[Finding]:
-    for fall in seen.falls[:1]:
-        if fall.busiest and fall.load > FULL:
-            what = f"No headroom: if {_who(seen, fall)} dies now, {_after(seen, fall)}"
-            yield Finding(Urgency.SOON, what, _LESS)
-    for work in seen.living.values():
+def _low_resources(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    for impact in cluster.impacts[:1]:
+        if impact.busiest and impact.load > FULL:
+            failed, busiest = _name(cluster, impact.nodes[0]), _name(cluster, impact.busiest)
+            what = (
+                f"Low headroom: if {failed} fails, the load on {busiest} will be {impact.load:.0%}"
+            )
+            yield Finding(Urgency.SOON, what, _REDUCE_LOAD)
+    for work in cluster.living.values():
         status = work.status
-        name, whole = status.node, status.bytes + status.free_bytes
-        if status.free_bytes and status.free_bytes < _DISK * whole:
-            what = f"{name} has {size(status.free_bytes)} of disk left, and takes no writes without"
-            yield Finding(Urgency.SOON, what, _TODO["storage_full"])
+        name, capacity = status.node, status.bytes + status.free_bytes
+        if status.free_bytes and status.free_bytes < _DISK * capacity:
+            what = f"{name} has only {size(status.free_bytes)} of free disk space"
+            todo = f"A node with a full disk rejects writes. {_ADVICE['storage_full']}"
+            yield Finding(Urgency.SOON, what, todo)
         if work.HasField("certificate_s") and work.certificate_s < _CERTIFICATE_S:
             days = max(0, work.certificate_s) // 86_400
-            todo = "Run `kvnode certs` where the authority is, and copy the new files there."
-            what = f"The certificate of {name} ends in {count(days, 'day')}"
+            todo = f"Run `kvnode certs` where the CA key is, and copy the new files to {name}."
+            what = f"The certificate of {name} expires in {count(days, 'day')}"
             yield Finding(Urgency.SOON, what, todo)
         free = work.free_memory_bytes
         if free and free < _MEMORY * (free + work.memory_bytes):
-            what = f"The machine of {name} has {size(free)} of memory left"
-            todo = "The system may kill the node. See what else takes memory there."
+            what = f"The machine of {name} has only {size(free)} of free memory"
+            todo = "The operating system may kill the node. Check what else uses memory there."
             yield Finding(Urgency.SOON, what, todo)
 
 
-def _who(seen: ClusterSnapshot, fall: FailureImpact) -> str:
-    if fall.rack:
-        return f"rack {fall.rack}"
-    member = seen.topology.by_number(fall.nodes[0])
-    return "a node" if member is None else member.id
-
-
-def _after(seen: ClusterSnapshot, fall: FailureImpact) -> str:
-    member = seen.topology.by_number(fall.busiest)
+def _name(cluster: ClusterSnapshot, number: NodeNumber) -> str:
+    member = cluster.topology.by_number(number)
     assert member is not None
-    return f"{member.id} gets {fall.load:.0%} of what it can do"
+    return member.id
 
 
-# ---- what goes by itself -------------------------------------------------------------------------
+# ---- Notices -------------------------------------------------------------------------------------
 
 
-def _by_itself(seen: ClusterSnapshot) -> Iterator[Finding]:
-    nothing = "Nothing to do: it ends by itself."
-    if starting := seen.members_in("starting"):
-        names = listed([each.id for each in starting])
-        yield Finding(Urgency.NONE, f"{names} {_be(starting)} starting", nothing)
-    if comparing := seen.members_in("unproven"):
-        names = listed([each.id for each in comparing])
-        what = f"{names} {_be(comparing)} comparing copies with the others"
-        yield Finding(Urgency.NONE, what, "Nothing to do. Until then reads do without.")
-    versions = {work.status.version for work in seen.living.values()}
+def _notices(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    if starting := cluster.members_in("starting"):
+        yield Finding(Urgency.NONE, f"{_names_are(starting)} starting", "No action is needed.")
+    if unproven := cluster.members_in("unproven"):
+        what = f"{_names_are(unproven)} catching up with the other replicas"
+        todo = "No action is needed. Reads rely on the other replicas in the meantime."
+        yield Finding(Urgency.NONE, what, todo)
+    versions = {work.status.version for work in cluster.living.values()}
     if len(versions) > 1:
         what = f"Nodes run different versions: {listed(sorted(versions))}"
-        yield Finding(Urgency.NONE, what, "Upgrade the others soon: changes wait for that.")
+        todo = "Finish the rolling upgrade soon. Topology changes may have to wait for it."
+        yield Finding(Urgency.NONE, what, todo)
 
 
-def _be(members: list[Member]) -> str:
-    return "is" if len(members) == 1 else "are"
+def _names_are(members: list[Member]) -> str:
+    """Return "n1 is" or "n1 and n2 are"."""
+    return f"{listed([each.id for each in members])} {'is' if len(members) == 1 else 'are'}"

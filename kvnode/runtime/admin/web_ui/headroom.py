@@ -1,64 +1,75 @@
-"""Headroom: what becomes of the others if a node, or a rack, dies now.
+"""Predicts the load and availability of the cluster if a node or a rack fails now.
 
-A cluster whose nodes can only just do their work is one failure away from doing none. The work of
-one that dies goes to those who share its partitions, in the proportion in which they do; each then
-has its own load and its part of that.
+A cluster whose nodes are close to capacity is overloaded by a single failure. The model moves a
+failed node's load to the nodes that replicate the same partitions, in proportion to the number of
+partitions that they share with it.
 
-Laws: loads before and after add up to the same; who is away already takes nothing.
-Tests: tests/unit/runtime/admin/web_ui/test_headroom.py. Left out: disks; and that busy nodes need
-less for each operation, so that there is rather more room than this says.
+Invariants:
+- The total load is the same before and after a failure.
+- A node that is already down takes over no load.
+
+The model ignores disks. It is also pessimistic, because a busier node batches more and so spends
+less time on each operation.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
-from kvnode.core.ring.topology import Topology
-from kvnode.core.ring.types import NOBODY
+from kvnode.core.ring.topology import Keyspace, Topology
 
 FULL = 0.8
-"""What a node should not have to do for long: from here on it answers ever more slowly."""
+"""The highest sustainable load. Above it, latency rises steeply."""
+
+
+class Health(IntEnum):
+    """The availability of a partition, ordered from best to worst."""
+
+    HEALTHY = 0
+    """All replicas are live."""
+    DEGRADED = 1
+    """A replica is down, but the others still form a read quorum."""
+    UNAVAILABLE = 2
+    """Fewer than r replicas are live."""
 
 
 class FailureImpact(NamedTuple):
-    """What would be if some nodes died now."""
+    """The predicted result of some nodes failing now."""
 
     nodes: tuple[NodeNumber, ...]
     rack: str
-    """Theirs, if all of it is meant; else empty."""
+    """The name of the rack if a whole rack fails, otherwise empty."""
     load: float
-    """Of whoever has most to do then; 1 is all that a node can do. 0: nobody is left."""
+    """The load of the busiest remaining node, where 1 is full capacity. 0 if no node remains."""
     busiest: NodeNumber
-    """That one; 0: nobody."""
-    unread: int
-    """Partitions of which too few copies would be left to read some keyspace."""
+    """The busiest remaining node, or 0 if no node remains."""
+    unavailable: int
+    """The number of partitions that would have no read quorum in at least one keyspace."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaOverlap:
-    """Who holds partitions together with whom. Costs O(partitions) to make, for each topology."""
+    """Records which nodes replicate the same partitions. Built once per topology."""
 
     topology: Topology
     rows: Counter[tuple[NodeNumber, ...]]
-    """How many partitions have these owners; in large clusters nearly all differ."""
+    """The number of partitions for each distinct preference list."""
 
     @classmethod
     def of(cls, topology: Topology) -> ReplicaOverlap:
-        """Look at a topology."""
-        rows = Counter(
-            tuple(each for each in row if each != NOBODY) for row in topology.owner_numbers
-        )
-        return cls(topology, rows)
+        """Count the preference lists of a topology, in O(partitions) time."""
+        return cls(topology, Counter(topology.owner_numbers))
 
-    def falls(self, loads: Mapping[NodeNumber, float]) -> list[FailureImpact]:
-        """Return what becomes of the cluster without its busiest node, and without each rack.
+    def impacts(self, loads: Mapping[NodeNumber, float]) -> list[FailureImpact]:
+        """Predict the failure of the busiest node and, if there are several racks, of each rack.
 
         Args:
-            loads: of the nodes that live.
+            loads: The current load of each live node.
         """
         if not loads:
             return []
@@ -67,41 +78,70 @@ class ReplicaOverlap:
         for member in self.topology.members:
             if member.number in loads:
                 racks.setdefault(member.rack, []).append(member.number)
-        falls = [self._fall((busiest,), "", loads)]
+        impacts = [self._impact((busiest,), "", loads)]
         if len(racks) > 1:
-            falls += [self._fall(tuple(nodes), rack, loads) for rack, nodes in racks.items()]
-        return falls
+            impacts += [self._impact(tuple(nodes), rack, loads) for rack, nodes in racks.items()]
+        return impacts
 
-    def unread(self, living: Collection[NodeNumber]) -> int:
-        """Return of how many partitions these nodes have too few copies to read some keyspace."""
-        needs = {(keyspace.n, keyspace.r) for keyspace in self.topology.keyspaces}
-        return sum(
-            count
-            for row, count in self.rows.items()
-            if any(sum(node in living for node in row[:n]) < r for n, r in needs)
+    def health(
+        self, live: Collection[NodeNumber], keyspaces: Iterable[Keyspace]
+    ) -> dict[tuple[NodeNumber, ...], Health]:
+        """Return the health of each preference list, taking the worst among the keyspaces."""
+        quorums = {(keyspace.n, keyspace.r) for keyspace in keyspaces}
+        return {
+            row: max((_health(row[:n], r, live) for n, r in quorums), default=Health.HEALTHY)
+            for row in self.rows
+        }
+
+    def partitions_by_health(
+        self, live: Collection[NodeNumber], keyspaces: Iterable[Keyspace]
+    ) -> Counter[Health]:
+        """Count the partitions in each state of health."""
+        counts = Counter[Health]()
+        for row, health in self.health(live, keyspaces).items():
+            counts[health] += self.rows[row]
+        return counts
+
+    def unavailable(self, live: Collection[NodeNumber]) -> int:
+        """Count the partitions in which the live nodes lack a read quorum for some keyspace."""
+        return self.partitions_by_health(live, self.topology.keyspaces)[Health.UNAVAILABLE]
+
+    def tolerates_any_failure(self, live: Collection[NodeNumber]) -> bool:
+        """Return whether every partition keeps a read quorum, whichever live node fails next."""
+        quorums = {(keyspace.n, keyspace.r) for keyspace in self.topology.keyspaces}
+        return all(
+            sum(node in live for node in row[:n]) > r for row in self.rows for n, r in quorums
         )
 
-    def _fall(
+    def _impact(
         self, dead: tuple[NodeNumber, ...], rack: str, loads: Mapping[NodeNumber, float]
     ) -> FailureImpact:
         left = {number: load for number, load in loads.items() if number not in dead}
         if not left:
             return FailureImpact(dead, rack, 0.0, 0, self.topology.partitions)
         after = dict(left)
-        for gone in dead:
-            shares = self._shares(gone, left)
+        for failed in dead:
+            shares = self._shares(failed, left)
             total = sum(shares.values())
             for number, share in shares.items():
-                after[number] += loads[gone] * share / total
+                after[number] += loads[failed] * share / total
         busiest = max(after, key=lambda number: (after[number], -number))
-        return FailureImpact(dead, rack, after[busiest], busiest, self.unread(left))
+        return FailureImpact(dead, rack, after[busiest], busiest, self.unavailable(left))
 
-    def _shares(self, gone: NodeNumber, left: Collection[NodeNumber]) -> Mapping[NodeNumber, int]:
-        """Return how many partitions each of those who are left holds together with one."""
+    def _shares(self, failed: NodeNumber, left: Collection[NodeNumber]) -> Mapping[NodeNumber, int]:
+        """Count the partitions that each remaining node shares with the failed node."""
         shares = Counter[NodeNumber]()
         for row, count in self.rows.items():
-            if gone in row:
+            if failed in row:
                 for number in row:
                     if number in left:
                         shares[number] += count
-        return shares or dict.fromkeys(left, 1)  # with none of them: any may be asked
+        # If no remaining node shares a partition with it, clients may send its requests anywhere.
+        return shares or dict.fromkeys(left, 1)
+
+
+def _health(replicas: tuple[NodeNumber, ...], r: int, live: Collection[NodeNumber]) -> Health:
+    up = sum(node in live for node in replicas)
+    if up < r:
+        return Health.UNAVAILABLE
+    return Health.HEALTHY if up == len(replicas) else Health.DEGRADED

@@ -1,18 +1,21 @@
-"""All that the page shows, as one JSON value: what this node knows, and what the others say.
+"""Collects the state of all members and builds the JSON document that the web UI shows.
 
-    GET /cluster.json[?epoch=E]    the ring is left out for who knows that of epoch E
+    GET /cluster.json[?epoch=E]    omits the ring if the topology's epoch is still E
 
-The page's own: it changes with the page. Scripts have `kvnode status --json` and `/metrics`.
-Laws: a dead or silent node holds nobody up for longer than a short time-out; however many look,
-members are asked once a second; what users have named is text, and only ever that.
-Tests: tests/unit/runtime/admin/web_ui/test_overview.py, tests/cluster/test_page.py.
+The document is private to the web UI and changes with it. Scripts should use
+`kvnode status --json` or `/metrics`.
+
+Invariants:
+- A dead or unresponsive member delays the response by no more than a short timeout.
+- Members are polled at most about once a second, however many browsers are open.
+- Names chosen by users are sent as plain text, with unprintable characters escaped.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -20,15 +23,15 @@ from google.protobuf.message import DecodeError
 from kvnode.core.messages import NodeNumber
 from kvnode.core.node import Node
 from kvnode.core.rebalance.blockers import waiting
-from kvnode.core.ring.topology import Member, Topology
+from kvnode.core.ring.topology import Keyspace, Member, Topology
 from kvnode.runtime.admin.web_ui.findings import findings, headline
-from kvnode.runtime.admin.web_ui.headroom import FailureImpact, ReplicaOverlap
+from kvnode.runtime.admin.web_ui.headroom import FailureImpact, Health, ReplicaOverlap
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
     SILENT,
     ClusterSnapshot,
     OperationRates,
-    holders_of_hints,
+    pending_hints,
 )
 from kvnode.runtime.clock import wall_ms
 from kvnode.runtime.settings.toml import http_address
@@ -37,17 +40,17 @@ from kvproto.status import Code, StreamEnded
 from kvproto.stream import ask
 from kvproto.tls import TLS
 
-_ANSWER_S = 0.8
+_POLL_TIMEOUT_S = 0.8
 _FRESH_S = 0.9
 _KEYS = 10
 _SECTORS = 1_024
-"""Of the ring, at most: finer ones nobody could see."""
+"""The most sectors that the ring is drawn with. Smaller ones would not be visible."""
 
 Json = dict[str, Any]
 
 
 class Overview:
-    """What one node can tell of its cluster. Lives in the node's loop."""
+    """Polls the members on behalf of the web UI. Runs on the node's event loop."""
 
     def __init__(
         self,
@@ -57,53 +60,56 @@ class Overview:
         *,
         tls: TLS | None = None,
     ) -> None:
-        """Args:
-        work: tells this node's.
-        address_of: where a member is reached from here.
-        tls: what others are shown.
+        """Create an overview for a node.
+
+        Args:
+            node: The local node.
+            work: Returns the local node's status and activity.
+            address_of: Returns the address at which this node reaches a member.
+            tls: The credentials for connections to other members, if the cluster uses TLS.
         """
         self._tls = tls
         self._node = node
         self._work = work
         self._address_of = address_of
-        self._sharing = ReplicaOverlap.of(node.topology)
-        self._asking: asyncio.Task[ClusterSnapshot] | None = None
-        self._asked_at = 0.0
+        self._overlap = ReplicaOverlap.of(node.topology)
+        self._polling: asyncio.Task[ClusterSnapshot] | None = None
+        self._polled_at = 0.0
 
-    async def tell(self, known_epoch: int = -1) -> Json:
-        """Return the value."""
+    async def collect(self, known_epoch: int = -1) -> Json:
+        """Return the JSON document, polling the members unless a recent snapshot exists."""
         now = asyncio.get_running_loop().time()
-        if self._asking is None or now - self._asked_at > _FRESH_S:
-            self._asking, self._asked_at = asyncio.create_task(self._look()), now
-        seen = await asyncio.shield(self._asking)
-        return described(seen, self._node.number, known_epoch)
+        if self._polling is None or now - self._polled_at > _FRESH_S:
+            self._polling, self._polled_at = asyncio.create_task(self._take_snapshot()), now
+        cluster = await asyncio.shield(self._polling)
+        return to_json(cluster, self._node.number, known_epoch)
 
-    async def _look(self) -> ClusterSnapshot:
+    async def _take_snapshot(self) -> ClusterSnapshot:
         topology = self._node.topology
-        if self._sharing.topology is not topology:
-            self._sharing = ReplicaOverlap.of(topology)
+        if self._overlap.topology is not topology:
+            self._overlap = ReplicaOverlap.of(topology)
         others = [each for each in topology.members if each.number != self._node.number]
-        answers = await asyncio.gather(*map(self._ask, others))
-        said: dict[NodeNumber, page_pb2.Work | str] = {self._node.number: self._work()}
-        said |= {each.number: answer for each, answer in zip(others, answers, strict=True)}
+        answers = await asyncio.gather(*map(self._poll, others))
+        responses: dict[NodeNumber, page_pb2.Work | str] = {self._node.number: self._work()}
+        responses |= {each.number: answer for each, answer in zip(others, answers, strict=True)}
         return ClusterSnapshot(
-            topology, said, self._sharing, waiting(topology, self._node.moving.view)
+            topology, responses, self._overlap, waiting(topology, self._node.moving.view)
         )
 
-    async def _ask(self, member: Member) -> page_pb2.Work | str:
+    async def _poll(self, member: Member) -> page_pb2.Work | str:
         address = self._address_of(member)
         tls = None if self._tls is None else self._tls.of_node(member.id)
         try:
             try:
                 path = "/kvnode.v1.Page/GetWork"
-                data = await ask(address, path, b"", timeout_s=_ANSWER_S, tls=tls)
+                data = await ask(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
                 work = page_pb2.Work.FromString(data)
             except StreamEnded as ended:
                 if ended.status.code is not Code.UNIMPLEMENTED:
                     raise
-                # A node of 0.1 tells how it is, and not what it does.
+                # A 0.1 node reports its status, but not its activity.
                 path = "/kvnode.v1.Cluster/GetStatus"
-                data = await ask(address, path, b"", timeout_s=_ANSWER_S, tls=tls)
+                data = await ask(address, path, b"", timeout_s=_POLL_TIMEOUT_S, tls=tls)
                 work = page_pb2.Work(status=kv_pb2.Status.FromString(data))
         except StreamEnded as ended:
             return DOWN if ended.status.code is Code.UNAVAILABLE else SILENT
@@ -115,11 +121,11 @@ class Overview:
 # ---- as JSON -------------------------------------------------------------------------------------
 
 
-def described(seen: ClusterSnapshot, own: NodeNumber, known_epoch: int = -1) -> Json:
-    """Return a cluster as the page wants it."""
-    topology, found = seen.topology, findings(seen)
-    urgency, title, text = headline(seen, found)
-    told = {
+def to_json(cluster: ClusterSnapshot, own: NodeNumber, known_epoch: int = -1) -> Json:
+    """Convert a snapshot to the JSON document, as served by the node numbered `own`."""
+    topology, found = cluster.topology, findings(cluster)
+    urgency, title, text = headline(cluster, found)
+    document = {
         "cluster": topology.name,
         "node": _name(topology, own),
         "epoch": topology.epoch,
@@ -127,15 +133,20 @@ def described(seen: ClusterSnapshot, own: NodeNumber, known_epoch: int = -1) -> 
         "title": title,
         "text": text,
         "findings": [each._asdict() for each in found],
-        "headroom": [_fall(topology, fall) for fall in seen.falls],
-        "work": _work(seen),
-        "nodes": [_node(seen, member) for member in topology.members],
-        "under_way": _under_way(seen),
-        "keys": _keys(seen),
+        "headroom": [_impact(topology, impact) for impact in cluster.impacts],
+        "work": _work(cluster),
+        "nodes": [_node(cluster, member) for member in topology.members],
+        "under_way": _background_tasks(cluster),
+        "keys": _keys(cluster),
+        "partitions": _partitions(cluster, topology.keyspaces)
+        | {"rebalancing": len(_moving(topology))},
+        "ring_health": _ring_health(cluster),
+        "keyspaces": _keyspaces(cluster),
+        "storage": _storage(cluster),
     }
     if known_epoch != topology.epoch:
-        told["ring"] = _ring(topology)
-    return told
+        document["ring"] = _ring(topology)
+    return document
 
 
 def _name(topology: Topology, number: NodeNumber) -> str:
@@ -143,32 +154,32 @@ def _name(topology: Topology, number: NodeNumber) -> str:
     return "" if member is None else member.id
 
 
-def _fall(topology: Topology, fall: FailureImpact) -> Json:
+def _impact(topology: Topology, impact: FailureImpact) -> Json:
     return {
-        "rack": fall.rack,
-        "nodes": [_name(topology, number) for number in fall.nodes],
-        "load": round(fall.load, 3),
-        "busiest": _name(topology, fall.busiest),
-        "unread": fall.unread,
+        "rack": impact.rack,
+        "nodes": [_name(topology, number) for number in impact.nodes],
+        "load": round(impact.load, 3),
+        "busiest": _name(topology, impact.busiest),
+        "unread": impact.unavailable,
     }
 
 
-def _work(seen: ClusterSnapshot) -> Json:
-    histories = [work.history for work in seen.living.values()]
+def _work(cluster: ClusterSnapshot) -> Json:
+    histories = [work.history for work in cluster.living.values()]
     length = max(map(len, histories), default=0)
     history = [0] * length
     for each in histories:
         for back, count in enumerate(reversed(each), 1):
             history[-back] += count
-    operations = {"all": OperationRates.together(seen.work.values()), **seen.work}
+    operations = {"all": OperationRates.together(cluster.work.values()), **cluster.work}
     return {
         "history": history,
         "operations": [
             {
                 "operation": operation,
                 "per_s": round(done.per_s, 1),
-                "p50_ms": round(done.within_ms(0.5), 2),
-                "p99_ms": round(done.within_ms(0.99), 2),
+                "p50_ms": round(done.quantile_ms(0.5), 2),
+                "p99_ms": round(done.quantile_ms(0.99), 2),
                 "failed_per_s": round(sum(done.failures.values()), 2),
             }
             for operation, done in operations.items()
@@ -176,22 +187,23 @@ def _work(seen: ClusterSnapshot) -> Json:
     }
 
 
-def _node(seen: ClusterSnapshot, member: Member) -> Json:
-    held = len(seen.topology.partitions_of(member.number))
-    told = {
+def _node(cluster: ClusterSnapshot, member: Member) -> Json:
+    held = len(cluster.topology.partitions_of(member.number))
+    document = {
         "id": member.id,
         "address": member.address,
         "page": http_address(member.address),
         "rack": member.rack,
-        "state": seen.states[member.number],
-        "share": round(held / seen.topology.partitions, 3),
+        "state": cluster.states[member.number],
+        "offline": member.number not in cluster.online,
+        "share": round(held / cluster.topology.partitions, 3),
     }
-    work = seen.living.get(member.number)
+    work = cluster.living.get(member.number)
     if work is None:
-        return told
+        return document
     status = work.status
     answered = sum(sum(each.counts) for each in work.operations)
-    return told | {
+    return document | {
         "why": status.why,
         "version": status.version,
         "records": status.records,
@@ -205,24 +217,74 @@ def _node(seen: ClusterSnapshot, member: Member) -> Json:
     }
 
 
-def _under_way(seen: ClusterSnapshot) -> list[Json]:
-    """Return what the cluster is at beside its clients, with what it waits for."""
-    topology, living = seen.topology, seen.living.values()
+def _partitions(cluster: ClusterSnapshot, keyspaces: Iterable[Keyspace]) -> Json:
+    """Count the healthy, degraded and unavailable partitions of some keyspaces."""
+    counts = cluster.overlap.partitions_by_health(cluster.online, keyspaces)
+    return {"total": counts.total()} | {health.name.lower(): counts[health] for health in Health}
+
+
+def _keyspaces(cluster: ClusterSnapshot) -> list[Json]:
+    """Describe the keyspaces. Those with the same n and r have the same health."""
+    by_quorum = {(each.n, each.r): each for each in cluster.topology.keyspaces}
+    partitions = {quorum: _partitions(cluster, [each]) for quorum, each in by_quorum.items()}
+    return [
+        {
+            "name": each.name,
+            "n": each.n,
+            "r": each.r,
+            "w": each.w,
+            "sloppy": each.sloppy,
+            "resolve": each.resolve.value,
+            "durability": each.durability.value,
+            "ttl_s": each.ttl_s,
+            "partitions": partitions[each.n, each.r],
+        }
+        for each in cluster.topology.keyspaces
+    ]
+
+
+def _storage(cluster: ClusterSnapshot) -> Json:
+    """Return the disk usage of the responding nodes, and bounds on the estimated number of keys.
+
+    A node counts its records, including tombstones, but not by keyspace. The estimate divides the
+    records by the number of replicas that the responding nodes hold of an average key. That number
+    depends on the replication factor, so the bounds differ if keyspaces have different factors.
+    """
+    topology = cluster.topology
+    statuses = {
+        number: work.status for number, work in cluster.living.items() if number in cluster.online
+    }
+    records = sum(status.records for status in statuses.values())
+
+    def keys(n: int) -> int:
+        rows = cluster.overlap.rows.items()
+        replicas = sum(count for row, count in rows for node in row[:n] if node in statuses)
+        return round(records * topology.partitions / replicas) if replicas else 0
+
+    estimates = [keys(n) for n in {keyspace.n for keyspace in topology.keyspaces}]
+    return {
+        "bytes": sum(work.status.bytes for work in cluster.living.values()),
+        "keys_min": min(estimates, default=0),
+        "keys_max": max(estimates, default=0),
+    }
+
+
+def _background_tasks(cluster: ClusterSnapshot) -> list[Json]:
+    """Return the background tasks, each with a count and lines of detail."""
+    topology, living = cluster.topology, cluster.living.values()
     statuses = [work.status for work in living]
     moving = len(_moving(topology))
     hints = sum(status.pending_hints for status in statuses)
     now_ms = wall_ms()
-    told_hints = [
-        f"{count:,} for {owner}, since {_ago(now_ms - oldest_ms)}"
-        for owner, count, oldest_ms in holders_of_hints(seen)
+    hint_lines = [
+        f"{count:,} for {owner}, the oldest written {_ago(now_ms - oldest_ms)} ago"
+        for owner, count, oldest_ms in pending_hints(cluster)
     ]
     return [
-        _task("Writes kept for nodes that are away", hints, told_hints),
-        _task("Partitions that move", moving, list(seen.waits)),
-        _task("Partitions being compared", sum(each.exchanges for each in living), []),
-        _task(
-            "Partitions not compared yet", sum(each.unproven_partitions for each in statuses), []
-        ),
+        _task("Pending hints", hints, hint_lines),
+        _task("Partitions rebalancing", moving, list(cluster.waits)),
+        _task("Anti-entropy exchanges", sum(each.exchanges for each in living), []),
+        _task("Replicas catching up", sum(each.unproven_partitions for each in statuses), []),
         _task(
             "Keys with open conflicts",
             max((each.open_conflicts for each in statuses), default=0),
@@ -243,13 +305,13 @@ def _ago(ms: int) -> str:
     return f"{seconds} s"
 
 
-def _keys(seen: ClusterSnapshot) -> list[Json]:
-    """Return the busiest keys of all nodes together."""
+def _keys(cluster: ClusterSnapshot) -> list[Json]:
+    """Return the hottest keys, with their rates summed over all nodes."""
     per_s = Counter[tuple[str, bytes, bytes]]()
-    for work in seen.living.values():
+    for work in cluster.living.values():
         for each in work.keys:
             per_s[each.keyspace, each.collection, each.key] += each.per_s  # type: ignore[assignment]
-    total = OperationRates.together(seen.work.values()).per_s
+    total = OperationRates.together(cluster.work.values()).per_s
     return [
         {
             "keyspace": keyspace,
@@ -263,26 +325,39 @@ def _keys(seen: ClusterSnapshot) -> list[Json]:
 
 
 def _text(name: bytes) -> str:
-    """Return a name as text: what is none of it, or would not be seen, is escaped."""
+    """Decode a key for display, escaping invalid UTF-8 and unprintable characters."""
     text = name.decode(errors="backslashreplace")
     return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def _ring(topology: Topology) -> Json:
-    """Return the owners, sector by sector, as places in the list of nodes."""
-    places = {member.number: place for place, member in enumerate(topology.members)}
-    step = max(1, topology.partitions // _SECTORS)
+    """Return the replicas of each sector's first partition, as indexes into the node list."""
+    indexes = {member.number: index for index, member in enumerate(topology.members)}
+    step = _sector_size(topology)
     return {
         "partitions": topology.partitions,
         "rows": [
-            [places[number] for number in topology.row(partition, topology.replicas)]
+            [indexes[number] for number in topology.row(partition, topology.replicas)]
             for partition in range(0, topology.partitions, step)
         ],
         "moving": sorted({partition // step for partition in _moving(topology)}),
     }
 
 
+def _ring_health(cluster: ClusterSnapshot) -> str:
+    """Return one letter per sector for its worst partition: healthy, degraded or unavailable."""
+    by_row = cluster.overlap.health(cluster.online, cluster.topology.keyspaces)
+    health = [by_row[row] for row in cluster.topology.owner_numbers]
+    step = _sector_size(cluster.topology)
+    return "".join("hdu"[max(health[at : at + step])] for at in range(0, len(health), step))
+
+
+def _sector_size(topology: Topology) -> int:
+    """Return the number of partitions in one sector of the ring."""
+    return max(1, topology.partitions // _SECTORS)
+
+
 def _moving(topology: Topology) -> set[int]:
-    """Return the partitions whose copies move, or are to."""
+    """Return the partitions that are being rebalanced or are queued for it."""
     begun = {transfer.partition for transfer in topology.transfers}
     return begun | {goal.partition for goal in topology.goals}

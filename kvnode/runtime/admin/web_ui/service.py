@@ -1,7 +1,7 @@
-"""`kvnode.v1.Page`, by which nodes tell one another what they do, and what the page itself gets.
+"""Serves the web UI's data, and `kvnode.v1.Page`, by which nodes collect each other's activity.
 
-Laws: the page asks in a thread of its own, and waits; the node's loop never waits for the page.
-Tests: tests/unit/runtime/admin/web_ui/test_overview.py, tests/cluster/test_page.py.
+HTTP requests arrive on the HTTP port's thread, which waits for the node's event loop. The node's
+event loop never waits for an HTTP request.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from kvnode.runtime.peers.links import Links
 from kvproto import page_pb2
 
 SERVICE = "kvnode.v1.Page"
-_PATIENCE_S = 3.0
+_TIMEOUT_S = 3.0
 
 
 class PageService:
-    """What a node tells of its cluster to people who look."""
+    """Reports this node's activity to its peers, and the whole cluster's to the web UI."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class PageService:
         self._certificates = None if gate is None else gate.certificates
         tls = None if gate is None else gate.certificates.as_client
         self._cluster = cluster
-        self._pulse = ActivitySampler(clients.latencies, clients.busy_keys, now_us)
+        self._sampler = ActivitySampler(clients.latencies, clients.busy_keys, now_us)
         self._overview = Overview(
             node, self.work, lambda member: links.peers[member.number].address, tls=tls
         )
@@ -54,28 +54,28 @@ class PageService:
         return handlers(SERVICE, unary={"GetWork": self._get_work})
 
     async def run(self) -> None:
-        """Take note of what goes on, until cancelled."""
-        await self._pulse.run()
+        """Sample this node's activity until cancelled."""
+        await self._sampler.run()
 
     def work(self) -> page_pb2.Work:
-        """Return what this node did lately."""
-        work = self._pulse.work(self._cluster.status())
+        """Return this node's status and recent activity."""
+        work = self._sampler.work(self._cluster.status())
         work.hints.extend(each for each in self._cluster.hints().ledgers if each.pending)
         work.exchanges = self._node.background.schedule.exchanges.under_way
         if self._certificates is not None:
             work.certificate_s = int(self._certificates.seconds_left())
         return work
 
-    async def tell(self, known_epoch: int) -> bytes:
+    async def cluster_json(self, known_epoch: int) -> bytes:
         """Return the cluster as JSON. Runs on the HTTP port's loop, not on the node's.
 
         Raises:
-            TimeoutError: the node's loop is stalled or has ended.
+            TimeoutError: The node's event loop is stalled or closed.
         """
         if self._loop.is_closed():
             raise TimeoutError
-        overview = asyncio.run_coroutine_threadsafe(self._overview.tell(known_epoch), self._loop)
-        async with asyncio.timeout(_PATIENCE_S):
+        overview = asyncio.run_coroutine_threadsafe(self._overview.collect(known_epoch), self._loop)
+        async with asyncio.timeout(_TIMEOUT_S):
             cluster = await asyncio.wrap_future(overview)
         return json.dumps(cluster, separators=(",", ":")).encode()
 

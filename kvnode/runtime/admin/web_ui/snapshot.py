@@ -1,8 +1,4 @@
-"""The cluster as one node sees it at one instant: what each member said, or why it did not.
-
-Tests: tests/unit/runtime/admin/web_ui/test_snapshot.py. Left out: asking (overview), judging
-(findings).
-"""
+"""The state of the cluster at one instant, built from the responses of its members."""
 
 from __future__ import annotations
 
@@ -18,43 +14,51 @@ from kvnode.runtime.clients.latencies import BOUNDS_US
 from kvproto import page_pb2
 
 DOWN, SILENT, UNHEARD = "down", "silent", "unheard"
-"""States of those who cannot say it: nothing listens there; it accepts and says nothing; it says
-that it is up, and no other node hears it."""
+"""Node states that a node cannot report itself.
+
+DOWN: the connection failed. SILENT: the node did not respond in time. UNHEARD: the node reports
+that it is up, but all of its peers consider it down.
+"""
 
 
 @dataclass(frozen=True)
 class ClusterSnapshot:
-    """All members, as they told."""
+    """The responses of all members, and the figures derived from them."""
 
     topology: Topology
-    said: Mapping[NodeNumber, page_pb2.Work | str]
-    """What each said, or DOWN or SILENT."""
-    sharing: ReplicaOverlap
+    responses: Mapping[NodeNumber, page_pb2.Work | str]
+    """Each member's response, or DOWN or SILENT if there was none."""
+    overlap: ReplicaOverlap
     waits: Sequence[str] = ()
-    """What copies that move wait for."""
+    """Descriptions of what rebalancing is waiting for."""
 
     @cached_property
     def living(self) -> dict[NodeNumber, page_pb2.Work]:
-        """Those who said anything."""
+        """The responses of the members that responded."""
         return {
-            number: said for number, said in self.said.items() if isinstance(said, page_pb2.Work)
+            number: each
+            for number, each in self.responses.items()
+            if isinstance(each, page_pb2.Work)
         }
 
     @cached_property
     def states(self) -> dict[NodeNumber, str]:
-        """What each is in, as the others see it, too: what one of them says alone may be its own
-        fault."""
-        heard: dict[str, list[str]] = {}
+        """The state of each member.
+
+        A member is UNHEARD only if at least two peers report on it and all consider it down,
+        because a single peer may itself be the one that is cut off.
+        """
+        peer_views: dict[str, list[str]] = {}
         for work in self.living.values():
             for peer in work.status.peers:
-                heard.setdefault(peer.node, []).append(peer.state)
+                peer_views.setdefault(peer.node, []).append(peer.state)
         states = {}
         for member in self.topology.members:
-            said = self.said.get(member.number, SILENT)
-            told = heard.get(member.id, [])
-            state = said if isinstance(said, str) else said.status.state
-            is_alone = state == "up" and len(told) > 1 and set(told) == {"down"}
-            states[member.number] = UNHEARD if is_alone else state
+            response = self.responses.get(member.number, SILENT)
+            opinions = peer_views.get(member.id, [])
+            state = response if isinstance(response, str) else response.status.state
+            is_isolated = state == "up" and len(opinions) > 1 and set(opinions) == {"down"}
+            states[member.number] = UNHEARD if is_isolated else state
         return states
 
     def members_in(self, *states: str) -> list[Member]:
@@ -63,7 +67,7 @@ class ClusterSnapshot:
 
     @cached_property
     def loads(self) -> dict[NodeNumber, float]:
-        """Of those who serve and tell."""
+        """The load of each node that serves requests and reports its activity."""
         return {
             number: work.busy
             for number, work in self.living.items()
@@ -71,30 +75,40 @@ class ClusterSnapshot:
         }
 
     @cached_property
-    def falls(self) -> list[FailureImpact]:
-        """What becomes of the cluster without its busiest node, and without each rack."""
-        return self.sharing.falls(self.loads)
+    def impacts(self) -> list[FailureImpact]:
+        """The predicted results of losing the busiest node, and of losing each rack."""
+        return self.overlap.impacts(self.loads)
 
     @cached_property
-    def unread(self) -> int:
-        """How many partitions cannot be read now."""
-        away = {each.number for each in self.members_in(DOWN, SILENT, UNHEARD, "starting")}
-        return self.sharing.unread(self.states.keys() - away) if away else 0
+    def offline(self) -> list[Member]:
+        """The members that cannot act as replicas now."""
+        return self.members_in(DOWN, SILENT, UNHEARD, "starting")
+
+    @cached_property
+    def online(self) -> set[NodeNumber]:
+        """The numbers of all other members."""
+        return self.states.keys() - {member.number for member in self.offline}
+
+    @cached_property
+    def unavailable(self) -> int:
+        """The number of partitions that have no read quorum in at least one keyspace."""
+        return self.overlap.unavailable(self.online)
 
     @cached_property
     def work(self) -> dict[str, OperationRates]:
-        """What all nodes did together in the last seconds, by operation."""
+        """The recent rates of the whole cluster, by operation."""
         done: dict[str, OperationRates] = {}
         for work in self.living.values():
             for each in work.operations:
-                if len(each.counts) == len(BOUNDS_US) + 1:  # else another version's
+                # Skip histograms from a version that uses different buckets.
+                if len(each.counts) == len(BOUNDS_US) + 1:
                     found = done.setdefault(each.operation, OperationRates())
                     found.add(each, 1 / max(work.seconds, 1e-3))
         return done
 
 
 class OperationRates:
-    """Operations of one kind, a second: how long they took, and what became of them."""
+    """Operations per second, broken down by latency bucket and by outcome."""
 
     def __init__(self) -> None:
         self.buckets: list[float] = [0.0] * (len(BOUNDS_US) + 1)
@@ -102,7 +116,7 @@ class OperationRates:
 
     @classmethod
     def together(cls, several: Iterable[OperationRates]) -> OperationRates:
-        """Return what some kinds come to."""
+        """Return the sum of several rates."""
         total = cls()
         for each in several:
             total.buckets = [a + b for a, b in zip(total.buckets, each.buckets, strict=True)]
@@ -110,23 +124,23 @@ class OperationRates:
         return total
 
     def add(self, work: page_pb2.OperationWork, scale: float) -> None:
-        """Take in what one node did."""
+        """Add one node's counts, multiplied by `scale` to turn them into rates."""
         for place, count in enumerate(work.counts):
             self.buckets[place] += scale * count
         self.outcomes[work.outcome] += scale * sum(work.counts)  # type: ignore[assignment]
 
     @property
     def per_s(self) -> float:
-        """How many a second."""
+        """The total number of operations per second."""
         return sum(self.buckets, 0.0)
 
     @property
     def failures(self) -> dict[str, float]:
-        """Those that failed through no fault of who asked, a second."""
-        return {what: per_s for what, per_s in self.outcomes.items() if what not in _NO_FAILURES}
+        """Failures per second by outcome, excluding errors that are the client's fault."""
+        return {what: per_s for what, per_s in self.outcomes.items() if what not in _NOT_FAILURES}
 
-    def within_ms(self, share: float) -> float:
-        """Return within how long this share of them was answered; 0: there were none."""
+    def quantile_ms(self, share: float) -> float:
+        """Return a latency quantile (0.99 for p99), or 0 if there were no operations."""
         left, below = share * self.per_s, 0
         for bound, count in zip((*BOUNDS_US, BOUNDS_US[-1]), self.buckets, strict=True):
             if count and left <= count:
@@ -135,11 +149,17 @@ class OperationRates:
         return below / 1_000 if self.per_s else 0.0
 
 
-_NO_FAILURES = ("ok", "invalid_request", "unknown_keyspace", "unauthenticated", "permission_denied")
+_NOT_FAILURES = (
+    "ok",
+    "invalid_request",
+    "unknown_keyspace",
+    "unauthenticated",
+    "permission_denied",
+)
 
 
-def holders_of_hints(seen: ClusterSnapshot) -> Iterator[tuple[str, int, int]]:
-    """Yield for whom writes are kept, how many, and since when (ms since 1970)."""
+def pending_hints(seen: ClusterSnapshot) -> Iterator[tuple[str, int, int]]:
+    """Yield each target node, its number of pending hints, and the oldest's Unix time in ms."""
     pending: dict[str, tuple[int, int]] = {}
     for work in seen.living.values():
         for ledger in work.hints:

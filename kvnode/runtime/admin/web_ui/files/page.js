@@ -1,289 +1,473 @@
-// Shows what the node tells of its cluster (cluster.json), again and again.
+// The web UI: polls cluster.json and renders it.
 //
-// Laws: whatever was told is set as text, never as markup; what did not change is left alone, so that
-// focus and selection stay; a node that no longer answers is said to be silent, and others are named.
+// Invariants:
+// - Every string from the server is inserted as text, never as markup. Users choose key names.
+// - Table rows and list items are updated in place, so focus and text selection survive a refresh.
+// - The cluster is shown as healthy only on current data. If this node stops responding, the page
+//   greys out its data and links to the other nodes.
 
-const EVERY_MS = 2000;
-const SILENT_MS = 5000;
-const TIGHT = 0.8;
-const COLOURS = ["#3b7dd8", "#e08a1e", "#2e9e6b", "#c8508f", "#7a5fd0", "#b8a12a", "#31a3b5", "#d1604a"];
+const POLL_MS = 2000;
+const TIMEOUT_MS = 5000;
+const CHART_SECONDS = 60;
+const HIGH_LOAD = 0.8;
+const HOT_KEYS_SHOWN = 5;
+const NO_VALUE = "–";
 
-const byId = (id) => document.getElementById(id);
-const plain = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const fine = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
-const percent = (share) => `${(share < 0.01 ? fine : plain).format(100 * share)} %`;
-const rate = (perS) => (perS < 10 ? fine : plain).format(perS);
-const time = (ms) => (ms === 0 ? "–" : ms < 1000 ? `${fine.format(ms)} ms` : `${fine.format(ms / 1000)} s`);
+// ---- Formatting ----
+
+const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const precise = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });
+const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+const percent = (share) => `${(share < 0.01 ? precise : whole).format(100 * share)}%`;
+const rate = (perS) => (perS < 10 ? precise : whole).format(perS);
+const plural = (count, noun) => `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+function duration(ms) {
+  if (!ms) return NO_VALUE;
+  return ms < 1000 ? `${precise.format(ms)} ms` : `${precise.format(ms / 1000)} s`;
+}
+
+function ttl(seconds) {
+  if (!seconds) return "none";
+  const [length, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([each]) => seconds % each === 0) ?? [1, "s"];
+  return `${whole.format(seconds / length)} ${unit}`;
+}
 
 function size(bytes) {
   const units = ["B", "kB", "MB", "GB", "TB"];
   const power = Math.min(units.length - 1, Math.floor(Math.log10(Math.max(1, bytes)) / 3));
-  return `${fine.format(bytes / 1000 ** power)} ${units[power]}`;
+  return `${rate(bytes / 1000 ** power)} ${units[power]}`;
 }
 
-// ---- elements --------------------------------------------------------------------------------
+// ---- DOM helpers ----
 
-function make(tag, ...children) {
-  const made = document.createElement(tag);
-  made.append(...children);
-  return made;
+const byId = (id) => document.getElementById(id);
+
+function element(tag, ...children) {
+  const created = document.createElement(tag);
+  created.append(...children);
+  return created;
 }
 
-function say(element, text) {
-  if (element.textContent !== text) element.textContent = text;
+function svg(tag, attributes, ...children) {
+  const created = document.createElementNS("http://www.w3.org/2000/svg", tag);
+  for (const [name, value] of Object.entries(attributes)) created.setAttribute(name, value);
+  created.append(...children);
+  return created;
 }
 
-/** Text in which `commands` stand between backticks. */
-function worded(text) {
-  return text.split("`").map((part, place) => (place % 2 ? make("code", part) : part));
+function setText(target, text) {
+  if (target.textContent !== text) target.textContent = text;
 }
 
-/** Make the children of `parent` those of `items`: one each, kept while its name stays. */
-function list(parent, items, name, fill) {
-  const left = new Map([...parent.children].map((child) => [child.dataset.name, child]));
-  items.forEach((item, place) => {
-    const key = name(item);
-    const child = left.get(key) ?? document.createElement(parent.tagName === "TBODY" ? "tr" : "li");
-    left.delete(key);
-    child.dataset.name = key;
-    fill(child, item);
-    if (parent.children[place] !== child) parent.insertBefore(child, parent.children[place] ?? null);
+/** Split text into strings and code elements. Commands are enclosed in backticks. */
+function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? element("code", part) : part));
+}
+
+/** Give `parent` one child per item, reusing the child that has the same key. */
+function renderList(parent, items, keyOf, render) {
+  const unused = new Map([...parent.children].map((child) => [child.dataset.key, child]));
+  items.forEach((item, index) => {
+    const key = keyOf(item);
+    const child = unused.get(key) ?? element(parent.tagName === "TBODY" ? "tr" : "li");
+    unused.delete(key);
+    child.dataset.key = key;
+    render(child, item);
+    if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
   });
-  for (const gone of left.values()) gone.remove();
+  for (const child of unused.values()) child.remove();
 }
 
-/** Have a row show these texts, the first as its head. */
-function cells(row, texts) {
-  while (row.children.length < texts.length) {
-    const cell = document.createElement(row.children.length ? "td" : "th");
-    if (!row.children.length) cell.scope = "row";
-    row.append(cell);
+/** Render a table body. `header` builds the first cell of a new row, and `cells` returns the texts of the others. */
+function renderTable(id, items, { keyOf, header = (item) => [keyOf(item)], cells, decorate = () => {} }) {
+  const body = byId(id);
+  const columns = [...body.parentElement.tHead.rows[0].cells].slice(1);
+  renderList(body, items, keyOf, (row, item) => {
+    if (!row.firstChild) {
+      row.append(Object.assign(element("th", ...header(item)), { scope: "row" }));
+      for (const column of columns) {
+        const cell = row.insertCell();
+        cell.className = column.className;
+        cell.dataset.column = column.textContent;
+      }
+    }
+    cells(item).forEach((text, index) => setText(row.cells[index + 1], text));
+    decorate(row, item);
+  });
+}
+
+const loadLevel = (load) => (load > 1 ? "bad" : load > HIGH_LOAD ? "warn" : "");
+
+// ---- Status and summary ----
+
+function renderStatus({ urgency, title, text, findings }) {
+  byId("status").dataset.urgency = urgency;
+  setText(byId("title"), title);
+  setText(byId("text"), text);
+  renderList(byId("findings"), findings, (finding) => finding.what + finding.todo, (item, finding) => {
+    item.dataset.urgency = finding.urgency;
+    if (!item.firstChild) item.append(element("strong", finding.what), " ", ...withCode(finding.todo));
+  });
+}
+
+function renderStat(name, value, detail, level = "") {
+  const stat = byId(`stat-${name}`);
+  setText(stat, value);
+  setText(stat.nextElementSibling, detail);
+  stat.dataset.level = level;
+}
+
+function renderSummary({ nodes, partitions, storage, work, keyspaces }) {
+  const up = nodes.filter((node) => node.state === "up" || node.state === "unproven").length;
+  const versions = [...new Set(nodes.map((node) => node.version).filter(Boolean))].sort();
+  renderStat("nodes", `${up} / ${nodes.length}`, `version ${versions.join(", ")}`, up < nodes.length ? "warn" : "");
+
+  const { total, degraded, unavailable } = partitions;
+  renderStat(
+    "partitions",
+    `${whole.format(total - unavailable)} / ${whole.format(total)}`,
+    degraded || unavailable ? `${whole.format(degraded)} degraded` : "all replicas up",
+    unavailable ? "bad" : degraded ? "warn" : "",
+  );
+
+  const [all] = work.operations;
+  renderStat("throughput", `${rate(all.per_s)} ops/s`, `${rate(all.failed_per_s)} errors/s`);
+  renderStat("latency", duration(all.p99_ms), all.per_s ? `p50 ${duration(all.p50_ms)}` : "no requests");
+  const keys = new Set([storage.keys_min, storage.keys_max].map(compact.format));
+  renderStat("keys", [...keys].join("–"), `in ${plural(keyspaces.length, "keyspace")}`);
+  const reporting = nodes.filter((node) => node.bytes !== undefined).length;
+  renderStat("disk", size(storage.bytes), `on ${plural(reporting, "node")}`);
+}
+
+// ---- Tables and lists ----
+
+/** The label and colour of each node state. */
+const NODE_STATES = {
+  up: ["Up", "good"],
+  unproven: ["Catching up", "warn"],
+  starting: ["Starting", "warn"],
+  stopping: ["Stopping", "warn"],
+  refusing: ["Rejecting requests", "bad"],
+  down: ["Down", "bad"],
+  silent: ["Not responding", "bad"],
+  unheard: ["Isolated", "bad"],
+};
+
+function renderNodes(nodes) {
+  const stateOf = (node) => NODE_STATES[node.state] ?? [node.state, "warn"];
+  const problemsFirst = [...nodes].sort((a, b) => (a.state === "up") - (b.state === "up"));
+  renderTable("nodes", problemsFirst, {
+    keyOf: (node) => node.id,
+    header(node) {
+      const button = Object.assign(element("button", node.id), { type: "button", title: "Highlight on the ring" });
+      button.addEventListener("click", () => {
+        selectedNode = selectedNode === node.id ? "" : node.id;
+        renderSelection();
+      });
+      return [button];
+    },
+    cells(node) {
+      // A node that is down reports nothing, and a 0.1 node reports its status but no activity.
+      const hasStatus = node.bytes !== undefined;
+      const hasActivity = typeof node.load === "number";
+      return [
+        stateOf(node)[0] + (node.why ? `: ${node.why}` : ""),
+        node.address,
+        node.rack || NO_VALUE,
+        node.version || NO_VALUE,
+        percent(node.share),
+        hasStatus ? whole.format(node.records) : NO_VALUE,
+        hasStatus ? size(node.bytes) : NO_VALUE,
+        node.free_bytes ? size(node.free_bytes) : NO_VALUE,
+        hasActivity ? size(node.memory_bytes) : NO_VALUE,
+        hasActivity ? rate(node.per_s) : NO_VALUE,
+        hasActivity ? percent(node.load) : NO_VALUE,
+      ];
+    },
+    decorate(row, node) {
+      row.dataset.reporting = node.bytes !== undefined;
+      Object.assign(row.cells[1].dataset, { state: node.state, tone: stateOf(node)[1] });
+      row.lastChild.dataset.level = loadLevel(node.load);
+    },
+  });
+}
+
+function renderKeyspaces(keyspaces) {
+  function statusOf({ partitions: { unavailable, degraded } }) {
+    if (unavailable) return [`${plural(unavailable, "partition")} unavailable`, "bad"];
+    return degraded ? ["Degraded", "warn"] : ["Healthy", "good"];
   }
-  texts.forEach((text, place) => say(row.children[place], text));
-}
-
-function bar(load) {
-  const fill = make("span");
-  const made = make("span", fill);
-  made.className = "bar";
-  made.setAttribute("aria-hidden", "true");
-  fillBar(made, load);
-  return made;
-}
-
-function fillBar(element, load) {
-  element.dataset.level = load > 1 ? "over" : load > TIGHT ? "tight" : "";
-  element.firstChild.style.width = `${Math.min(100, 100 * load)}%`;
-}
-
-// ---- parts of the page -------------------------------------------------------------------------
-
-function showVerdict({ urgency, title, text, findings }) {
-  byId("verdict").dataset.urgency = urgency;
-  say(byId("title"), title);
-  say(byId("text"), text);
-  list(byId("findings"), findings, (each) => each.what + each.todo, (item, each) => {
-    item.dataset.urgency = each.urgency;
-    if (!item.firstChild) item.append(make("strong", each.what), ...worded(each.todo));
+  renderTable("keyspaces", keyspaces, {
+    keyOf: (keyspace) => keyspace.name,
+    cells: (keyspace) => [
+      statusOf(keyspace)[0],
+      String(keyspace.n),
+      `${keyspace.r} / ${keyspace.w}`,
+      keyspace.sloppy ? "sloppy" : "strict",
+      keyspace.resolve,
+      keyspace.durability,
+      ttl(keyspace.ttl_s),
+    ],
+    decorate(row, keyspace) {
+      row.cells[1].dataset.tone = statusOf(keyspace)[1];
+    },
   });
 }
 
-function showHeadroom(falls) {
-  list(byId("falls"), falls, (fall) => fall.rack || "node", (item, fall) => {
-    if (!item.firstChild) item.append(make("span"), bar(0));
-    const who = fall.rack ? `rack ${fall.rack}` : `${fall.nodes[0]}, the busiest`;
-    const after = fall.busiest ? `${fall.busiest} gets ${percent(fall.load)} of what it can do` : "nobody is left";
-    const lost = fall.unread ? `; ${plain.format(fall.unread)} partitions cannot be read` : "";
-    say(item.firstChild, `Without ${who}: ${after}${lost}`);
-    fillBar(item.lastChild, fall.busiest ? fall.load : 1.1);
-    if (fall.unread) item.lastChild.dataset.level = "over";
+function renderOperations(operations) {
+  renderTable("operations", operations, {
+    keyOf: (each) => each.operation,
+    cells: (each) => [rate(each.per_s), duration(each.p50_ms), duration(each.p99_ms), rate(each.failed_per_s)],
+    decorate(row, each) {
+      row.lastChild.dataset.level = each.failed_per_s ? "bad" : "";
+    },
   });
 }
 
-function showWork({ history, operations }) {
-  const [all, ...kinds] = operations;
-  say(byId("per_s"), rate(all.per_s));
-  say(byId("latency"), all.per_s ? `99 % within ${time(all.p99_ms)}` : "in the last 10 seconds");
-  byId("kinds").hidden = !kinds.length;
-  const most = Math.max(1, ...history);
-  const points = history.map((count, place) => `${60 - history.length + place},${19 - (18 * count) / most}`);
-  byId("history").firstElementChild.setAttribute("d", points.length > 1 ? `M${points.join("L")}` : "");
-  list(byId("operations"), kinds, (each) => each.operation, (row, each) => {
-    const failed = each.failed_per_s ? rate(each.failed_per_s) : "0";
-    cells(row, [each.operation, rate(each.per_s), time(each.p50_ms), time(each.p99_ms), failed]);
+function renderHotKeys(keys) {
+  renderTable("keys", keys.slice(0, HOT_KEYS_SHOWN), {
+    keyOf: (each) => JSON.stringify([each.keyspace, each.collection, each.key]),
+    header(each) {
+      const parents = [each.collection, each.keyspace === "default" ? "" : each.keyspace].filter(Boolean);
+      return [element("bdi", each.key), ...parents.map((name) => element("small", " in ", element("bdi", name)))];
+    },
+    cells: (each) => [rate(each.per_s), percent(each.share)],
   });
 }
 
-const COLUMNS = ["", "", "load", "a second", "disk", "memory", "of all keys"];
-let chosen = "";
+function renderTasks(tasks) {
+  renderList(byId("tasks"), tasks, (task) => task.what, (item, task) => {
+    const texts = [task.what, whole.format(task.count), ...task.lines];
+    while (item.children.length > texts.length) item.lastChild.remove();
+    while (item.children.length < texts.length) item.append(element(item.children.length < 2 ? "span" : "small"));
+    texts.forEach((text, index) => setText(item.children[index], text));
+  });
+}
 
-function showNodes(nodes) {
-  const troubled = nodes.filter((node) => node.state !== "up");
-  const first = [...troubled, ...nodes.filter((node) => node.state === "up")];
-  list(byId("nodes"), first, (node) => node.id, (row, node) => {
-    if (!row.firstChild) {
-      const button = make("button", node.id);
-      button.type = "button";
-      button.addEventListener("click", () => choose(chosen === node.id ? "" : node.id));
-      const head = make("th", button);
-      head.scope = "row";
-      row.append(head, ...COLUMNS.slice(1).map(() => make("td")));
-      COLUMNS.forEach((name, place) => name && (row.children[place].dataset.column = name));
+function renderHeadroom({ headroom, nodes, partitions }) {
+  const scenarios = headroom.map((impact) => ({
+    ...impact,
+    label: impact.rack ? `If rack ${impact.rack} fails` : `If ${impact.nodes[0]} fails`,
+  }));
+  // The first scenario is the failure of the node that is busiest now.
+  const busiest = nodes.find((node) => node.id === headroom[0]?.nodes[0]);
+  if (busiest) scenarios.unshift({ label: "Now", busiest: busiest.id, load: busiest.load, unread: partitions.unavailable });
+  renderList(byId("headroom"), scenarios, (scenario) => JSON.stringify([scenario.rack]), (item, scenario) => {
+    if (!item.firstChild) {
+      const meter = Object.assign(element("div", element("span")), { className: "meter" });
+      item.append(element("span"), element("span"), meter, element("small"));
     }
-    const tells = node.load !== undefined && node.load !== null;
-    const texts = [
-      node.state + (node.why ? `: ${node.why}` : ""),
-      tells ? percent(node.load) : "–",
-      tells ? rate(node.per_s) : "–",
-      node.bytes === undefined ? "–" : `${size(node.free_bytes)} free`,
-      tells ? size(node.memory_bytes) : "–",
-      percent(node.share),
-    ];
-    texts.forEach((text, place) => say(row.children[place + 1], text));
-    row.children[1].dataset.state = node.state;
-    row.firstChild.title = `${node.address}, rack ${node.rack || "–"}, version ${node.version ?? "–"}`;
-    row.style.setProperty("--node", colour(nodes.indexOf(node)));
+    const [label, load, meter, detail] = item.children;
+    setText(label, scenario.label);
+    setText(load, scenario.busiest ? `${percent(scenario.load)} on ${scenario.busiest}` : "no node left");
+    setText(detail, scenario.unread ? `${plural(scenario.unread, "partition")} unavailable` : "All partitions available");
+    detail.dataset.level = scenario.unread ? "bad" : "";
+    meter.dataset.level = scenario.busiest ? loadLevel(scenario.load) : "bad";
+    meter.firstChild.style.width = `${scenario.busiest ? Math.min(100, 100 * scenario.load) : 100}%`;
   });
 }
 
-function showTasks(tasks) {
-  const busy = tasks.filter((task) => task.count || task.lines.length);
-  const shown = busy.length ? busy : [{ what: "Nothing but clients' work", count: 0, lines: [] }];
-  list(byId("under_way"), shown, (task) => task.what, (item, task) => {
-    const lines = task.count ? [`${task.what}: ${plain.format(task.count)}`, ...task.lines] : [task.what, ...task.lines];
-    while (item.children.length > lines.length) item.lastChild.remove();
-    while (item.children.length < lines.length) item.append(make(item.firstChild ? "small" : "div"), "");
-    lines.forEach((line, place) => say(item.children[place], line));
-  });
+// ---- Charts ----
+
+/** Return round values for a y axis that starts at zero and includes `max`. */
+function axisTicks(max) {
+  const magnitude = 10 ** Math.floor(Math.log10(max / 4));
+  const step = magnitude * [1, 2, 5, 10].find((factor) => 4 * factor * magnitude >= max);
+  return Array.from({ length: Math.ceil(max / step) + 1 }, (_, index) => index * step);
 }
 
-function showKeys(keys) {
-  list(byId("keys"), keys, (each) => JSON.stringify([each.keyspace, each.collection, each.key]), (row, each) => {
-    if (!row.firstChild) {
-      const place = [each.keyspace === "default" ? "" : each.keyspace, each.collection].filter(Boolean);
-      const head = make("th", make("bdi", each.key), ...place.map((name) => make("small", " in ", make("bdi", name))));
-      head.scope = "row";
-      row.append(head, make("td"), make("td"));
-    }
-    say(row.children[1], rate(each.per_s));
-    say(row.children[2], percent(each.share));
-  });
-  byId("busiest").hidden = !keys.length;
+/** Draw a line chart. Each series has points of [seconds ago, value], where null leaves a gap. */
+function drawChart(id, series) {
+  const chart = byId(id);
+  const { width, height } = chart.getBoundingClientRect();
+  const [left, right, top, bottom] = [38, width - 14, 8, height - 22];
+  const ticks = axisTicks(Math.max(1, ...series.flatMap(({ points }) => points.map(([, value]) => value))));
+  const x = (ago) => (right - ((right - left) * ago) / CHART_SECONDS).toFixed(1);
+  const y = (value) => (bottom - ((bottom - top) * value) / ticks.at(-1)).toFixed(1);
+  const shapes = ticks.flatMap((tick) => [
+    svg("line", { x1: left, x2: right, y1: y(tick), y2: y(tick), class: tick ? "" : "axis" }),
+    svg("text", { x: left - 6, y: y(tick), dy: "0.35em", "text-anchor": "end" }, compact.format(tick)),
+  ]);
+  for (let ago = CHART_SECONDS; ago >= 0; ago -= CHART_SECONDS / 4) {
+    shapes.push(
+      svg("line", { x1: x(ago), x2: x(ago), y1: bottom, y2: bottom + 4, class: "axis" }),
+      svg("text", { x: x(ago), y: bottom + 17, "text-anchor": "middle" }, ago ? `−${ago} s` : "now"),
+    );
+  }
+  for (const { points, style = "", filled = false } of series) {
+    const line = points.map(([ago, value], index) => {
+      if (value === null) return "";
+      const continues = index > 0 && points[index - 1][1] !== null;
+      return continues ? `L${x(ago)},${y(value)}` : `M${x(ago)},${y(value)}h0`;
+    }).join("");
+    if (filled && line) shapes.push(svg("path", { d: `${line}V${bottom}H${x(points[0][0])}Z`, class: "area" }));
+    shapes.push(svg("path", { d: line, class: `series ${style}` }));
+  }
+  chart.replaceChildren(...shapes);
 }
 
-// ---- the ring ----------------------------------------------------------------------------------
+// Nodes keep a history of throughput but not of latency, so the page collects its own samples.
+let latencySamples = [];
 
-let ring = { epoch: -1, rows: [], moving: [], names: [] };
+function recordLatency({ p50_ms, p99_ms }) {
+  latencySamples = latencySamples.filter(({ at }) => updatedAt - at <= 1000 * CHART_SECONDS);
+  latencySamples.push({ at: updatedAt, p50: p50_ms || null, p99: p99_ms || null });
+}
 
-const colour = (place) => COLOURS[place % COLOURS.length];
-const point = (radius, turn) =>
+function drawCharts() {
+  if (!cluster) return;
+  const { history } = cluster.work;
+  drawChart("throughput", [{ points: history.map((count, index) => [history.length - 1 - index, count]), filled: true }]);
+  const points = (name) => latencySamples.map((sample) => [(updatedAt - sample.at) / 1000, sample[name]]);
+  drawChart("latency", [{ points: points("p99"), style: "second" }, { points: points("p50") }]);
+}
+
+// ---- Ring ----
+
+/** The state for each letter of `ring_health`, and its outer radius. Worse states stick out further. */
+const SECTOR_STATES = { h: ["healthy", 87], d: ["degraded", 92], u: ["unavailable", 99] };
+
+let ring = { epoch: -1, rows: [], moving: [] };
+let drawnRing = "";
+let selectedNode = "";
+
+const polar = (radius, turn) =>
   `${(radius * Math.sin(2 * Math.PI * turn)).toFixed(2)},${(-radius * Math.cos(2 * Math.PI * turn)).toFixed(2)}`;
 
-/** A piece of a rim; a whole one is cut short by a hair, or it would be nothing. */
-function piece(outer, inner, from, to) {
-  const end = Math.min(to, from + 0.9999);
-  const isLong = end - from > 0.5 ? 1 : 0;
-  const path = document.createElementNS("http://www.w3.org/2000/svg", "path");
-  path.setAttribute("d", `M${point(outer, from)}A${outer},${outer} 0 ${isLong} 1 ${point(outer, end)}` +
-    `L${point(inner, end)}A${inner},${inner} 0 ${isLong} 0 ${point(inner, from)}Z`);
-  return path;
-}
-
-function drawRing() {
-  const { rows, moving, names } = ring;
-  const depth = Math.max(1, ...rows.map((row) => row.length));
-  const wide = Math.min(18, 60 / depth);
+/** Return one arc for each run of equal values. `describe` returns its outer radius, inner radius and attributes. */
+function arcs(values, describe) {
   const paths = [];
-  for (let rim = 0; rim < depth; rim += 1) {
-    let begun = 0;
-    rows.forEach((row, place) => {
-      if (place + 1 < rows.length && rows[place + 1][rim] === row[rim]) return;
-      if (row[rim] !== undefined) {
-        const path = piece(94 - rim * wide, 95 - (rim + 1) * wide, begun / rows.length, (place + 1) / rows.length);
-        path.setAttribute("fill", colour(row[rim]));
-        path.dataset.node = names[row[rim]];
-        paths.push(path);
-      }
-      begun = place + 1;
-    });
-  }
-  for (const place of moving) {
-    const path = piece(99, 96, place / rows.length, (place + 1) / rows.length);
-    path.setAttribute("class", "moving");
-    paths.push(path);
-  }
-  byId("ring").replaceChildren(...paths);
-  choose(chosen);
+  let start = 0;
+  values.forEach((value, index) => {
+    if (index + 1 < values.length && values[index + 1] === value) return;
+    if (value !== undefined) {
+      const [outer, inner, attributes] = describe(value);
+      // SVG draws nothing for an arc that ends where it starts, so a full circle stops just short.
+      const from = start / values.length;
+      const to = Math.min((index + 1) / values.length, from + 0.9999);
+      const large = Number(to - from > 0.5);
+      const d = `M${polar(outer, from)}A${outer},${outer} 0 ${large} 1 ${polar(outer, to)}` +
+        `L${polar(inner, to)}A${inner},${inner} 0 ${large} 0 ${polar(inner, from)}Z`;
+      paths.push(svg("path", { d, ...attributes }));
+    }
+    start = index + 1;
+  });
+  return paths;
 }
 
-function choose(name) {
-  chosen = name;
+function renderRing({ nodes, partitions, ring_health: health }) {
+  const states = ["healthy", "degraded", "unavailable", ...(partitions.rebalancing ? ["rebalancing"] : [])];
+  renderList(byId("ring-counts"), states, (state) => state, (item, state) => {
+    item.dataset.health = state;
+    if (!item.firstChild) item.append(state[0].toUpperCase() + state.slice(1), " ", element("strong"));
+    setText(item.lastChild, whole.format(partitions[state]));
+  });
+
+  // The ring can have thousands of arcs, so it is redrawn only when it changes.
+  const signature = JSON.stringify([ring.epoch, health, nodes.map((node) => node.offline)]);
+  if (signature === drawnRing) return;
+  drawnRing = signature;
+  const shapes = arcs([...health], (letter) => {
+    const [state, outer] = SECTOR_STATES[letter];
+    return [outer, 71, { "data-health": state }];
+  });
+  const depth = Math.max(...ring.rows.map((row) => row.length));
+  const width = 21 / Math.max(3, depth);
+  for (let level = 0; level < depth; level += 1) {
+    const outer = 68 - level * width;
+    shapes.push(...arcs(ring.rows.map((row) => nodes[row[level]]), (node) =>
+      [outer, outer - 0.8 * width, { "data-node": node.id, class: node.offline ? "offline" : "" }]));
+  }
+  const moving = new Set(ring.moving);
+  shapes.push(
+    ...arcs(ring.rows.map((_, index) => moving.has(index) || undefined), () => [45, 41, { "data-health": "rebalancing" }]),
+    svg("text", { y: 3 }, whole.format(partitions.total)),
+    svg("text", { y: 17 }, "partitions"),
+  );
+  byId("ring").replaceChildren(...shapes);
+}
+
+function renderSelection() {
+  if (!cluster.nodes.some((node) => node.id === selectedNode)) selectedNode = "";
   for (const button of document.querySelectorAll("#nodes button")) {
-    button.setAttribute("aria-pressed", String(button.textContent === name));
+    button.setAttribute("aria-pressed", String(button.textContent === selectedNode));
   }
-  for (const path of byId("ring").children) {
-    path.classList.toggle("dim", Boolean(name && path.dataset.node && path.dataset.node !== name));
+  for (const path of document.querySelectorAll("#ring [data-node]")) {
+    path.classList.toggle("selected", path.dataset.node === selectedNode);
   }
-  const moves = ring.moving.length ? " Outside, in black or white: what moves." : "";
-  const what = `${plain.format(ring.partitions ?? 0)} partitions clockwise from the top, first owners outermost.${moves}`;
-  say(byId("legend"), name ? `What ${name} owns. ${what}` : `${what} Choose a node to see its part.`);
+  const hint = selectedNode ? `The replicas on ${selectedNode} are highlighted.` : "Select a node to highlight its replicas.";
+  setText(byId("legend"), `The inner rings show replicas, with gaps for those that are down. ${hint}`);
 }
 
-// ---- again and again -----------------------------------------------------------------------------
+// ---- Polling ----
 
-let heardAt = Date.now();
-let pages = [];
+let cluster = null;
+let updatedAt = Date.now();
 
-function show(told) {
-  heardAt = Date.now();
-  document.title = `${{ none: "✓", soon: "!", now: "✕" }[told.urgency]} ${told.cluster}`;
-  say(byId("where"), `${told.cluster}, as ${told.node} sees it`);
-  showVerdict(told);
-  showHeadroom(told.headroom);
-  showWork(told.work);
-  showNodes(told.nodes);
-  showTasks(told.under_way);
-  showKeys(told.keys);
-  pages = told.nodes.filter((node) => node.id !== told.node);
-  if (told.ring) {
-    ring = { ...told.ring, epoch: told.epoch, names: told.nodes.map((node) => node.id) };
-    drawRing();
-  }
-  for (const id of ["headroom", "work", "members", "tasks", "ownership"]) byId(id).hidden = false;
+function render(response) {
+  cluster = response;
+  updatedAt = Date.now();
+  if (cluster.ring) ring = { ...cluster.ring, epoch: cluster.epoch };
+  const [all, ...operations] = cluster.work.operations;
+  document.body.dataset.connection = "live";
+  document.title = `${{ none: "✓", soon: "!", now: "✕" }[cluster.urgency]} ${cluster.cluster} · kvnode`;
+  setText(byId("cluster"), `Cluster ${cluster.cluster}`);
+  setText(byId("source"), `Connected to ${cluster.node} · epoch ${cluster.epoch}`);
+  setText(byId("freshness"), "Live");
+  renderStatus(cluster);
+  renderSummary(cluster);
+  renderNodes(cluster.nodes);
+  renderKeyspaces(cluster.keyspaces);
+  renderOperations(operations);
+  renderHotKeys(cluster.keys);
+  renderTasks(cluster.under_way);
+  renderHeadroom(cluster);
+  renderRing(cluster);
+  renderSelection();
+  recordLatency(all);
+  drawCharts();
 }
 
-function showSilence(why) {
-  if (Date.now() - heardAt < SILENT_MS && !why) return;
+/** Show that a poll failed. `reason` is the node's error message, or empty if it did not respond. */
+function renderFailure(reason) {
+  const ageMs = Date.now() - updatedAt;
+  if (ageMs < TIMEOUT_MS && !reason) return;
   document.title = "? kvnode";
-  showVerdict({ urgency: "soon", title: why || "This node does not answer", text: "", findings: [] });
-  if (pages.length) {
-    const links = pages.flatMap((node) => {
-      const link = make("a", node.id);
-      link.href = `${location.protocol}//${node.page}/`;
-      return [" ", link];
-    });
-    byId("text").replaceChildren("What is below is old. See how the cluster is at", ...links);
-  }
+  const title = reason ? `Cannot load the cluster status: ${reason}` : "This node is not responding";
+  renderStatus({ urgency: "soon", title, text: "", findings: [] });
+  if (!cluster) return;
+  document.body.dataset.connection = "stale";
+  setText(byId("freshness"), `Updated ${Math.round(ageMs / 1000)} s ago`);
+  const links = cluster.nodes.filter((node) => node.id !== cluster.node).flatMap((node) =>
+    [" ", Object.assign(element("a", node.id), { href: `${location.protocol}//${node.page}/` })]);
+  byId("text").replaceChildren("The data below is out of date.", links.length ? " Try another node:" : "", ...links);
 }
 
-async function ask() {
+async function poll() {
+  let body;
   try {
-    const answer = await fetch(`cluster.json?epoch=${ring.epoch}`, { signal: AbortSignal.timeout(SILENT_MS), cache: "no-store" });
-    if (answer.ok) show(await answer.json());
-    else showSilence((await answer.text()).trim());
+    const response = await fetch(`cluster.json?epoch=${ring.epoch}`, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
+    if (!response.ok) return renderFailure((await response.text()).trim());
+    body = await response.json();
   } catch {
-    showSilence("");
+    return renderFailure("");
   }
-  const ago = Math.round((Date.now() - heardAt) / 1000);
-  say(byId("when"), ago > 3 ? `${ago} s old` : "live");
+  return render(body);
 }
 
+/** Poll while the tab is visible, one request at a time, and at once when it becomes visible again. */
 async function run() {
+  let wake = () => {};
+  document.addEventListener("visibilitychange", () => wake());
   for (;;) {
-    if (!document.hidden) await ask();
-    await new Promise((go) => setTimeout(go, EVERY_MS));
+    if (!document.hidden) await poll().catch(reportError);
+    await new Promise((resolve) => {
+      wake = resolve;
+      setTimeout(resolve, POLL_MS);
+    });
   }
 }
 
-document.addEventListener("visibilitychange", () => document.hidden || ask());
+window.addEventListener("resize", drawCharts);
 run();
