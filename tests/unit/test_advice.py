@@ -34,7 +34,7 @@ SAFE = {
     "use another disk. Copy this node's folder there": "the damaged one is to be kept",
     "kvnode remove {} has the others take over": "its copies go to others before it leaves",
     "only if its disk is gone, kvnode remove {} --lost": "refused where others lack what it held",
-    "Only if its disk is lost for good": "replace --lost is refused likewise",
+    "Only if its disk is permanently lost": "replace --lost is refused likewise",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
     "permanently gone; rebuild its data from other replicas": "what the flag means",
     "permanently gone, run the command with --lost": "refused where others lack what it held",

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from kvnode.core.messages import NodeNumber
 from kvnode.core.ring.topology import Member
+from kvnode.core.ring.types import NOBODY
 from kvnode.runtime.admin.web_ui.headroom import FULL
 from kvnode.runtime.admin.web_ui.snapshot import (
     DOWN,
@@ -57,7 +58,15 @@ class Finding(NamedTuple):
 
 def findings(cluster: ClusterSnapshot) -> list[Finding]:
     """Return all findings, the most urgent first."""
-    checks = (_client_impact, _unreachable, _refusing, _failed_jobs, _low_resources, _notices)
+    checks = (
+        _client_impact,
+        _unreachable,
+        _under_replicated,
+        _refusing,
+        _failed_jobs,
+        _low_resources,
+        _notices,
+    )
     found = [each for check in checks for each in check(cluster)]
     return sorted(found, key=lambda each: [*Urgency].index(each.urgency))
 
@@ -141,6 +150,15 @@ def _unreachable(cluster: ClusterSnapshot) -> Iterator[Finding]:
     for member in cluster.members_in(UNHEARD):
         todo = f"Check the network and firewalls between the other nodes and {member.address}."
         yield Finding(Urgency.SOON, f"{member.id} is running, but its peers cannot reach it", todo)
+
+
+def _under_replicated(cluster: ClusterSnapshot) -> Iterator[Finding]:
+    """Report the replicas of lost nodes for which no other node was available."""
+    if short := sum(
+        partitions for row, partitions in cluster.overlap.rows.items() if NOBODY in row
+    ):
+        what = f"Too few nodes to hold all replicas of {count(short, 'partition')}"
+        yield Finding(Urgency.SOON, what, "Add a node (`kvnode add`).")
 
 
 def _how_to_start(member: Member) -> str:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from kvnode.core.ring.topology import Topology
+from kvnode.core.ring.types import NOBODY
 from kvnode.runtime.admin.web_ui.findings import Urgency, findings, headline
 from kvnode.runtime.admin.web_ui.snapshot import DOWN, SILENT, ClusterSnapshot
 from tests.unit.core.builders import DEFAULT, topology
@@ -48,6 +49,13 @@ def test_advice_for_a_remote_node_names_its_machine():
     known = with_addresses(topology(5), [f"10.0.0.{number}:7001" for number in range(1, 6)])
     (found,) = findings(snapshot(*healthy(4), DOWN, known=known))
     assert "on its machine, 10.0.0.5" in found.todo
+
+
+def test_cluster_with_no_node_for_a_lost_replica_is_not_called_healthy():
+    two = topology(2, keyspaces=[DEFAULT])
+    known = replace(two, owner_numbers=tuple((*row, NOBODY) for row in two.owner_numbers))
+    cluster = snapshot(*healthy(2), known=known)
+    assert summaries(cluster) == [(SOON, "Too few nodes to hold all replicas of 16 partitions")]
 
 
 def with_addresses(known: Topology, addresses: list[str]) -> Topology:
