@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import importlib.util
 import os
 import re
 import shutil
@@ -47,8 +48,14 @@ def command_found() -> tuple[str, ...]:
     beside = Path(sys.executable).with_name("kvnode")
     if beside.exists():
         return (str(beside),)
-    found = shutil.which("kvnode")
-    return (found,) if found else (sys.executable, "-m", "kvnode.cli.main")
+    if found := shutil.which("kvnode"):
+        return (found,)
+    if importlib.util.find_spec("kvnode") is None:
+        raise KitError(
+            "kvclient.testing starts real nodes, but the kvnode server is not installed: run "
+            "`pip install .` in the root of the kvnode repository, or put `kvnode` on the PATH"
+        )
+    return (sys.executable, "-m", "kvnode.cli.main")
 
 
 def environment_for(node: NodeFiles, more: Mapping[str, str]) -> dict[str, str]:
