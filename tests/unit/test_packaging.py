@@ -1,4 +1,6 @@
-"""What `pip install .` gives: all three packages, typed, with the wire's own files."""
+"""The wheel of `pip install .` has all three packages, their type markers and the protocol
+files.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ PACKAGES = {"kvnode": "kvnode", "kvclient": "client/kvclient", "kvproto": "proto
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> frozenset[str]:
-    """Return the names in the wheel that an installation is made from."""
+    """Build the wheel and return the names of its files."""
     out = tmp_path_factory.mktemp("wheel")
     build = f"from hatchling.build import build_wheel; print(build_wheel({str(out)!r}))"
     done = subprocess.run(
@@ -30,7 +32,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> frozenset[str]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_everything_below_a_package_is_packed(package: str, packed: frozenset[str]) -> None:
+def test_every_file_of_a_package_is_in_the_wheel(package: str, packed: frozenset[str]) -> None:
     source = ROOT / PACKAGES[package]
     files = [path for path in source.rglob("*") if path.is_file() and path.suffix != ".pyc"]
     assert files
@@ -42,7 +44,7 @@ def test_every_package_is_typed(package: str, packed: frozenset[str]) -> None:
     assert f"{package}/py.typed" in packed
 
 
-def test_the_wire_comes_with_its_definition_and_its_vectors(packed: frozenset[str]) -> None:
+def test_the_wheel_has_the_proto_files_and_the_token_test_vectors(packed: frozenset[str]) -> None:
     assert "kvproto/token_vectors.json" in packed
     assert any(name.startswith("kvproto/") and name.endswith(".proto") for name in packed)
 
@@ -52,7 +54,7 @@ def test_nothing_but_the_packages_is_installed(packed: frozenset[str]) -> None:
     assert {top for top in tops if not top.endswith(".dist-info")} == set(PACKAGES)
 
 
-def test_what_has_a_text_in_c_is_compiled_or_left_out(
+def test_the_c_extension_is_compiled_or_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = importlib.util.spec_from_file_location("hatch_build", ROOT / "hatch_build.py")
@@ -67,4 +69,4 @@ def test_what_has_a_text_in_c_is_compiled_or_left_out(
     assert made is None or made.exists()
     monkeypatch.setenv("CC", "no-compiler-of-this-name")
     assert hook.compiled(tmp_path) is None
-    assert [*source.parent.iterdir()] == [source]  # what was of an older text is gone
+    assert [*source.parent.iterdir()] == [source]  # The outdated binary was removed.

@@ -6,7 +6,7 @@ the next bytes of the value. `kvproto.parts` defines the format, and `kvnode loa
 Invariants:
 
 - The caller receives the complete stored value or an error, never the manifest.
-- A value that only resembles a manifest (it has no parts, no marker record, and not the shape that
+- A value that only resembles a manifest (it has no parts, no card record, and not the shape that
   kvnode writes) is returned unchanged.
 - A value that is replaced during the read is read again, unless some of it was already returned.
 - Only one window of parts is requested at a time.

@@ -1,4 +1,4 @@
-"""How a client ends: closed, interrupted, or with its program, whatever is under way."""
+"""What happens to calls in flight when a client is closed or interrupted, or its program exits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.client.fakes import (
 ROOT = Path(__file__).parents[3]
 
 
-def test_a_closed_client_says_so_and_closing_again_is_harmless(cluster: FakeCluster) -> None:
+def test_a_closed_client_raises_and_closing_again_is_harmless(cluster: FakeCluster) -> None:
     client = kvclient.Client(cluster.seeds)
     client.close()
     client.close()
@@ -51,7 +51,7 @@ def test_a_closed_client_says_so_and_closing_again_is_harmless(cluster: FakeClus
     ],
     ids=["get", "record", "in", "put", "large put", "batch"],
 )
-def test_a_client_that_is_lost_with_a_call_that_failed_is_closed(
+def test_a_failed_call_does_not_keep_a_discarded_client_alive(
     cluster: FakeCluster, use: Callable[[kvclient.Client], object]
 ) -> None:
     cluster.script(lambda row: Refuse(pb.INVALID_REQUEST))
@@ -68,7 +68,7 @@ def test_a_client_that_is_lost_with_a_call_that_failed_is_closed(
     assert loop_thread._process.thread is None
 
 
-def test_a_call_under_way_ends_when_another_thread_closes(cluster: FakeCluster) -> None:
+def test_a_call_in_flight_fails_when_another_thread_closes_the_client(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
     client = kvclient.Client(cluster.seeds)
     errors: list[BaseException] = []
@@ -87,7 +87,9 @@ def test_a_call_under_way_ends_when_another_thread_closes(cluster: FakeCluster) 
     assert isinstance(errors[0], kvclient.Uncertain)
 
 
-def test_a_batch_under_way_ends_when_another_thread_closes(cluster: FakeCluster) -> None:
+def test_a_batch_in_flight_fails_when_another_thread_closes_the_client(
+    cluster: FakeCluster,
+) -> None:
     cluster.script(lambda row: Hold())
     client = kvclient.Client(cluster.seeds, bounds=Bounds(batch_in_flight=10))
     with ThreadPoolExecutor() as threads:
@@ -98,7 +100,7 @@ def test_a_batch_under_way_ends_when_another_thread_closes(cluster: FakeCluster)
             getting.result(60)
 
 
-def test_what_a_batch_has_yet_to_begin_when_its_client_is_closed_ends_too(
+def test_the_unsent_keys_of_a_batch_fail_when_the_client_is_closed(
     cluster: FakeCluster,
 ) -> None:
     cluster.script(lambda row: Hold())
@@ -114,9 +116,11 @@ def test_what_a_batch_has_yet_to_begin_when_its_client_is_closed_ends_too(
         client.get_many(keys())
 
 
-def test_a_call_that_begins_while_another_thread_closes_says_so(cluster: FakeCluster) -> None:
+def test_a_call_that_races_with_close_reports_that_the_client_is_closed(
+    cluster: FakeCluster,
+) -> None:
     client, other = kvclient.Client(cluster.seeds), kvclient.Client(cluster.seeds)
-    client._connection.require_open = lambda: None  # type: ignore[method-assign]  # it has looked before
+    client._connection.require_open = lambda: None  # type: ignore[method-assign]  # already checked
     client.close()
     with pytest.raises(kvclient.Unavailable, match="the client was closed"):
         client.put("k", b"v")
@@ -126,7 +130,7 @@ def test_a_call_that_begins_while_another_thread_closes_says_so(cluster: FakeClu
             call()
 
 
-def test_waiting_for_rest_ends_when_another_thread_closes(cluster: FakeCluster) -> None:
+def test_wait_converged_fails_when_another_thread_closes_the_client(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.convergence = [pb.Convergence(node=node.id, epoch=9)]
     client = kvclient.Client(cluster.seeds)
@@ -139,7 +143,7 @@ def test_waiting_for_rest_ends_when_another_thread_closes(cluster: FakeCluster) 
             waiting.result(10)
 
 
-def test_an_interrupted_call_is_abandoned_at_whatever_instant(
+def test_a_call_interrupted_while_being_submitted_is_abandoned(
     db: kvclient.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posted: list[object] = []
@@ -158,7 +162,7 @@ def test_an_interrupted_call_is_abandoned_at_whatever_instant(
 
 
 class Notes:
-    """Saves itself as it ends, in whichever thread that is."""
+    """Uses the client in its finaliser, which can run in any thread."""
 
     def __init__(self, seeds: str, db: kvclient.Client, errors: list[str]) -> None:
         self.seeds, self.db, self.errors = seeds, db, errors
@@ -178,10 +182,13 @@ class Notes:
                 self.errors.append(str(error))
 
 
-def test_a_use_in_the_thread_behind_it_is_refused_and_not_waited_for(cluster: FakeCluster) -> None:
+def test_a_call_from_the_clients_own_thread_raises_instead_of_deadlocking(
+    cluster: FakeCluster,
+) -> None:
     db, errors, is_over = kvclient.Client(cluster.seeds), list[str](), threading.Event()
     notes = [Notes(cluster.seeds, db, errors)]
-    db._connection.thread.post(notes.clear)  # as garbage collection may
+    # Garbage collection can run a finaliser in this thread.
+    db._connection.thread.post(notes.clear)
     db._connection.thread.post(is_over.set)
     assert is_over.wait(10)
     assert errors == [loop_thread.INSIDE] * 4
@@ -261,8 +268,7 @@ notes.me = notes
 
 
 def run_program(program: str) -> tuple[int, str, str]:
-    """Return how a program ends, with all that Python has to complain of, but for how long a busy
-    machine took for something."""
+    """Return a program's exit status, output and warnings, except those about slow callbacks."""
     ended = subprocess.run(
         [sys.executable, "-X", "dev", "-c", program],
         capture_output=True,
@@ -283,20 +289,20 @@ def run_program(program: str) -> tuple[int, str, str]:
     [(FORK, "parent goes on\n"), ("print('left open')", "left open\n"), ("del db", "")],
     ids=["fork", "left-open", "lost"],
 )
-def test_a_program_ends_quietly(cluster: FakeCluster, body: str, output: str) -> None:
+def test_a_program_exits_without_warnings(cluster: FakeCluster, body: str, output: str) -> None:
     assert run_program((PROGRAM + body).format(seeds=cluster.seeds)) == (0, output, "")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("closes", [True, False])
-def test_what_a_program_saves_at_its_very_end_is_saved(cluster: FakeCluster, closes: bool) -> None:
-    """By nodes that it has not spoken to before, and that are known by name."""
+def test_an_atexit_handler_can_use_the_client(cluster: FakeCluster, closes: bool) -> None:
+    """The handler has to resolve host names and connect to nodes that were not used before."""
     seeds = cluster.seeds.replace("127.0.0.1", "localhost")
     program = LAST.format(seeds=seeds, closes=closes)
     assert run_program(program) == (0, "b'word' b'word'\n", "")
 
 
-def test_what_comes_after_the_end_is_refused_and_not_waited_for(cluster: FakeCluster) -> None:
+def test_a_call_during_interpreter_shutdown_raises_instead_of_hanging(cluster: FakeCluster) -> None:
     began = time.monotonic()
     assert run_program(DELETED.format(seeds=cluster.seeds)) == (0, "too late: True\n", "")
     a_timeout_s = kvclient._api.async_client.DEFAULT_TIMEOUT_S + loop_thread.GRACE_S
@@ -312,7 +318,7 @@ except KeyboardInterrupt:
 """
 
 
-def test_an_interrupt_while_a_silent_host_is_asked_ends_quietly() -> None:
+def test_an_interrupt_while_connecting_to_an_unresponsive_host_exits_cleanly() -> None:
     with socket.create_server(("127.0.0.1", 0)) as host:
         host.settimeout(30)
         with subprocess.Popen(

@@ -1,4 +1,4 @@
-"""The table of errors in docs/internals/write-path.md."""
+"""The outcome and retry advice of each error, and that errors can be copied and pickled."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("kind", "outcome", "retry_safe"), TABLE)
-def test_each_error_says_what_may_be_concluded(
+def test_each_error_has_its_outcome_and_retry_advice(
     kind: type[errors.KVError], outcome: str | None, retry_safe: bool
 ) -> None:
     error = kind("why")
@@ -34,7 +34,7 @@ def test_each_error_says_what_may_be_concluded(
     assert str(error) == "why"
 
 
-def test_a_batch_is_as_uncertain_as_its_worst_key() -> None:
+def test_a_partial_failure_has_the_worst_outcome_of_its_keys() -> None:
     failures = {"a": errors.Unavailable("no"), "b": errors.Uncertain("?"), "c": 1}
     error = errors.PartialFailure(failures)
     assert error.outcome == "uncertain"
@@ -57,11 +57,11 @@ PUBLIC = [
 ]
 
 
-def told(error: errors.KVError) -> object:
-    """Return all that an error says, with the errors in it likewise."""
+def describe(error: errors.KVError) -> object:
+    """Return an error's type, message and attributes, including those of nested errors."""
     parts = getattr(error, "errors", {})
     rest = {name: x for name, x in vars(error).items() if name not in ("errors", "results")}
-    return type(error), str(error), rest, {key: told(part) for key, part in parts.items()}
+    return type(error), str(error), rest, {key: describe(part) for key, part in parts.items()}
 
 
 @pytest.mark.parametrize("kind", PUBLIC)
@@ -69,6 +69,6 @@ def test_every_error_survives_copying_and_pickling(kind: type[errors.KVError]) -
     error = SPECIAL.get(kind) or kind("why", replies=FAILED.replies)
     error.add_note("seen by a worker")
     for other in (pickle.loads(pickle.dumps(error)), copy.copy(error), copy.deepcopy(error)):
-        assert told(other) == told(error)
+        assert describe(other) == describe(error)
     if isinstance(error, errors.PartialFailure):
         assert pickle.loads(pickle.dumps(error)).results[b"b"] == WRITTEN

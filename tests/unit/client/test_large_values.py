@@ -1,4 +1,4 @@
-"""What is stored in parts comes out whole by every way to read, against fake nodes."""
+"""Every read method assembles a value that is stored in parts. The nodes are fakes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ def store(cluster: FakeCluster, key: bytes, value: bytes, *, but: tuple[int, ...
     return manifest
 
 
-def test_every_way_to_read_gives_the_whole_value(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_every_read_method_returns_the_whole_value(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     store(cluster, b"big", VALUE)
     db["small"] = b"s"
     assert db.get("big") == db["big"] == VALUE
@@ -53,7 +55,7 @@ def test_every_way_to_read_gives_the_whole_value(db: kvclient.Client, cluster: F
     assert db.get_pieces("none") is None
 
 
-def test_coroutines_give_it_too(cluster: FakeCluster) -> None:
+def test_every_async_read_method_returns_the_whole_value(cluster: FakeCluster) -> None:
     store(cluster, b"big", VALUE)
 
     async def read() -> list[Any]:
@@ -68,7 +70,9 @@ def test_coroutines_give_it_too(cluster: FakeCluster) -> None:
     assert asyncio.run(read()) == [VALUE] * 4
 
 
-def test_parts_are_asked_for_as_the_value_was(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_parts_are_read_with_the_r_of_the_original_get(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     store(cluster, b"big", VALUE)
     db.get("big", r=1)
     assert {row.quorum for row in cluster.received} == {1}
@@ -86,7 +90,7 @@ MARKED = [
 
 
 @pytest.mark.parametrize("value", MARKED)
-def test_a_value_that_merely_looks_like_ours_comes_back_as_it_was(
+def test_a_value_that_resembles_a_manifest_is_returned_unchanged(
     db: kvclient.Client, value: bytes
 ) -> None:
     db["k"] = value
@@ -95,14 +99,14 @@ def test_a_value_that_merely_looks_like_ours_comes_back_as_it_was(
 
 
 @pytest.mark.parametrize("value", [value for value in MARKED if not parts.is_plain(value)])
-def test_so_does_one_that_an_older_client_has_put(
+def test_an_unescaped_manifest_lookalike_from_an_older_client_is_returned_unchanged(
     db: kvclient.Client, cluster: FakeCluster, value: bytes
 ) -> None:
     cluster.table["default", b"k"] = (value, b"", 1)
     assert db.get("k") == value
 
 
-def test_a_part_that_some_owners_lack_is_asked_of_all(
+def test_a_missing_part_is_read_again_from_all_replicas(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     manifest = store(cluster, b"big", VALUE, but=(0, 3))
@@ -117,7 +121,7 @@ def test_a_part_that_some_owners_lack_is_asked_of_all(
     assert db.get("big") == VALUE
 
 
-def test_a_part_that_is_gone_is_damage_and_never_a_shorter_value(
+def test_a_missing_part_raises_corrupt_data_instead_of_shortening_the_value(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     store(cluster, b"big", VALUE, but=(3,))
@@ -128,7 +132,9 @@ def test_a_part_that_is_gone_is_damage_and_never_a_shorter_value(
     assert list(caught.value.errors) == ["big"]
 
 
-def test_parts_of_another_value_are_damage(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_part_with_other_content_raises_corrupt_data(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     manifest = store(cluster, b"big", VALUE)
     cluster.table["default", next(manifest.keys(b"big"))] = (b"x" * PART, b"", 1)
     with pytest.raises(
@@ -138,7 +144,7 @@ def test_parts_of_another_value_are_damage(db: kvclient.Client, cluster: FakeClu
 
 
 @pytest.mark.parametrize("new", [b"new", None, VALUE[::-1]])
-def test_a_value_that_is_replaced_meanwhile_is_read_anew(
+def test_a_value_replaced_during_a_get_is_read_again(
     db: kvclient.Client, cluster: FakeCluster, new: bytes | None
 ) -> None:
     last = list(store(cluster, b"big", VALUE).keys(b"big"))[-1]
@@ -160,7 +166,9 @@ def test_a_value_that_is_replaced_meanwhile_is_read_anew(
     assert db.get("big") == new
 
 
-def test_more_than_a_client_holds_is_refused_with_the_other_way(cluster: FakeCluster) -> None:
+def test_a_value_above_large_bytes_is_refused_with_advice_to_use_get_pieces(
+    cluster: FakeCluster,
+) -> None:
     store(cluster, b"big", VALUE)
     with kvclient.Client(cluster.seeds, bounds=Bounds(large_bytes=700)) as db:
         with pytest.raises(kvclient.InvalidRequest, match=r"776 bytes.*get_pieces"):
@@ -170,7 +178,7 @@ def test_more_than_a_client_holds_is_refused_with_the_other_way(cluster: FakeClu
         assert b"".join(pieces) == VALUE
 
 
-def test_concurrent_values_are_whole_too() -> None:
+def test_siblings_stored_in_parts_are_assembled() -> None:
     manifest = manifest_of(VALUE)
     table = dict(zip(manifest.keys(b"k"), _cut(VALUE), strict=True))
     get = large_values.ReadParameters("default", b"k", 0, 3).gets([b"k"])[0]
@@ -195,7 +203,7 @@ def _cut(value: bytes) -> list[bytes]:
 
 
 class _Topology:
-    """As much of one as is asked for."""
+    """A fake topology with only the attributes that `large_values` reads."""
 
     class _Default:
         n = 3

@@ -27,7 +27,7 @@ def test_an_empty_end_matches_nothing_and_none_is_no_bound(start):
 
 
 @pytest.mark.parametrize("wrong", [0, 0.0, False, (), bytearray()])
-def test_a_false_value_of_another_type_is_not_taken_for_no_bound(wrong):
+def test_a_falsy_bound_of_the_wrong_type_is_a_type_error(wrong):
     for selection in ({"bounds": (wrong, None)}, {"bounds": (None, wrong)}, {"prefix": wrong}):
         with pytest.raises(TypeError, match="str or bytes"):
             sent(**selection)

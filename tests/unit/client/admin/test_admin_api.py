@@ -1,4 +1,4 @@
-"""Changes as users of the clients see them, against fake nodes that make, refuse or lose them."""
+"""Keyspace changes through the clients, against fake nodes that apply, refuse or lose them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_MAJORITY = grpc.StatusCode.UNAVAILABLE, "1 of 3 members reached, 2 are needed
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         topology_change, "SILENT_S", 60.0
-    )  # nobody is silent, however busy the machine
+    )  # No node counts as unresponsive, however busy the machine is.
     monkeypatch.setattr(topology_change, "PAUSES_S", (0.01, 0.05))
 
 
@@ -29,7 +29,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch, _quick: None) -> None:
 
 
 def asked(cluster: FakeCluster) -> list[bytes]:
-    """Return the ids of the changes that were asked for, at all nodes."""
+    """Return the ids of the change requests that all nodes received."""
     return [each.id for node in cluster.nodes for each in node.changes]
 
 
@@ -38,7 +38,7 @@ def refuse(cluster: FakeCluster, code: grpc.StatusCode, details: str) -> None:
         node.on_change = lambda _: (code, details)
 
 
-def test_a_keyspace_is_made_altered_and_dropped_and_this_client_knows_at_once(
+def test_create_alter_and_drop_keyspace_update_the_clients_topology_at_once(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.create_keyspace("carts", n=3, resolve="siblings", ttl=60)
@@ -54,7 +54,7 @@ def test_a_keyspace_is_made_altered_and_dropped_and_this_client_knows_at_once(
     assert (len(wanted.id), wanted.epoch, wanted.cluster_id) == (16, 0, cluster.cluster_id)
 
 
-def test_coroutines_do_the_same(cluster: FakeCluster) -> None:
+def test_async_client_creates_alters_and_drops_a_keyspace(cluster: FakeCluster) -> None:
     async def change() -> None:
         async with kvclient.AsyncClient(cluster.seeds) as db:
             await db.create_keyspace("carts", w=1)
@@ -75,7 +75,7 @@ def test_coroutines_do_the_same(cluster: FakeCluster) -> None:
         (grpc.StatusCode.ABORTED, kvclient.StalePlan),
     ],
 )
-def test_what_cannot_be_is_told_at_once_in_the_nodes_words(
+def test_a_rejected_change_raises_the_nodes_message_without_retrying(
     db: kvclient.Client,
     cluster: FakeCluster,
     code: grpc.StatusCode,
@@ -88,7 +88,7 @@ def test_what_cannot_be_is_told_at_once_in_the_nodes_words(
     assert len(asked(cluster)) == 1
 
 
-def test_a_node_without_a_majority_is_not_the_last_word(
+def test_a_change_is_retried_elsewhere_if_a_node_has_no_majority(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     for node in cluster.nodes[:2]:
@@ -98,28 +98,31 @@ def test_a_node_without_a_majority_is_not_the_last_word(
     assert len(cluster.made) == 1
 
 
-def test_without_a_majority_anywhere_nothing_was_changed(
+def test_a_change_is_unavailable_if_no_node_has_a_majority(
     db: kvclient.Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(topology_change, "LAST_S", 0.5)  # for answers, however busy the machine
+    # Leave time for responses on a busy machine.
+    monkeypatch.setattr(topology_change, "LAST_S", 0.5)
     refuse(cluster, *NO_MAJORITY)
     cluster.nodes[2].kill()
     with pytest.raises(kvclient.Unavailable, match="nothing was changed") as caught:
         db.create_keyspace("carts", timeout=1.0)
     assert "n1: 1 of 3 members reached, 2 are needed" in str(caught.value)
     assert {reply.node for reply in caught.value.replies} == {"n1", "n2", "n3"}
-    assert len(asked(cluster)) > 2  # again and again
+    assert len(asked(cluster)) > 2  # The change was retried.
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_a_node_that_is_silent_gets_company(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_change_is_also_sent_to_another_node_if_the_first_does_not_respond(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     for node in cluster.nodes[:2]:
         node.on_change = lambda _: Hold()
     db.create_keyspace("carts")
     assert len(set(asked(cluster))) == 1
 
 
-def test_one_that_dies_of_it_may_have_made_it_and_others_say_so(
+def test_a_change_is_applied_once_when_connections_break_during_it(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     cluster.nodes[0].on_change = lambda _: Break()
@@ -129,8 +132,8 @@ def test_one_that_dies_of_it_may_have_made_it_and_others_say_so(
     assert "carts" in db.topology.keyspaces
 
 
-def test_what_is_given_up_while_a_node_has_yet_to_answer_is_uncertain() -> None:
-    """The program may have been held up for longer than the node was given."""
+def test_a_change_abandoned_with_a_request_outstanding_is_uncertain() -> None:
+    """The client process may have stalled for longer than the request's timeout."""
 
     class Silent:
         def __init__(self) -> None:
@@ -155,18 +158,20 @@ def test_what_is_given_up_while_a_node_has_yet_to_answer_is_uncertain() -> None:
 
 
 @pytest.mark.usefixtures("_impatient")
-def test_what_nobody_confirms_is_uncertain(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_change_that_no_node_confirms_is_uncertain(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     for node in cluster.nodes:
         node.on_change = lambda _: Hold()
     with pytest.raises(kvclient.Uncertain, match="may or may not have been changed"):
         db.create_keyspace("carts", timeout=1.0)
     refuse(cluster, *NO_MAJORITY)
-    cluster.nodes[0].on_change = lambda _: Hold()  # it alone may have made it
+    cluster.nodes[0].on_change = lambda _: Hold()  # Only this node may have applied the change.
     with pytest.raises(kvclient.Uncertain):
         db.create_keyspace("carts", timeout=1.0)
 
 
-def test_nodes_of_an_older_version_say_that_they_cannot(
+def test_a_change_on_older_nodes_fails_with_a_message_about_their_version(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     refuse(cluster, grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
@@ -174,7 +179,7 @@ def test_nodes_of_an_older_version_say_that_they_cannot(
         db.create_keyspace("carts", timeout=1)
 
 
-def test_a_node_that_has_not_heard_of_a_keyspace_is_not_the_last_word(
+def test_a_put_is_retried_elsewhere_if_a_node_does_not_know_a_new_keyspace_yet(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.create_keyspace("carts")

@@ -1,4 +1,4 @@
-"""What is asked for when a cluster is to change: the same for all who mean the same."""
+"""Validation and normalisation of the requests that create, alter and drop keyspaces."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def settings(name: Any = "carts", **named: Any) -> pb.KeyspaceSettings:
     return change_requests.keyspace_settings(name, **UNNAMED | named)
 
 
-def test_what_is_not_named_is_not_asked_for() -> None:
+def test_omitted_settings_are_not_sent() -> None:
     assert settings() == pb.KeyspaceSettings(name="carts")
     assert settings(sloppy=False, ttl=0) == pb.KeyspaceSettings(
         name="carts", sloppy=False, ttl_ms=0
@@ -34,7 +34,9 @@ def test_what_is_not_named_is_not_asked_for() -> None:
         ({"ttl": 3600.0}, {"ttl": 3600}),
     ],
 )
-def test_what_makes_no_difference_is_the_same(given: dict[str, Any], clean: dict[str, Any]) -> None:
+def test_case_whitespace_and_number_type_are_normalised(
+    given: dict[str, Any], clean: dict[str, Any]
+) -> None:
     assert settings(**given) == settings(**clean)
 
 
@@ -63,20 +65,22 @@ def test_a_wrong_type_is_a_type_error(named: dict[str, Any]) -> None:
         ({"name": ""}, "keyspace must be"),
     ],
 )
-def test_a_wrong_value_is_told_with_what_would_be_right(named: dict[str, Any], words: str) -> None:
+def test_an_invalid_setting_is_rejected_with_its_valid_range(
+    named: dict[str, Any], words: str
+) -> None:
     with pytest.raises(errors.InvalidRequest, match=words):
         settings(**named)
 
 
-def test_a_name_with_blanks_around_it_is_asked_about_and_not_made() -> None:
+def test_a_name_with_surrounding_whitespace_can_be_dropped_but_not_created() -> None:
     with pytest.raises(errors.InvalidRequest, match=r"' carts' begins or ends with whitespace"):
         change_requests.creation(settings(" carts"))
     assert (
         change_requests.removal(" carts").drop_keyspace == " carts"
-    )  # cluster.toml may have named it
+    )  # cluster.toml may have defined such a keyspace.
 
 
-def test_to_alter_nothing_is_refused() -> None:
+def test_altering_a_keyspace_without_settings_is_rejected() -> None:
     with pytest.raises(errors.InvalidRequest, match="specify at least one setting"):
         change_requests.alteration(settings())
     assert change_requests.alteration(settings(ttl=0)).alter_keyspace.HasField("ttl_ms")

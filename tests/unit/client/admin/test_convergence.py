@@ -1,4 +1,4 @@
-"""What keeps a cluster from rest, as nodes tell it."""
+"""How the nodes' responses are combined into a convergence report."""
 
 from __future__ import annotations
 
@@ -24,69 +24,71 @@ def topology(*ns: int) -> Topology:
     )
 
 
-def says(node: str, *roots: tuple[int, int, int], **more: object) -> pb.Convergence:
-    """Return what a node says; roots are (partition, n, root)."""
+def response(node: str, *roots: tuple[int, int, int], **more: object) -> pb.Convergence:
+    """Return a node's convergence response. Each root is (partition, n, root)."""
     partition, n, root = zip(*roots, strict=True) if roots else ((), (), ())
     return pb.Convergence(
         node=node, epoch=1, partition=partition, n=n, root=root, **more  # type: ignore[arg-type]
     )  # fmt: skip
 
 
-def alike(**more: pb.Convergence | None) -> dict[str, pb.Convergence | None]:
-    """Return the answers of three nodes that own the same, but for those named."""
+def equal_responses(**more: pb.Convergence | None) -> dict[str, pb.Convergence | None]:
+    """Return equal responses from three nodes, overridden by the keyword arguments."""
     answers: dict[str, pb.Convergence | None] = {}
-    answers |= {node: says(node, (0, 3, 10), (1, 3, 11)) for node in NODES}
+    answers |= {node: response(node, (0, 3, 10), (1, 3, 11)) for node in NODES}
     return answers | more
 
 
-def test_equal_owners_without_hints_are_at_rest() -> None:
-    found = outstanding(topology(), alike())
+def test_equal_replicas_without_hints_have_converged() -> None:
+    found = outstanding(topology(), equal_responses())
     assert found.is_reached
     assert str(found) == "nothing is outstanding"
 
 
-def test_a_root_that_differs_names_the_partition_and_the_parties() -> None:
-    found = outstanding(topology(), alike(n2=says("n2", (0, 3, 10), (1, 3, 99))))
+def test_a_differing_root_is_reported_with_its_partition_and_replica_groups() -> None:
+    found = outstanding(topology(), equal_responses(n2=response("n2", (0, 3, 10), (1, 3, 99))))
     assert not found.is_reached
     assert found.differing == (Difference(1, 3, (("n2",), ("n3", "n1"))),)
     assert str(found) == "1 partition differs: 1 (n2 | n3, n1)"
 
 
-def test_only_owners_of_a_keyspaces_n_are_compared() -> None:
-    # With n=2 the third node of a walk owns nothing, and tells no root.
+def test_only_the_first_n_replicas_of_a_partition_are_compared() -> None:
+    # With n=2 the third node of a preference list is not a replica, and reports no root.
     two = {
-        "n1": says("n1", (0, 2, 5), (0, 3, 7), (1, 3, 8)),
-        "n2": says("n2", (0, 2, 5), (0, 3, 7), (1, 2, 6), (1, 3, 8)),
-        "n3": says("n3", (0, 3, 7), (1, 2, 6), (1, 3, 8)),
+        "n1": response("n1", (0, 2, 5), (0, 3, 7), (1, 3, 8)),
+        "n2": response("n2", (0, 2, 5), (0, 3, 7), (1, 2, 6), (1, 3, 8)),
+        "n3": response("n3", (0, 3, 7), (1, 2, 6), (1, 3, 8)),
     }
     assert outstanding(topology(2, 3), two).is_reached
 
 
-def test_trees_of_another_n_are_compared_for_themselves() -> None:
+def test_trees_of_different_replication_factors_are_compared_separately() -> None:
     answers = {
-        "n1": says("n1", (0, 2, 5), (0, 3, 7), (1, 3, 8)),
-        "n2": says("n2", (0, 2, 4), (0, 3, 7), (1, 2, 6), (1, 3, 8)),
-        "n3": says("n3", (0, 3, 7), (1, 2, 6), (1, 3, 8)),
+        "n1": response("n1", (0, 2, 5), (0, 3, 7), (1, 3, 8)),
+        "n2": response("n2", (0, 2, 4), (0, 3, 7), (1, 2, 6), (1, 3, 8)),
+        "n3": response("n3", (0, 3, 7), (1, 2, 6), (1, 3, 8)),
     }
     found = outstanding(topology(2, 3), answers)
     assert found.differing == (Difference(0, 2, (("n1",), ("n2",))),)
 
 
-def test_a_node_that_is_silent_is_outstanding_and_the_others_are_compared() -> None:
-    found = outstanding(topology(), alike(n1=None))
+def test_an_unresponsive_node_is_reported_and_the_others_are_still_compared() -> None:
+    found = outstanding(topology(), equal_responses(n1=None))
     assert found.silent == ("n1",)
     assert found.differing == ()
     assert str(found) == "no answer from n1"
 
 
-def test_an_owner_that_tells_no_root_of_what_it_owns_differs() -> None:
-    found = outstanding(topology(), alike(n3=says("n3", (0, 3, 10))))
+def test_a_replica_that_reports_no_root_counts_as_differing() -> None:
+    found = outstanding(topology(), equal_responses(n3=response("n3", (0, 3, 10))))
     assert [each.partition for each in found.differing] == [1]
 
 
-def test_pending_hints_are_named_by_node_and_owner() -> None:
+def test_pending_hints_are_reported_by_storing_node_and_target() -> None:
     kept = [pb.HintLedger(owner="n2", pending=1_200), pb.HintLedger(owner="n3", delivered=9)]
-    found = outstanding(topology(), alike(n1=says("n1", (0, 3, 10), (1, 3, 11), hints=kept)))
+    found = outstanding(
+        topology(), equal_responses(n1=response("n1", (0, 3, 10), (1, 3, 11), hints=kept))
+    )
     assert found.hints == {"n1": {"n2": 1_200}}
     assert found.pending_hints == 1_200
     assert str(found) == "n1 keeps hints: 1,200 for n2"
@@ -99,34 +101,36 @@ def test_pending_hints_are_named_by_node_and_owner() -> None:
         ({"unknown": [1]}, "n2 is rebuilding the Merkle trees of 1 partition"),
     ],
 )
-def test_what_cannot_be_relied_on_is_outstanding(more: dict[str, list[int]], text: str) -> None:
-    answers = alike(n2=says("n2", (0, 3, 10), (1, 3, 11), **more))
+def test_unproven_or_rebuilding_partitions_prevent_convergence(
+    more: dict[str, list[int]], text: str
+) -> None:
+    answers = equal_responses(n2=response("n2", (0, 3, 10), (1, 3, 11), **more))
     found = outstanding(topology(), answers)
     assert not found.is_reached
     assert str(found) == text
 
 
 def test_a_tree_that_is_being_rebuilt_is_not_compared() -> None:
-    found = outstanding(topology(), alike(n2=says("n2", (0, 3, 10), unknown=[1])))
+    found = outstanding(topology(), equal_responses(n2=response("n2", (0, 3, 10), unknown=[1])))
     assert found.differing == ()
     assert found.rebuilding == {"n2": (1,)}
 
 
-def test_nodes_of_several_epochs_are_not_at_rest() -> None:
-    other = says("n3", (0, 3, 10), (1, 3, 11))
+def test_nodes_with_different_epochs_have_not_converged() -> None:
+    other = response("n3", (0, 3, 10), (1, 3, 11))
     other.epoch = 2
-    found = outstanding(topology(), alike(n3=other))
+    found = outstanding(topology(), equal_responses(n3=other))
     assert found.epochs == {"n1": 1, "n2": 1, "n3": 2}
     assert not found.is_reached
 
 
-def test_a_long_list_is_cut_and_its_length_told() -> None:
+def test_a_long_list_of_partitions_is_abbreviated_with_a_count() -> None:
     wide = Topology(
         cluster_id=b"c" * 16, name="wide", epoch=1, partitions=64,
         members=topology().members, keyspaces=topology().keyspaces, walks=((1, 2),) * 64,
     )  # fmt: skip
-    one = says("n1", *((p, 3, 1) for p in range(64)))
-    two = says("n2", *((p, 3, 2) for p in range(64)))
+    one = response("n1", *((p, 3, 1) for p in range(64)))
+    two = response("n2", *((p, 3, 2) for p in range(64)))
     found = outstanding(wide, {"n1": one, "n2": two})
     assert len(found.differing) == 64
     assert str(found).startswith("64 partitions differ: 0 (n1 | n2), 1 (n1 | n2), ")

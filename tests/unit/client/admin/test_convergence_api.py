@@ -1,4 +1,4 @@
-"""Hints and convergence as users of the clients see them, against fake nodes."""
+"""The clients' hint and convergence methods, against fake nodes."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ QUICK = Bounds(converge_first_ms=1.0, converge_most_ms=4.0)
 @pytest.fixture
 def db(cluster: FakeCluster) -> Iterator[kvclient.Client]:
     for node in cluster.nodes:
-        node.convergence = [said(node)]
+        node.convergence = [response(node)]
     with kvclient.Client(cluster.seeds, bounds=QUICK) as client:
         yield client
 
 
-def said(node: FakeNode, *, root: int = 7, hints: int = 0) -> pb.Convergence:
-    """Return what a fake node says of its partitions, all of which it owns."""
+def response(node: FakeNode, *, root: int = 7, hints: int = 0) -> pb.Convergence:
+    """Return the convergence response of a fake node that replicates every partition."""
     kept = [pb.HintLedger(owner="n2", pending=hints)] if hints else []
     every = range(node.cluster.partitions)
     return pb.Convergence(
@@ -53,7 +53,7 @@ def test_hints_are_listed_for_each_node(db: kvclient.Client, cluster: FakeCluste
     }
 
 
-def test_a_cluster_at_rest_is_seen_at_once_and_told_to_hurry(
+def test_wait_converged_polls_a_converged_cluster_once_and_triggers_repair(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.wait_converged(10)
@@ -64,18 +64,25 @@ def test_waiting_goes_on_until_hints_are_gone_and_roots_are_equal(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     one, two, _ = cluster.nodes
-    one.convergence = [said(one, hints=2), said(one, hints=1), said(one)]
-    two.convergence = [said(two, root=1), said(two, root=2), said(two, root=3), said(two)]
+    one.convergence = [response(one, hints=2), response(one, hints=1), response(one)]
+    two.convergence = [
+        response(two, root=1),
+        response(two, root=2),
+        response(two, root=3),
+        response(two),
+    ]
     seen: list[kvclient.Convergence] = []
     db.wait_converged(30, watch=seen.append)
     assert len(two.kicks) == 4
     assert [each.pending_hints for each in seen] == [2, 1, 0]
 
 
-def test_waiting_ends_with_what_is_outstanding(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_convergence_timeout_reports_what_is_outstanding(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     one, two, three = cluster.nodes
-    one.convergence = [said(one, hints=200)]
-    two.convergence = [said(two, root=1)]
+    one.convergence = [response(one, hints=200)]
+    two.convergence = [response(two, root=1)]
     three.kill()
     with pytest.raises(kvclient.Timeout) as late:
         db.wait_converged(0.4)
@@ -87,11 +94,11 @@ def test_waiting_ends_with_what_is_outstanding(db: kvclient.Client, cluster: Fak
     assert [reply.node for reply in late.value.replies] == ["n3"]
 
 
-def test_who_has_too_little_time_left_to_answer_is_not_told_as_silent(
+def test_a_poll_cut_short_by_the_deadline_does_not_report_nodes_as_unresponsive(
     db: kvclient.Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for node in cluster.nodes:
-        node.convergence = [said(node, hints=7)]
+        node.convergence = [response(node, hints=7)]
     asked = Known.ask_members
     rounds = 0
 
@@ -108,11 +115,11 @@ def test_who_has_too_little_time_left_to_answer_is_not_told_as_silent(
     assert not late.value.replies
 
 
-def test_nodes_are_told_to_hurry_now_and_then_only(cluster: FakeCluster) -> None:
+def test_wait_converged_does_not_trigger_repair_on_every_poll(cluster: FakeCluster) -> None:
     node, *others = cluster.nodes
-    node.convergence = [said(node, hints=1)]
+    node.convergence = [response(node, hints=1)]
     for other in others:
-        other.convergence = [said(other)]
+        other.convergence = [response(other)]
     rarely = Bounds(converge_first_ms=1.0, converge_most_ms=60_000.0)
     with kvclient.Client(cluster.seeds, bounds=rarely) as db, pytest.raises(kvclient.Timeout):
         db.wait_converged(0.5)
@@ -120,26 +127,28 @@ def test_nodes_are_told_to_hurry_now_and_then_only(cluster: FakeCluster) -> None
     assert node.kicks.count(True) == 1 < len(node.kicks)
 
 
-def test_a_newer_topology_is_followed_before_roots_are_judged(
+def test_a_newer_topology_is_applied_before_roots_are_compared(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     cluster.epoch = 2
     for node in cluster.nodes:
-        node.convergence = [said(node)]
+        node.convergence = [response(node)]
     db.wait_converged(10)
     assert db.topology.epoch == 2
 
 
-def test_the_moment_can_be_looked_at(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_convergence_returns_the_current_state_without_waiting(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     one = cluster.nodes[0]
-    one.convergence = [said(one, hints=5), said(one)]
+    one.convergence = [response(one, hints=5), response(one)]
     assert db.convergence().pending_hints == 5
     assert db.convergence().is_reached
 
 
-def test_coroutines_do_the_same(cluster: FakeCluster) -> None:
+def test_async_client_reports_hints_and_convergence(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
-        node.convergence = [said(node, hints=1), said(node)]
+        node.convergence = [response(node, hints=1), response(node)]
 
     async def look() -> None:
         async with kvclient.AsyncClient(cluster.seeds, bounds=QUICK) as db:
@@ -151,6 +160,8 @@ def test_coroutines_do_the_same(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan")])
-def test_a_time_out_that_is_none_is_refused(db: kvclient.Client, timeout: float) -> None:
+def test_wait_converged_rejects_a_timeout_that_is_not_positive(
+    db: kvclient.Client, timeout: float
+) -> None:
     with pytest.raises(kvclient.InvalidRequest):
         db.wait_converged(timeout)

@@ -1,4 +1,4 @@
-"""Plans, their being carried out, and what moves then, as users of the clients see them."""
+"""The clients' `plan`, `change` and `transfers` methods, against fake nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvproto import kv_pb2 as pb
 from tests.unit.client.fakes import FakeCluster
 
 
-def test_a_plan_says_what_moves_and_changes_nothing(
+def test_plan_returns_the_estimates_and_changes_nothing(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     cluster.plan = pb.TopologyPlan(
@@ -30,9 +30,7 @@ def test_a_plan_says_what_moves_and_changes_nothing(
     assert cluster.made == {}
 
 
-def test_a_plan_is_carried_out_for_the_epoch_that_it_was_made_for(
-    db: kvclient.Client, cluster: FakeCluster
-) -> None:
+def test_change_sends_the_epoch_of_its_plan(db: kvclient.Client, cluster: FakeCluster) -> None:
     plan = db.plan("remove n2 and add n6 h:1")
     db.change(pickle.loads(pickle.dumps(plan)))
     ((asked,),) = [node.changes for node in cluster.nodes if node.changes]
@@ -40,7 +38,7 @@ def test_a_plan_is_carried_out_for_the_epoch_that_it_was_made_for(
     assert [each.WhichOneof("what") for each in asked.changes] == ["remove_node", "add_node"]
 
 
-def test_a_change_without_a_plan_is_made_whatever_the_epoch(
+def test_a_change_without_a_plan_applies_to_any_epoch(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.change("transfers --pause")
@@ -49,7 +47,7 @@ def test_a_change_without_a_plan_is_made_whatever_the_epoch(
 
 
 @pytest.mark.parametrize("wanted", [7, None, ["remove n2"]])
-def test_words_of_a_wrong_type_are_a_type_error(db: kvclient.Client, wanted: Any) -> None:
+def test_a_change_of_the_wrong_type_is_a_type_error(db: kvclient.Client, wanted: Any) -> None:
     with pytest.raises(TypeError, match="must be"):
         db.plan(wanted)
     with pytest.raises(TypeError, match="must be"):
@@ -57,13 +55,13 @@ def test_words_of_a_wrong_type_are_a_type_error(db: kvclient.Client, wanted: Any
 
 
 @pytest.mark.parametrize("wanted", ["remvoe n2", "add n6 'h:1", ""])
-def test_words_that_make_no_change_are_refused_here(db: kvclient.Client, wanted: str) -> None:
+def test_a_malformed_change_is_rejected_by_the_client(db: kvclient.Client, wanted: str) -> None:
     with pytest.raises(kvclient.InvalidRequest):
         db.plan(wanted)
 
 
 @pytest.mark.parametrize("code", [grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.NOT_FOUND])
-def test_what_cannot_be_is_told_in_the_nodes_words(
+def test_an_impossible_change_raises_the_nodes_message(
     db: kvclient.Client, cluster: FakeCluster, code: grpc.StatusCode
 ) -> None:
     for node in cluster.nodes:
@@ -73,7 +71,9 @@ def test_what_cannot_be_is_told_in_the_nodes_words(
             ask("remove n9")
 
 
-def test_what_moves_is_told_with_who_holds_it_up(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_transfers_reports_progress_and_what_blocks_it(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     assert db.transfers().is_over
     cluster.epoch = 2
     cluster.moving = pb.Topology(
@@ -87,7 +87,7 @@ def test_what_moves_is_told_with_who_holds_it_up(db: kvclient.Client, cluster: F
     assert str(found) == "1 partition moving"
 
 
-def test_coroutines_do_the_same(cluster: FakeCluster) -> None:
+def test_async_client_plans_and_applies_a_change(cluster: FakeCluster) -> None:
     async def change() -> None:
         async with kvclient.AsyncClient(cluster.seeds) as db:
             await db.change(await db.plan("set n2 --weight 0"))

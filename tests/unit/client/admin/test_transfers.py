@@ -1,4 +1,4 @@
-"""What moves, as a topology says."""
+"""How the progress of rebalancing is derived from a topology."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvproto import kv_pb2 as pb
 
 
 def topology(*states: str, **more: object) -> pb.Topology:
-    """Return four partitions of three owners each, n1 to n3; a fourth node has none yet."""
+    """Return a topology of four partitions on n1 to n3, with a fourth node that has none yet."""
     members = [
         pb.Member(id=f"n{number}", number=number, state=state)
         for number, state in enumerate(states or ("joined",) * 4, 1)
@@ -23,7 +23,7 @@ def row(partition: int, *owners: int, **more: object) -> pb.PartitionRow:
     return pb.PartitionRow(partition=partition, owner=owners, **more)  # type: ignore[arg-type]
 
 
-def test_at_rest_nothing_moves() -> None:
+def test_a_stable_topology_has_no_transfers() -> None:
     found = transfers_of(topology())
     assert (found.is_over, found.copies, found.under_way, str(found)) == (
         True,
@@ -40,7 +40,7 @@ def test_at_rest_nothing_moves() -> None:
         ("handing over", "keyspace carts handing over (n = 5 -> 3, w = 3 -> 2)"),
     ],
 )
-def test_a_keyspace_that_gets_other_numbers_is_told(stage: str, told: str) -> None:
+def test_a_change_of_n_r_or_w_is_reported_with_its_stage(stage: str, told: str) -> None:
     numbers = pb.KeyspaceNumbers(n=5, r=2, w=3)
     carts = pb.Keyspace(name="carts", n=3, r=2, w=2, other=numbers, stage=stage)
     found = transfers_of(topology(keyspaces=[carts, pb.Keyspace(name="default", n=3)]))
@@ -48,7 +48,7 @@ def test_a_keyspace_that_gets_other_numbers_is_told(stage: str, told: str) -> No
     assert transfers_of(topology(keyspaces=[pb.Keyspace(name="default", n=3)])).is_over
 
 
-def test_each_partition_is_told_with_where_it_is_and_who_lacks_a_copy() -> None:
+def test_each_transfer_reports_its_stage_and_pending_replicas() -> None:
     found = transfers_of(
         topology(
             transfers=[row(0, 1, 2, 4, stage="filling"), row(2, 4, 2, 3, stage="handing over")],
@@ -65,7 +65,7 @@ def test_each_partition_is_told_with_where_it_is_and_who_lacks_a_copy() -> None:
     assert str(found) == "2 partitions moving; 1 partition waiting"
 
 
-def test_who_takes_the_place_of_a_lost_copy_lacks_it_though_the_row_has_him() -> None:
+def test_the_replacement_of_a_lost_replica_is_pending_although_in_the_preference_list() -> None:
     found = transfers_of(
         topology(
             transfers=[row(0, 1, 2, 3, stage="filling", since=7)],
@@ -75,12 +75,12 @@ def test_who_takes_the_place_of_a_lost_copy_lacks_it_though_the_row_has_him() ->
     assert found.partitions[0].newcomers == ("n3",)
 
 
-def test_what_moves_beyond_the_first_copies_is_not_theirs() -> None:
+def test_transfers_beyond_the_first_n_replicas_are_filtered_out() -> None:
     moving = topology(transfers=[row(0, 1, 2, 4, stage="filling")])
     assert transfers_of(moving, n=2).partitions == ()
 
 
-def test_who_comes_and_who_goes_is_named() -> None:
+def test_joining_and_leaving_nodes_are_reported() -> None:
     found = transfers_of(topology("joined", "leaving", "withdrawing", "joining", paused=True))
     assert (found.joining, found.leaving, found.is_over) == (("n4",), ("n2", "n3"), False)
     assert str(found) == "n4 joining; n2, n3 leaving; paused"

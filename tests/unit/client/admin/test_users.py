@@ -1,4 +1,4 @@
-"""Users as a caller names them, and as the wire has them."""
+"""Conversion of users and their permissions to and from protobuf messages."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from kvclient._admin.users import _user, user_settings
 from kvproto import kv_pb2 as pb
 
 
-def test_rights_are_words_for_all_or_name_their_place():
-    told = user_settings("ada", "secret", ["read", Right("write", "carts", "cart:")])
-    assert (told.name, told.password, told.judges) == ("ada", "secret", True)
-    assert [(one.role, one.keyspace, one.prefix) for one in told.rights] == [
+def test_a_right_is_a_role_name_or_is_limited_to_a_keyspace_and_prefix():
+    message = user_settings("ada", "secret", ["read", Right("write", "carts", "cart:")])
+    assert (message.name, message.password, message.judges) == ("ada", "secret", True)
+    assert [(one.role, one.keyspace, one.prefix) for one in message.rights] == [
         ("read", "", b""),
         ("write", "carts", b"cart:"),
     ]
 
 
-def test_what_is_not_named_stays():
-    told = user_settings("ada", None, None)
-    assert not told.HasField("password")
-    assert not told.judges
+def test_an_omitted_password_or_list_of_rights_is_not_sent():
+    message = user_settings("ada", None, None)
+    assert not message.HasField("password")
+    assert not message.judges
     assert user_settings("ada", "", []).HasField("password")
 
 
-def test_what_is_no_right_is_refused():
+def test_invalid_roles_rights_and_names_are_rejected():
     with pytest.raises(kvclient.InvalidRequest, match="read, write or admin"):
         user_settings("ada", None, ["own"])
     with pytest.raises(TypeError, match="must be a Right"):
@@ -35,6 +35,6 @@ def test_what_is_no_right_is_refused():
         user_settings(b"ada", None, [])
 
 
-def test_users_are_told_as_they_are_named():
-    told = pb.User(name="ada", has_password=True, rights=[pb.Right(role="read", prefix=b"x")])
-    assert _user(told) == kvclient.User("ada", (Right("read", None, b"x"),), has_password=True)
+def test_a_user_message_is_converted_to_a_user():
+    message = pb.User(name="ada", has_password=True, rights=[pb.Right(role="read", prefix=b"x")])
+    assert _user(message) == kvclient.User("ada", (Right("read", None, b"x"),), has_password=True)

@@ -1,4 +1,4 @@
-"""What users of AsyncClient see, against fake nodes."""
+"""The behaviour of AsyncClient, against fake nodes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run(cluster: FakeCluster, body: Body, *, bounds: Bounds | None = None) -> No
     asyncio.run(main())
 
 
-def test_every_method_is_a_coroutine_with_the_same_meaning(cluster: FakeCluster) -> None:
+def test_async_client_reads_writes_and_reports_status(cluster: FakeCluster) -> None:
     async def body(db: kvclient.AsyncClient) -> None:
         await db.put("k", b"v")
         assert await db.get("k") == b"v"
@@ -52,7 +52,7 @@ def test_every_method_is_a_coroutine_with_the_same_meaning(cluster: FakeCluster)
     run(cluster, body)
 
 
-def test_many_calls_at_once_share_a_few_frames(cluster: FakeCluster) -> None:
+def test_concurrent_calls_share_a_few_frames(cluster: FakeCluster) -> None:
     async def body(db: kvclient.AsyncClient) -> None:
         await asyncio.gather(*(db.put(f"k{number}", b"v") for number in range(1000)))
         assert db.metrics.frames_sent < 100
@@ -100,7 +100,7 @@ def test_it_connects_with_the_first_call(cluster: FakeCluster) -> None:
     asyncio.run(main())
 
 
-def test_a_session_of_its_own_may_begin_before_the_connection_does(cluster: FakeCluster) -> None:
+def test_a_session_can_be_started_before_the_client_connects(cluster: FakeCluster) -> None:
     async def main() -> None:
         db = kvclient.AsyncClient(cluster.seeds)
         ada, bob = db.start_session(), db.start_session()
@@ -122,7 +122,7 @@ def test_a_session_of_its_own_may_begin_before_the_connection_does(cluster: Fake
     asyncio.run(main())
 
 
-def test_a_cancelled_put_leaves_nothing_behind(cluster: FakeCluster) -> None:
+def test_a_cancelled_put_leaves_no_pending_operation(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
 
     async def body(db: kvclient.AsyncClient) -> None:
@@ -139,7 +139,7 @@ def test_a_cancelled_put_leaves_nothing_behind(cluster: FakeCluster) -> None:
     run(cluster, body)
 
 
-def test_a_cancelled_batch_leaves_nothing_behind(cluster: FakeCluster) -> None:
+def test_a_cancelled_batch_leaves_no_pending_operation(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
 
     async def body(db: kvclient.AsyncClient) -> None:
@@ -151,7 +151,7 @@ def test_a_cancelled_batch_leaves_nothing_behind(cluster: FakeCluster) -> None:
     run(cluster, body)
 
 
-def test_more_in_flight_than_the_bound_is_overloaded_at_once(cluster: FakeCluster) -> None:
+def test_calls_beyond_the_in_flight_limit_raise_overloaded_at_once(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
 
     async def body(db: kvclient.AsyncClient) -> None:
@@ -164,7 +164,7 @@ def test_more_in_flight_than_the_bound_is_overloaded_at_once(cluster: FakeCluste
     run(cluster, body, bounds=Bounds(operations_in_flight=10))
 
 
-def test_a_batch_larger_than_its_bound_goes_through_in_turns(cluster: FakeCluster) -> None:
+def test_a_batch_larger_than_the_in_flight_limit_succeeds(cluster: FakeCluster) -> None:
     async def body(db: kvclient.AsyncClient) -> None:
         pairs = [(f"k{number}", b"v" * 100) for number in range(500)]
         assert len(await db.put_many(pairs)) == 500
@@ -187,7 +187,7 @@ def test_every_operation_of_a_batch_ends_by_the_deadline(cluster: FakeCluster) -
     run(cluster, body, bounds=Bounds(batch_in_flight=10))
 
 
-def test_a_busy_cluster_gets_few_retries(cluster: FakeCluster) -> None:
+def test_retries_against_an_overloaded_cluster_stay_within_the_budget(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Refuse(pb.OVERLOADED))
 
     async def body(db: kvclient.AsyncClient) -> None:
@@ -199,7 +199,7 @@ def test_a_busy_cluster_gets_few_retries(cluster: FakeCluster) -> None:
     run(cluster, body)
 
 
-def test_another_loop_is_told_to_make_its_own(cluster: FakeCluster) -> None:
+def test_using_the_client_in_another_event_loop_is_an_error(cluster: FakeCluster) -> None:
     async def first() -> kvclient.AsyncClient:
         db = kvclient.AsyncClient(cluster.seeds)
         await db.get("k")
@@ -217,13 +217,13 @@ def test_another_loop_is_told_to_make_its_own(cluster: FakeCluster) -> None:
     loop.close()
 
 
-def test_one_that_is_cancelled_just_as_it_connects_leaves_no_stream_behind(
+def test_a_client_cancelled_just_as_it_connects_is_closed(
     cluster: FakeCluster,
 ) -> None:
     async def main() -> None:
         db = kvclient.AsyncClient(cluster.seeds)
         entering = asyncio.create_task(db.__aenter__())
-        await asyncio.sleep(0)  # it begins
+        await asyncio.sleep(0)  # Let the task start connecting.
         attempt = db._connection._connecting._attempt
         assert attempt is not None
         attempt.add_done_callback(lambda _: entering.cancel())
@@ -236,7 +236,7 @@ def test_one_that_is_cancelled_just_as_it_connects_leaves_no_stream_behind(
     asyncio.run(main())
 
 
-def test_one_that_is_lost_disconnects_and_says_that_it_was_not_closed(cluster: FakeCluster) -> None:
+def test_a_garbage_collected_client_disconnects_and_warns(cluster: FakeCluster) -> None:
     async def main() -> None:
         db = kvclient.AsyncClient(cluster.seeds)
         await db.get("k")
@@ -273,7 +273,7 @@ loop.run_until_complete(db.close())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("values", [[], [b"child's"]], ids=["ends", "connects anew"])
+@pytest.mark.parametrize("values", [[], [b"child's"]], ids=["ends", "reconnects"])
 def test_a_forked_child_leaves_the_connection_to_its_parent(values: list[bytes]) -> None:
     with closing(FakeCluster(1)) as cluster:
         node = cluster.nodes[0]
@@ -286,7 +286,8 @@ def test_a_forked_child_leaves_the_connection_to_its_parent(values: list[bytes])
         node._pipeline = pipeline  # type: ignore[method-assign]
         subprocess.run(
             [sys.executable, "-c", PROGRAM.format(seeds=cluster.seeds, values=values)],
-            stderr=subprocess.DEVNULL,  # where Python tells of the tasks that the child did not end
+            # Python warns there about the tasks that the child inherited.
+            stderr=subprocess.DEVNULL,
             timeout=60,
             env={"PYTHONPATH": ":".join(sys.path)},
             check=True,
@@ -295,7 +296,7 @@ def test_a_forked_child_leaves_the_connection_to_its_parent(values: list[bytes])
     assert len(streams) == 1 + len(values)
 
 
-def test_first_calls_against_a_silent_seed_share_its_silence() -> None:
+def test_concurrent_first_calls_share_one_attempt_to_connect() -> None:
     async def main() -> None:
         met: list[object] = []
 
@@ -307,7 +308,7 @@ def test_first_calls_against_a_silent_seed_share_its_silence() -> None:
             calls = (db.get("k", timeout=1.0) for _ in range(6))
             errors = await asyncio.gather(*calls, return_exceptions=True)
             assert {type(error) for error in errors} == {kvclient.Unavailable}
-            assert len(met) == 2  # one for the topology, one for the time
+            assert len(met) == 2  # One connection requests the topology, and one the time.
             await db.close()
             for writer in met:
                 writer.close()  # type: ignore[attr-defined]
@@ -315,7 +316,9 @@ def test_first_calls_against_a_silent_seed_share_its_silence() -> None:
     asyncio.run(main())
 
 
-def test_closing_ends_a_batch_that_has_not_all_begun(cluster: FakeCluster) -> None:
+def test_closing_fails_both_the_sent_and_the_queued_operations_of_a_batch(
+    cluster: FakeCluster,
+) -> None:
     cluster.script(lambda row: Hold())
 
     async def main() -> None:

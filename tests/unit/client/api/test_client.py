@@ -1,4 +1,4 @@
-"""What users of Client see, against fake nodes."""
+"""The behaviour of Client, against fake nodes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_put_can_be_read_back_and_deleted(db: kvclient.Client) -> None:
     assert db.get("user:1") is None
 
 
-def test_a_client_reads_like_a_mapping(db: kvclient.Client) -> None:
+def test_a_client_supports_item_access(db: kvclient.Client) -> None:
     db["k"] = b""
     assert db["k"] == b""
     assert "k" in db
@@ -46,9 +46,7 @@ def test_a_client_reads_like_a_mapping(db: kvclient.Client) -> None:
         db["k"]
 
 
-def test_a_record_carries_the_context_that_replaces_it(
-    db: kvclient.Client, cluster: FakeCluster
-) -> None:
+def test_a_put_sends_the_context_of_a_record(db: kvclient.Client, cluster: FakeCluster) -> None:
     db["k"] = b"v"
     record = db.get_record("k")
     assert record is not None
@@ -58,7 +56,7 @@ def test_a_record_carries_the_context_that_replaces_it(
     assert db.get_record("absent") is None
 
 
-def test_an_explained_read_says_which_rule_decided_even_for_an_absent_key(
+def test_an_explained_read_reports_its_rule_even_for_an_absent_key(
     db: kvclient.Client,
 ) -> None:
     record = db.get_record("absent", explain=True)
@@ -77,7 +75,7 @@ def test_batches_return_results_in_order(db: kvclient.Client) -> None:
     assert db.metrics.frames_sent < 600
 
 
-def test_a_batch_may_take_longer_than_any_of_its_keys(cluster: FakeCluster) -> None:
+def test_a_batch_may_take_longer_than_the_timeout_of_one_key(cluster: FakeCluster) -> None:
     cluster.script(lambda row: time.sleep(0.04))
     keys = [f"k{number}" for number in range(60)]
     with kvclient.Client(cluster.seeds, timeout=1.6, bounds=Bounds(batch_in_flight=2)) as db:
@@ -89,7 +87,7 @@ def test_a_batch_may_take_longer_than_any_of_its_keys(cluster: FakeCluster) -> N
             db.put_many([(key, b"") for key in keys], timeout=0.1)
 
 
-def test_batches_for_which_a_client_has_no_room_wait(cluster: FakeCluster) -> None:
+def test_batches_wait_for_capacity_instead_of_raising_overloaded(cluster: FakeCluster) -> None:
     value = bytes(1_000)
     bounds = Bounds(bytes_in_flight=5_000, operations_in_flight=4)
     with kvclient.Client(cluster.seeds, bounds=bounds) as db, ThreadPoolExecutor(30) as threads:
@@ -99,7 +97,7 @@ def test_batches_for_which_a_client_has_no_room_wait(cluster: FakeCluster) -> No
         assert db.metrics.overloaded == 0
 
 
-def test_a_batch_ends_with_what_gives_its_keys(db: kvclient.Client) -> None:
+def test_a_batch_raises_the_error_of_its_input(db: kvclient.Client) -> None:
     def pairs() -> Iterator[tuple[str, bytes]]:
         yield "k", b"v"
         raise KeyError("no more")
@@ -111,7 +109,7 @@ def test_a_batch_ends_with_what_gives_its_keys(db: kvclient.Client) -> None:
     assert db.get("a") is None
 
 
-def test_a_batch_that_fails_in_part_says_what_became_of_each_key(
+def test_a_partly_failed_batch_reports_the_result_of_each_key(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     cluster.script(lambda row: Refuse(pb.PERMISSION_DENIED) if row.key == b"b" else None)
@@ -135,16 +133,16 @@ def test_another_keyspace_shares_connection_and_session(
 
 
 def connect_all(db: kvclient.Client, cluster: FakeCluster) -> None:
-    """Make calls until every node has had one; nodes are dialled as their keys are used.
+    """Make calls until every node has received one, because the client connects to nodes lazily.
 
-    One at a time: what begins together goes to one node, for as long as that answers.
+    The calls are sequential, because simultaneous operations would all go to one node.
     """
     numbers = itertools.count()
     while not all(node.received for node in cluster.nodes):
         db.get(f"warm{next(numbers)}")
 
 
-def test_operations_go_straight_to_the_first_owner(
+def test_operations_go_straight_to_the_first_replica(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     connect_all(db, cluster)
@@ -156,11 +154,11 @@ def test_operations_go_straight_to_the_first_owner(
         assert row.node == f"n{db.topology.walks[partition][0]}"
 
 
-def test_what_is_asked_at_one_instant_goes_to_one_owner(cluster: FakeCluster) -> None:
-    # No owner is late: on a machine that is held up others would be asked as well.
+def test_simultaneous_operations_go_to_one_replica(cluster: FakeCluster) -> None:
+    # Disable hedging and suspicion, which on a busy machine would involve other nodes.
     patient = Bounds(silence_ms=10_000, hedge_share=0, hedge_burst=0)
     with kvclient.Client(cluster.seeds, bounds=patient) as db:
-        for number in range(64):  # one by one: each goes to its own first owner
+        for number in range(64):  # Sequential calls each go to their key's first replica.
             db.get(f"warm{number}")
         assert all(node.received for node in cluster.nodes)
         cluster.received.clear()
@@ -168,7 +166,9 @@ def test_what_is_asked_at_one_instant_goes_to_one_owner(cluster: FakeCluster) ->
     assert len({row.node for row in cluster.received}) == 1
 
 
-def test_r_w_and_ttl_travel(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_r_w_ttl_and_timeout_are_sent_to_the_node(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     db.put("k", b"v", w=3, ttl=1.5)
     put = cluster.received[-1]
     assert put.quorum == 3
@@ -178,10 +178,10 @@ def test_r_w_and_ttl_travel(db: kvclient.Client, cluster: FakeCluster) -> None:
     assert 15_000 < cluster.received[-1].timeout_ms < 30_000
     db.keyspace("brief").put("k", b"v")
     put = cluster.received[-1]
-    assert put.expires_ms == 0  # the node applies the default TTL, which may have changed
+    assert put.expires_ms == 0  # The node applies the default TTL, which may have changed.
 
 
-def test_a_stream_that_breaks_in_a_put_costs_a_retry_under_the_same_write_id(
+def test_a_put_on_a_broken_stream_is_retried_with_the_same_write_id(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     broken = threading.Event()
@@ -213,7 +213,7 @@ def test_a_dead_node_fails_no_operation(db: kvclient.Client, cluster: FakeCluste
         db.get_many(keys, timeout=10)
 
 
-def test_another_cluster_that_has_taken_the_addresses_is_written_nothing(
+def test_nothing_is_written_to_another_cluster_at_the_same_addresses(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     connect_all(db, cluster)
@@ -228,11 +228,12 @@ def test_another_cluster_that_has_taken_the_addresses_is_written_nothing(
             db.put("k", value, timeout=1)
         assert caught.value.outcome == "not applied"
     assert cluster.received == []
-    while any(db.status(timeout=1).values()):  # until each stream has found out
+    # Wait until every connection has detected the other cluster.
+    while any(db.status(timeout=1).values()):
         pass
 
 
-def test_what_a_silent_node_owes_is_asked_elsewhere(
+def test_requests_to_an_unresponsive_node_are_retried_on_others(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     connect_all(db, cluster)
@@ -244,7 +245,7 @@ def test_what_a_silent_node_owes_is_asked_elsewhere(
     cluster.nodes[0].release()
 
 
-def test_a_put_over_something_newer_is_redone_with_a_stamp_above_it(
+def test_a_put_that_meets_a_newer_version_is_repeated_with_a_later_timestamp(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     newer = cluster.hlc + (7_000 << 16)
@@ -290,7 +291,7 @@ def test_a_refusal_is_retried_at_another_node(db: kvclient.Client, cluster: Fake
         (Refuse(pb.OVERLOADED, retry_after_ms=9000), kvclient.Overloaded, "not applied"),
     ],
 )
-def test_a_write_that_every_node_refuses_ends_in_the_error_of_the_table(
+def test_a_write_that_every_node_refuses_raises_the_matching_error(
     db: kvclient.Client,
     cluster: FakeCluster,
     refusal: Refuse,
@@ -305,13 +306,13 @@ def test_a_write_that_every_node_refuses_ends_in_the_error_of_the_table(
     assert caught.value.replies
 
 
-def test_a_read_that_nobody_answers_times_out(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_read_that_no_node_answers_times_out(db: kvclient.Client, cluster: FakeCluster) -> None:
     cluster.script(lambda row: Hold())
     with pytest.raises(kvclient.Timeout):
         db.get("k", timeout=0.1)
 
 
-def test_several_values_are_raised_for_the_caller_to_merge(
+def test_a_get_of_siblings_raises_multiple_values(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     cluster.script(lambda row: Siblings())
@@ -325,7 +326,9 @@ def test_several_values_are_raised_for_the_caller_to_merge(
     assert "k" in db
 
 
-def test_a_session_can_be_resumed_elsewhere(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_session_can_be_resumed_by_another_client(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     db["k"] = b"v"
     with kvclient.Client(cluster.seeds, session=db.session.export()) as other:
         other.get("k")
@@ -337,7 +340,7 @@ def test_a_session_can_be_resumed_elsewhere(db: kvclient.Client, cluster: FakeCl
     assert cluster.received[-1].context == b""
 
 
-def test_a_session_of_its_own_shares_the_connection_and_nothing_else(
+def test_a_separate_session_has_its_own_contexts_and_write_ids(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db["k"] = b"v"
@@ -357,7 +360,7 @@ def test_a_session_of_its_own_shares_the_connection_and_nothing_else(
     assert ada.session is not db.session
 
 
-def test_a_session_of_another_cluster_is_refused_as_it_begins(
+def test_start_session_rejects_a_damaged_token_or_one_of_another_cluster(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db["k"] = b"v"
@@ -374,7 +377,7 @@ def test_a_session_of_another_cluster_is_refused_as_it_begins(
         assert cluster.received[-1].context != b""
 
 
-def test_a_newer_topology_is_followed(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_the_client_applies_a_newer_topology(db: kvclient.Client, cluster: FakeCluster) -> None:
     connect_all(db, cluster)
     cluster.members = cluster.nodes[:2]
     cluster.epoch = 2
@@ -385,10 +388,10 @@ def test_a_newer_topology_is_followed(db: kvclient.Client, cluster: FakeCluster)
     assert len(cluster.nodes[2].received) == left
 
 
-def test_members_that_moved_are_followed_once_a_node_was_started_anew(
+def test_the_client_learns_new_addresses_after_the_nodes_restart(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
-    """With a cluster.toml that says so, in the same epoch."""
+    """The addresses change in cluster.toml, so the epoch stays the same."""
     connect_all(db, cluster)
     for node in cluster.nodes:
         node.kill()
@@ -424,7 +427,7 @@ def test_many_threads_share_the_streams(db: kvclient.Client) -> None:
     ],
     ids=["status", "hints", "convergence", "conflicts"],
 )
-def test_members_that_moved_are_asked_where_a_get_would_find_them(
+def test_admin_calls_reach_members_whose_addresses_changed(
     db: kvclient.Client, cluster: FakeCluster, silent: Callable[[kvclient.Client], list[str]]
 ) -> None:
     for node in cluster.nodes:
@@ -438,7 +441,7 @@ def test_members_that_moved_are_asked_where_a_get_would_find_them(
     assert [member.address for member in db.topology.members] == cluster.seeds.split(",")
 
 
-def test_status_says_none_for_a_dead_node(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_status_is_none_for_a_dead_node(db: kvclient.Client, cluster: FakeCluster) -> None:
     cluster.nodes[1].kill()
     status = db.status(timeout=10)
     assert list(status) == ["n1", "n2", "n3"]
@@ -456,7 +459,7 @@ def test_status_says_none_for_a_dead_node(db: kvclient.Client, cluster: FakeClus
         ({"max_skew_ms": 3_600_000}, 600_000, True),
     ],
 )
-def test_stamps_follow_a_time_that_is_ahead_only_within_the_max_skew_of_the_cluster(
+def test_the_client_adopts_a_later_clock_only_within_the_clusters_max_skew(
     cluster, limits, ahead_ms, is_followed
 ):
     cluster.limits, cluster.hlc_ahead_ms = limits, ahead_ms
@@ -467,7 +470,7 @@ def test_stamps_follow_a_time_that_is_ahead_only_within_the_max_skew_of_the_clus
     assert (cluster.received[-1].timestamp > cluster.hlc) == is_followed
 
 
-def test_a_list_of_conflicts_that_every_node_cuts_short_is_an_error(db, cluster):
+def test_conflicts_fails_if_every_node_returns_an_incomplete_list(db, cluster):
     for node in cluster.nodes:
         node.loses_conflict_pages = True
     with pytest.raises(kvclient.Unavailable):

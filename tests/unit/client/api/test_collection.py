@@ -1,4 +1,6 @@
-"""Keys in a collection, against fake nodes: called by both names, routed by the first."""
+"""Collections against fake nodes: keys are named by collection and key, and routed by
+collection.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,7 @@ def test_a_collection_is_used_like_a_keyspace(db: kvclient.Client, cluster: Fake
     assert {row.flags & pb.IN_COLLECTION for row in cluster.received if row.collection} == {8}
 
 
-def test_the_async_one_does_the_same(cluster: FakeCluster) -> None:
+def test_an_async_collection_reads_writes_and_deletes(cluster: FakeCluster) -> None:
     async def main() -> None:
         async with kvclient.AsyncClient(cluster.seeds) as db:
             room = db.collection(b"room:7")
@@ -41,7 +43,7 @@ def test_the_async_one_does_the_same(cluster: FakeCluster) -> None:
     asyncio.run(main())
 
 
-def test_a_frame_may_name_keys_in_collections_and_others(
+def test_batches_keep_keys_in_collections_apart_from_plain_keys(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     db.put_many({b"k%d" % number: b"v" for number in range(50)})
@@ -50,8 +52,10 @@ def test_a_frame_may_name_keys_in_collections_and_others(
     assert db.collection("room").get_many([b"k7"]) == [b"w"]
 
 
-def test_an_older_node_is_passed_over(db: kvclient.Client, cluster: FakeCluster) -> None:
-    """It refuses the flag, and with it any frame that it would take for another key's."""
+def test_a_node_that_does_not_support_collections_is_skipped(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
+    """An older node rejects the unknown flag, so it never mistakes the key for a plain one."""
 
     def of_old(row: Row) -> Refuse | None:
         if row.node == "n3" or not row.flags & pb.IN_COLLECTION:
@@ -67,7 +71,7 @@ def test_an_older_node_is_passed_over(db: kvclient.Client, cluster: FakeCluster)
         room.put("a", b"2", timeout=1.0)
 
 
-def test_both_names_together_are_as_long_as_a_key_may_be(db: kvclient.Client) -> None:
+def test_the_key_length_limit_covers_the_collection_name_and_the_key(db: kvclient.Client) -> None:
     room = db.collection(b"r" * 4_000)
     room.put(b"k" * 96, b"v")
     with pytest.raises(kvclient.InvalidRequest, match="at most 4,096 bytes, got 4,097"):

@@ -1,6 +1,6 @@
-"""touch and ttl, as programs call them: kvclient._api.expiry, over a port of the test's."""
+"""`touch` and `ttl`, on a fake connection."""
 
-# ruff: noqa: ASYNC109 -- a time-out on every call is part of the interface
+# ruff: noqa: ASYNC109 -- every call takes a timeout, by design
 from __future__ import annotations
 
 import asyncio
@@ -19,8 +19,8 @@ from kvproto import kv_pb2 as pb
 NOW_MS = 1_700_000_000_000
 
 
-class Port:
-    """Answers each operation as a test says."""
+class FakeConnection:
+    """A fake connection that completes each operation with the test's function."""
 
     def __init__(self, act: Callable[[Operation], None]) -> None:
         self._act = act
@@ -36,20 +36,20 @@ class Port:
         return NOW_MS
 
 
-class AsyncPort(Port):
+class AsyncFakeConnection(FakeConnection):
     async def finish(  # type: ignore[override]
         self, operation: Operation, timeout: float | None, session: object, **_: bool
     ) -> None:
         super().finish(operation, timeout, session)
 
 
-def place(act: Callable[[Operation], None]) -> tuple[Expiry, Port]:
-    port: Any = Port(act)
-    return Expiry(port, "default", None), port
+def make_handle(act: Callable[[Operation], None]) -> tuple[Expiry, FakeConnection]:
+    connection: Any = FakeConnection(act)
+    return Expiry(connection, "default", None), connection
 
 
-def ends(expires_ms: int | None) -> Callable[[Operation], None]:
-    """Answer a get with a value that expires then, beside one that lost; None: it is absent."""
+def expires_at(expires_ms: int | None) -> Callable[[Operation], None]:
+    """Answer a get with a winner that has this expiry and a losing sibling, or None for absent."""
 
     def act(operation: Operation) -> None:
         lost = pb.Sibling(value=b"old", expires_ms=NOW_MS + 7)
@@ -60,44 +60,46 @@ def ends(expires_ms: int | None) -> Callable[[Operation], None]:
     return act
 
 
-def test_a_touch_says_how_long_and_sends_no_value() -> None:
-    values, port = place(lambda _: None)
+def test_touch_sends_the_ttl_and_no_value() -> None:
+    values, connection = make_handle(lambda _: None)
     assert values.touch("session:1", ttl=1.5, w=3) is True
-    (operation,) = port.seen
+    (operation,) = connection.seen
     assert (operation.ttl_ms, operation.value, operation.quorum) == (1_500, None, 3)
     assert operation.is_put
     assert operation.flags == pb.PUT_TOUCH
 
 
-def test_a_touch_of_nothing_says_so() -> None:
+def test_touch_returns_false_for_an_absent_key() -> None:
     def act(operation: Operation) -> None:
         operation.shown = b"0"
 
-    assert place(act)[0].touch("k") is False
+    assert make_handle(act)[0].touch("k") is False
 
 
 @pytest.mark.parametrize(
     ("expires_ms", "left"), [(NOW_MS + 2_500, 2.5), (NOW_MS - 1, 0.0), (0, math.inf), (None, None)]
 )
-def test_ttl_is_what_the_value_has_left(expires_ms: int | None, left: float | None) -> None:
-    values, port = place(ends(expires_ms))
+def test_ttl_returns_the_remaining_seconds_of_the_winning_version(
+    expires_ms: int | None, left: float | None
+) -> None:
+    values, connection = make_handle(expires_at(expires_ms))
     assert values.ttl("k") == left
-    assert port.seen[0].flags == GET_EXPLAIN
+    assert connection.seen[0].flags == GET_EXPLAIN
 
 
-def test_errors_are_raised() -> None:
+def test_touch_and_ttl_raise_the_operations_error() -> None:
     def act(operation: Operation) -> None:
         operation.error = Unavailable("nobody is there")
 
     with pytest.raises(Unavailable):
-        place(act)[0].touch("k")
+        make_handle(act)[0].touch("k")
     with pytest.raises(Unavailable):
-        place(act)[0].ttl("k")
+        make_handle(act)[0].ttl("k")
 
 
-def test_the_async_ones_do_the_same() -> None:
-    port: Any = AsyncPort(ends(NOW_MS + 1_000))
-    values = AsyncExpiry(port, "default", None)
+def test_async_touch_and_ttl_return_their_results() -> None:
+    connection: Any = AsyncFakeConnection(expires_at(NOW_MS + 1_000))
+    values = AsyncExpiry(connection, "default", None)
 
     async def calls() -> tuple[bool, float | None]:
         return await values.touch("k", ttl=1), await values.ttl("k")

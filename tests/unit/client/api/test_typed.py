@@ -68,7 +68,7 @@ def test_a_value_in_another_format_is_an_error_that_names_its_key(db):
     assert db["bad"] == b"{"
 
 
-def test_the_async_view_encodes_and_decodes_likewise(cluster):
+def test_an_async_json_view_encodes_and_decodes_values(cluster):
     async def main():
         async with kvclient.AsyncClient(cluster.seeds) as db:
             view = db.as_json().collection("room")

@@ -1,4 +1,4 @@
-"""The laws of a batch: how much of it is under way, and what becomes of it."""
+"""The invariants of a batch: its limits on operations in flight, its timeouts and its results."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from kvproto import kv_pb2 as pb
 from tests.unit.client.fakes import FakeWaiter
 
 
-class Running:
-    """A batch, and what of it is under way: the test plays the client, and is the clock."""
+class BatchHarness:
+    """A batch with a fake cluster connection and a fake clock, which the test controls."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Running:
     ) -> None:
         self.now = 100.0
         self.has_room = True
-        self.under_way: list[Operation] = []
+        self.in_flight: list[Operation] = []
         self.abandoned: list[Operation] = []
         self.later: list[Callable[[], None]] = []
         self.waiter = FakeWaiter()
@@ -68,14 +68,14 @@ class Running:
     def _submit_all(self, operations: Iterable[Operation]) -> None:
         for operation in operations:
             operation.began = self.now
-            self.under_way.append(operation)
+            self.in_flight.append(operation)
 
     def answer(
         self, count: int, value: bytes | None = None, *, error: Exception | None = None
     ) -> None:
-        """The next ones are answered."""
+        """Complete the next `count` operations in flight."""
         for _ in range(count):
-            operation = self.under_way.pop(0)
+            operation = self.in_flight.pop(0)
             operation.value = operation.value or value
             operation.error = cast("Any", error)
             assert operation.waiter is not None
@@ -86,163 +86,164 @@ def gets(count: int) -> list[Operation]:
     return [Operation("default", b"k", is_put=False) for _ in range(count)]
 
 
-def test_large_answers_are_asked_for_no_faster_than_they_may_be_under_way() -> None:
+def test_gets_of_large_values_stay_within_the_byte_limit() -> None:
     value = bytes(MIB)
-    running = Running(gets(2_000), Bounds(batch_unseen=50, batch_bytes_in_flight=16 * MIB))
-    assert len(running.under_way) == 50
-    running.answer(35, value)
+    harness = BatchHarness(gets(2_000), Bounds(batch_unseen=50, batch_bytes_in_flight=16 * MIB))
+    assert len(harness.in_flight) == 50
+    harness.answer(35, value)
     for _ in range(2_000 - 50):
-        assert len(running.under_way) == 15
-        running.answer(1, value)
-    running.answer(15, value)
-    assert running.waiter.results
+        assert len(harness.in_flight) == 15
+        harness.answer(1, value)
+    harness.answer(15, value)
+    assert harness.waiter.results
 
 
-def test_siblings_weigh_what_they_do_together() -> None:
-    running = Running(gets(100), Bounds(batch_unseen=1, batch_bytes_in_flight=16 * MIB))
-    running.under_way[0].detail = pb.Detail(siblings=[pb.Sibling(value=bytes(MIB))] * 3)
-    running.answer(1, bytes(MIB))
-    assert len(running.under_way) == 16 // 4 - 1
+def test_the_size_of_a_response_includes_its_siblings() -> None:
+    harness = BatchHarness(gets(100), Bounds(batch_unseen=1, batch_bytes_in_flight=16 * MIB))
+    harness.in_flight[0].detail = pb.Detail(siblings=[pb.Sibling(value=bytes(MIB))] * 3)
+    harness.answer(1, bytes(MIB))
+    assert len(harness.in_flight) == 16 // 4 - 1
 
 
-def test_once_answers_are_seen_to_be_small_the_whole_bound_is_used() -> None:
-    running = Running(gets(2_000), Bounds(batch_unseen=50, batch_in_flight=1_000))
-    running.answer(1, b"small")
-    assert len(running.under_way) == 1_000
+def test_the_full_in_flight_limit_is_used_once_responses_are_known_to_be_small() -> None:
+    harness = BatchHarness(gets(2_000), Bounds(batch_unseen=50, batch_in_flight=1_000))
+    harness.answer(1, b"small")
+    assert len(harness.in_flight) == 1_000
 
 
-def test_the_next_batch_goes_by_what_was_seen() -> None:
+def test_a_batch_uses_the_response_sizes_of_earlier_batches() -> None:
     shared, bounds = SharedBatchState(), Bounds(batch_unseen=50, batch_in_flight=1_000)
-    Running(gets(1), bounds, shared=shared).answer(1, b"small")
-    small = Running(gets(2_000), bounds, shared=shared)
-    assert len(small.under_way) == 1_000
+    BatchHarness(gets(1), bounds, shared=shared).answer(1, b"small")
+    small = BatchHarness(gets(2_000), bounds, shared=shared)
+    assert len(small.in_flight) == 1_000
     small.answer(2_000, b"small")
     for _ in range(100):
         shared.note(MIB)
-    assert len(Running(gets(2_000), bounds, shared=shared).under_way) == 15
+    assert len(BatchHarness(gets(2_000), bounds, shared=shared).in_flight) == 15
 
 
-def test_absent_keys_weigh_nothing() -> None:
-    running = Running(gets(2_000), Bounds(batch_unseen=50, batch_in_flight=1_000))
-    running.answer(1)
-    assert len(running.under_way) == 1_000
+def test_absent_keys_count_as_empty_responses() -> None:
+    harness = BatchHarness(gets(2_000), Bounds(batch_unseen=50, batch_in_flight=1_000))
+    harness.answer(1)
+    assert len(harness.in_flight) == 1_000
 
 
-def test_puts_are_counted_by_what_they_carry() -> None:
+def test_puts_are_limited_by_the_size_of_their_values() -> None:
     puts = [Operation("default", b"k", is_put=True, value=bytes(MIB)) for _ in range(100)]
-    running = Running(puts, Bounds(batch_unseen=5, batch_bytes_in_flight=16 * MIB))
-    assert len(running.under_way) == 15
-    running.answer(1)
-    assert len(running.under_way) == 15
-    running.answer(99)
-    assert running.waiter.results
+    harness = BatchHarness(puts, Bounds(batch_unseen=5, batch_bytes_in_flight=16 * MIB))
+    assert len(harness.in_flight) == 15
+    harness.answer(1)
+    assert len(harness.in_flight) == 15
+    harness.answer(99)
+    assert harness.waiter.results
 
 
-def test_batches_that_run_at_once_share_what_one_alone_may_have_under_way() -> None:
+def test_concurrent_batches_share_the_in_flight_limit() -> None:
     shared, bounds = SharedBatchState(), Bounds(batch_in_flight=1_000)
-    many = [Running(puts(500), bounds, shared=shared) for _ in range(10)]
-    # Those that came first have most of it; each has something, whatever the others wait for.
-    assert [len(one.under_way) for one in many] == [500, 500, *[32] * 8]
+    many = [BatchHarness(puts(500), bounds, shared=shared) for _ in range(10)]
+    # The first batches take most of the limit, but every batch gets a minimum.
+    assert [len(one.in_flight) for one in many] == [500, 500, *[32] * 8]
     while any(not one.waiter.results for one in many):
         for one in many:
-            one.answer(min(len(one.under_way), 10))
-        assert sum(len(one.under_way) for one in many) <= 1_000 + 32 * len(many)
+            one.answer(min(len(one.in_flight), 10))
+        assert sum(len(one.in_flight) for one in many) <= 1_000 + 32 * len(many)
     assert (shared.running, shared.in_flight) == (0, 0)
 
 
-def test_a_batch_that_is_given_up_leaves_its_share_to_the_others() -> None:
+def test_a_cancelled_batch_releases_its_share() -> None:
     shared, bounds = SharedBatchState(), Bounds(batch_in_flight=1_000)
-    first, second = (Running(puts(2_000), bounds, shared=shared) for _ in range(2))
-    assert (len(first.under_way), len(second.under_way)) == (1_000, 32)
+    first, second = (BatchHarness(puts(2_000), bounds, shared=shared) for _ in range(2))
+    assert (len(first.in_flight), len(second.in_flight)) == (1_000, 32)
     first.batch.cancel()
     assert len(first.abandoned) == 1_000
     second.answer(1)
-    assert len(second.under_way) == 1_000
+    assert len(second.in_flight) == 1_000
     first.batch.cancel()
     assert shared.running == 1
 
 
-def test_one_that_is_given_up_before_it_began_had_no_share() -> None:
+def test_cancelling_an_empty_batch_releases_no_share() -> None:
     shared = SharedBatchState()
-    Running([], Bounds(), shared=shared).batch.cancel()
+    BatchHarness([], Bounds(), shared=shared).batch.cancel()
     assert shared.running == 0
 
 
-def test_what_is_answered_holds_its_batch_no_more() -> None:
+def test_a_finished_operation_no_longer_references_its_batch() -> None:
     operations = puts(2)
-    running = Running(operations, Bounds())
-    running.answer(1)
-    assert [operation.waiter for operation in operations] == [None, running.part]
+    harness = BatchHarness(operations, Bounds())
+    harness.answer(1)
+    assert [operation.waiter for operation in operations] == [None, harness.part]
 
 
-def test_a_get_that_failed_says_nothing_of_how_large_values_are() -> None:
+def test_a_failed_get_does_not_affect_the_average_response_size() -> None:
     shared = SharedBatchState()
     shared.note(MIB)
-    running = Running(gets(10), Bounds(), shared=shared)
-    running.answer(10, error=Timeout("late"))
+    harness = BatchHarness(gets(10), Bounds(), shared=shared)
+    harness.answer(10, error=Timeout("late"))
     assert shared.average_size == MIB
 
 
-# --- time -----------------------------------------------------------------------------------------
+# ---- Timeouts ----
 
 
-def test_each_has_its_own_time_from_when_it_begins() -> None:
+def test_each_operation_has_its_own_timeout_from_its_start() -> None:
     operations = puts(3)
-    running = Running(operations, Bounds(batch_in_flight=1))
+    harness = BatchHarness(operations, Bounds(batch_in_flight=1))
     for _ in range(3):
-        running.now += 4.0
-        running.answer(1)
+        harness.now += 4.0
+        harness.answer(1)
     assert [operation.deadline for operation in operations] == [105.0, 109.0, 113.0]
 
 
-def test_a_time_out_of_the_caller_is_for_all() -> None:
+def test_the_callers_timeout_covers_the_whole_batch() -> None:
     operations = puts(3)
-    running = Running(operations, Bounds(batch_in_flight=1), ends_at=103.0)
+    harness = BatchHarness(operations, Bounds(batch_in_flight=1), ends_at=103.0)
     for _ in range(3):
-        running.now += 4.0
-        running.answer(1)
+        harness.now += 4.0
+        harness.answer(1)
     assert {operation.deadline for operation in operations} == {103.0}
 
 
-def test_where_nothing_gets_through_in_time_the_rest_is_not_begun() -> None:
+def test_queued_operations_fail_unsent_if_nothing_succeeds_for_a_whole_timeout() -> None:
     operations = puts(100)
-    running = Running(operations, Bounds(batch_in_flight=10))
-    running.now += 5.0
-    running.answer(10, error=Unavailable("nobody there"))
-    assert running.waiter.results
-    assert running.under_way == []
+    harness = BatchHarness(operations, Bounds(batch_in_flight=10))
+    harness.now += 5.0
+    harness.answer(10, error=Unavailable("nobody there"))
+    assert harness.waiter.results
+    assert harness.in_flight == []
     assert {str(operation.error) for operation in operations[10:]} == {STUCK}
     more = BatchPart((), puts(5))
-    running.batch.add(more)
+    harness.batch.add(more)
     assert more.is_finished()
 
 
-def test_while_others_get_through_keys_that_do_not_end_nothing_else() -> None:
-    running = Running(puts(100), Bounds(batch_in_flight=10))
+def test_failing_keys_do_not_end_a_batch_while_others_succeed() -> None:
+    harness = BatchHarness(puts(100), Bounds(batch_in_flight=10))
     for _ in range(5):
-        running.now += 1.0
-        running.answer(1)
-        running.under_way.append(running.under_way.pop(0))  # the last ones are the slowest
-    running.answer(1, error=Unavailable("its owners are away"))
-    running.answer(1, error=Overloaded("at once"))
-    assert running.waiter.results == []
-    assert len(running.under_way) > 5
+        harness.now += 1.0
+        harness.answer(1)
+        # Delay the next operation until after the others.
+        harness.in_flight.append(harness.in_flight.pop(0))
+    harness.answer(1, error=Unavailable("its owners are away"))
+    harness.answer(1, error=Overloaded("at once"))
+    assert harness.waiter.results == []
+    assert len(harness.in_flight) > 5
 
 
-def test_where_a_client_has_no_room_a_batch_waits_and_looks_again() -> None:
-    running = Running([], Bounds())
-    running.has_room = False
+def test_a_batch_polls_until_the_client_has_capacity() -> None:
+    harness = BatchHarness([], Bounds())
+    harness.has_room = False
     part = BatchPart((), puts(3))
-    running.batch.add(part)
-    assert (running.under_way, len(running.later)) == ([], 1)
-    running.later.pop()()
-    assert (running.under_way, len(running.later)) == ([], 1)
-    running.has_room = True
-    running.later.pop()()
-    assert running.under_way == part.operations
+    harness.batch.add(part)
+    assert (harness.in_flight, len(harness.later)) == ([], 1)
+    harness.later.pop()()
+    assert (harness.in_flight, len(harness.later)) == ([], 1)
+    harness.has_room = True
+    harness.later.pop()()
+    assert harness.in_flight == part.operations
 
 
-# --- the caller's side ----------------------------------------------------------------------------
+# ---- The caller's side ----
 
 
 def numbered(count: int, taken: list[int]) -> Iterator[tuple[str, Operation]]:
@@ -251,47 +252,47 @@ def numbered(count: int, taken: list[int]) -> Iterator[tuple[str, Operation]]:
         yield f"k{number}", puts(1)[0]
 
 
-def test_no_more_is_taken_than_is_soon_under_way() -> None:
+def test_the_input_is_consumed_only_a_few_parts_ahead() -> None:
     bounds = Bounds(batch_in_flight=10, batch_parts=3)
     taken: list[int] = []
-    running = Running([], bounds)
+    harness = BatchHarness([], bounds)
     finished = 0
     parts = parts_of(numbered(1_000, taken), bounds)
-    for step in steps(parts, running.batch, add=running.batch.add, bounds=bounds):
+    for step in steps(parts, harness.batch, add=harness.batch.add, bounds=bounds):
         if isinstance(step, BatchPart):
             finished += len(step.operations)
             continue
         assert len(taken) <= finished + 10 * (bounds.batch_parts + 1)
         while not step():
-            running.answer(1)
+            harness.answer(1)
     assert finished == len(taken) == 1_000
 
 
-def test_a_part_is_as_large_as_its_bytes_allow() -> None:
+def test_parts_are_limited_by_their_size_in_bytes() -> None:
     bounds = Bounds(batch_part_bytes=4 * MIB)
     large = [("k", Operation("default", b"k", is_put=True, value=bytes(MIB))) for _ in range(10)]
     assert [len(part.operations) for part in parts_of(large, bounds)] == [4, 4, 2]
     assert list(parts_of([], bounds)) == []
 
 
-def test_one_key_that_takes_long_holds_up_later_ones_only_after_some_parts() -> None:
+def test_one_slow_key_blocks_later_keys_only_after_several_parts() -> None:
     bounds = Bounds(batch_in_flight=10, batch_parts=3)
-    running = Running([], bounds)
+    harness = BatchHarness([], bounds)
     taken: list[int] = []
     parts = parts_of(numbered(1_000, taken), bounds)
-    carried = steps(parts, running.batch, add=running.batch.add, bounds=bounds)
+    carried = steps(parts, harness.batch, add=harness.batch.add, bounds=bounds)
     slow: Operation | None = None
     for step in carried:
         assert not isinstance(step, BatchPart)
-        slow = slow or running.under_way.pop(0)
-        while not step() and running.under_way:
-            running.answer(1)
+        slow = slow or harness.in_flight.pop(0)
+        while not step() and harness.in_flight:
+            harness.answer(1)
         if not step():
             break
     assert len(taken) == 10 * (bounds.batch_parts + 1)
 
 
-def test_results_are_in_order_and_a_failure_has_all_of_them() -> None:
+def test_results_are_in_order_and_a_partial_failure_includes_all_of_them() -> None:
     def answer(operation: Operation) -> int:
         if operation.error is not None:
             raise operation.error

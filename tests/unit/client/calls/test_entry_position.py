@@ -39,12 +39,12 @@ def begin(cursor=None):
     return EntryPosition(asked, cursor=cursor)
 
 
-def entries(walk, ages):
+def entries(position, ages):
     while True:
-        if (entry := walk.next_entry()) is not None:
+        if (entry := position.next_entry()) is not None:
             yield entry.collection, entry.key
-        elif (asked := walk.next_request()) is not None:
-            walk.accept_page(answer(asked, is_old=next(ages)))
+        elif (asked := position.next_request()) is not None:
+            position.accept_page(answer(asked, is_old=next(ages)))
         else:
             return
 
@@ -53,10 +53,10 @@ def entries(walk, ages):
 def test_a_listing_resumed_at_any_entry_returns_each_once_from_old_and_new_nodes(pattern):
     ages = itertools.cycle(pattern)
     for count in range(len(ENTRIES) + 2):
-        walk = begin()
-        first = list(itertools.islice(entries(walk, ages), count))
-        assert first + list(entries(begin(walk.cursor), ages)) == ENTRIES
-    assert walk.cursor == ""
+        position = begin()
+        first = list(itertools.islice(entries(position, ages), count))
+        assert first + list(entries(begin(position.cursor), ages)) == ENTRIES
+    assert position.cursor == ""
 
 
 def test_new_nodes_need_one_request_per_page():

@@ -1,4 +1,4 @@
-"""Listings page by page: what is asked for next, what is given, where another takes it up."""
+"""Paged scans: which pages are requested, which rows are returned, and resuming from a cursor."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROOM = b"room"
 
 
 def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) -> pb.ListResponse:
-    """Answer as nodes do; a cursor is the name from which it goes on."""
+    """Return a page as a node would. The cursor is the first key of the page."""
     if asked.collection:
         ordered = sorted(names, reverse=asked.reverse)
     else:
@@ -31,21 +31,21 @@ def page_of(asked: pb.ListRequest, names: list[bytes] = NAMES, most: int = 3) ->
     return pb.ListResponse(entries=rows, count=len(rows), next=b"".join(ordered[end : end + 1]))
 
 
-def walked(walk: ScanPosition, count: int | None = None, most: int = 3) -> Iterator[bytes]:
+def walked(position: ScanPosition, count: int | None = None, most: int = 3) -> Iterator[bytes]:
     while count != 0:
-        entry = walk.next_entry()
+        entry = position.next_entry()
         if entry is not None:
             yield entry.key
             count = None if count is None else count - 1
-        elif (asked := walk.next_request()) is not None:
-            walk.accept_page(page_of(asked, most=most))
+        elif (asked := position.next_request()) is not None:
+            position.accept_page(page_of(asked, most=most))
         else:
             return
 
 
 @pytest.mark.parametrize("collection", [b"", ROOM])
 @pytest.mark.parametrize("reverse", [False, True])
-def test_another_goes_on_from_any_row(collection: bytes, reverse: bool) -> None:
+def test_a_scan_can_be_resumed_from_the_cursor_of_any_row(collection: bytes, reverse: bool) -> None:
     def begun(cursor: str | None = None) -> ScanPosition:
         asked = pb.ListRequest(keyspace="default", collection=collection, reverse=reverse)
         return ScanPosition(asked, limit=None, cursor=cursor)
@@ -54,8 +54,8 @@ def test_another_goes_on_from_any_row(collection: bytes, reverse: bool) -> None:
     assert sorted(whole) == NAMES
     for count in range(len(NAMES) + 1):
         first = begun()
-        told = list(walked(first, count))
-        assert told + list(walked(begun(first.cursor))) == whole
+        returned = list(walked(first, count))
+        assert returned + list(walked(begun(first.cursor))) == whole
     assert list(walked(first)) == []
     assert first.cursor == ""
 
@@ -84,7 +84,9 @@ def db(cluster: FakeCluster) -> Iterator[kvclient.Client]:
         yield client
 
 
-def test_a_range_asks_for_no_more_than_its_limit(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_range_requests_no_more_rows_than_its_limit(
+    db: kvclient.Client, cluster: FakeCluster
+) -> None:
     asked: list[tuple[int, bytes]] = []
 
     def listed(request: pb.ListRequest) -> pb.ListResponse:
@@ -102,7 +104,7 @@ def test_a_range_asks_for_no_more_than_its_limit(db: kvclient.Client, cluster: F
     assert db.count() == room.count() == 10
 
 
-def test_who_cannot_list_is_passed_over(db: kvclient.Client, cluster: FakeCluster) -> None:
+def test_a_scan_skips_nodes_that_cannot_serve_it(db: kvclient.Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes[:2]:
         node.on_list = lambda _: (grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
     assert list(db.collection(ROOM).keys()) == NAMES
@@ -112,7 +114,7 @@ def test_who_cannot_list_is_passed_over(db: kvclient.Client, cluster: FakeCluste
         list(db.collection(ROOM).keys(timeout=1.0))
 
 
-def test_what_every_node_would_refuse_is_refused_at_once(
+def test_an_unknown_keyspace_or_invalid_cursor_or_limit_fails_at_once(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     failure = pb.Failure(code=pb.UNKNOWN_KEYSPACE, message="keyspace 'x' does not exist")
@@ -127,7 +129,7 @@ def test_what_every_node_would_refuse_is_refused_at_once(
         db.collection(ROOM).range(limit=-1)
 
 
-def test_event_loops_have_the_same(cluster: FakeCluster) -> None:
+def test_async_client_lists_and_counts_keys(cluster: FakeCluster) -> None:
     for node in cluster.nodes:
         node.on_list = page_of
 
@@ -141,7 +143,7 @@ def test_event_loops_have_the_same(cluster: FakeCluster) -> None:
     asyncio.run(main())
 
 
-def test_pages_go_on_while_their_node_is_lost_and_comes_back(
+def test_scans_succeed_while_each_node_in_turn_is_down(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     room = db.collection(ROOM)

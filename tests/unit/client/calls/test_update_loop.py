@@ -1,4 +1,4 @@
-"""Changes of one key by many at once, on a store of plain memory that keeps what is concurrent."""
+"""Concurrent updates of one key, on an in-memory store that keeps siblings."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvproto import kv_pb2 as pb
 
 
 class Key:
-    """One key: the versions that nothing has superseded, by number; None is a deletion."""
+    """The siblings of one key, by version number. None is a tombstone."""
 
     def __init__(self) -> None:
         self.versions: dict[int, bytes | None] = {}
@@ -61,27 +61,27 @@ def finished(key: Key, steps: Steps) -> bytes | None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_nothing_that_anybody_adds_is_lost(seed: int) -> None:
+def test_concurrent_updates_lose_no_change(seed: int) -> None:
     chance, key = random.Random(seed), Key()
     waiting = [updated("carts", "k", adding(f"i{i}"), merge=union) for i in range(5)]
-    under_way: list[tuple[Steps, Operation]] = []
+    in_flight: list[tuple[Steps, Operation]] = []
 
-    while waiting or under_way:
+    while waiting or in_flight:
         if waiting and chance.random() < 0.5:
             steps = waiting.pop()
         else:
-            if not under_way:
+            if not in_flight:
                 continue
-            steps, operation = under_way.pop(chance.randrange(len(under_way)))
+            steps, operation = in_flight.pop(chance.randrange(len(in_flight)))
             key.finish(operation)
         operation_after = next(steps, None)
         if operation_after is not None:
-            under_way.append((steps, operation_after))
+            in_flight.append((steps, operation_after))
 
     assert list(key.versions.values()) == [b"i0,i1,i2,i3,i4"] * len(key.versions)
 
 
-def test_an_absent_key_is_changed_from_nothing_and_may_be_deleted() -> None:
+def test_update_can_create_and_delete_a_key() -> None:
     key = Key()
 
     assert finished(key, updated("d", "k", adding("a"), merge=union)) == b"a"
@@ -89,7 +89,7 @@ def test_an_absent_key_is_changed_from_nothing_and_may_be_deleted() -> None:
     assert list(key.versions.values()) == [None]
 
 
-def test_what_was_added_while_somebody_deleted_stays() -> None:
+def test_update_keeps_a_value_that_is_concurrent_with_a_delete() -> None:
     key = Key()
     key.versions = {1: b"a", 2: None}
     key.count = 2
@@ -98,16 +98,16 @@ def test_what_was_added_while_somebody_deleted_stays() -> None:
     assert list(key.versions.values()) == [b"a,b"]
 
 
-def test_values_too_large_to_be_told_are_not_merged() -> None:
+def test_update_fails_if_the_siblings_are_too_large_to_be_returned() -> None:
     steps = updated("d", "k", adding("b"), merge=union)
-    asked = next(steps)
-    asked.detail = pb.Detail(siblings=[pb.Sibling(left_out=True), pb.Sibling()])
+    read = next(steps)
+    read.detail = pb.Detail(siblings=[pb.Sibling(left_out=True), pb.Sibling()])
 
     with pytest.raises(InvalidRequest, match="2 concurrent values are together too large"):
         next(steps)
 
 
-def test_a_change_that_could_not_be_looked_at_again_is_uncertain() -> None:
+def test_update_is_uncertain_if_the_read_after_its_write_fails() -> None:
     key, steps = Key(), updated("d", "k", adding("b"), merge=union)
     key.finish(next(steps))
     key.finish(next(steps))

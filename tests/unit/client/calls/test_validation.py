@@ -1,4 +1,4 @@
-"""The edge of the client: what is refused before anything is sent, and how."""
+"""Which arguments the client rejects before it sends anything, and with which error."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def test_a_key_out_of_range_is_refused_with_the_range(key: str | bytes, message:
 
 
 @pytest.mark.parametrize("key", ["../../etc/passwd", "a\0b", "a\nb", b"\xff", "k" * 4096])
-def test_any_other_key_is_taken_as_it_is(key: str | bytes) -> None:
+def test_keys_with_unusual_characters_are_accepted_unchanged(key: str | bytes) -> None:
     assert validation.key_bytes(key) == (key.encode() if isinstance(key, str) else key)
 
 
 @pytest.mark.parametrize("value", [b"v", bytearray(b"v"), memoryview(b"v")])
-def test_values_are_bytes_or_like_them(value: Any) -> None:
+def test_bytes_like_values_are_accepted(value: Any) -> None:
     assert validation.value_bytes(value) == b"v"
 
 
@@ -95,16 +95,16 @@ def test_a_value_out_of_range_is_an_invalid_request(check: Any, argument: Any) -
         check(argument)
 
 
-def test_a_time_out_of_years_is_cut() -> None:
+def test_a_very_long_timeout_is_capped() -> None:
     assert validation.timeout_seconds(10**9, 1.0) == 3600.0
     assert validation.timeout_seconds(float("inf"), 1.0) == 3600.0
 
 
-def test_a_short_ttl_is_not_none_at_all() -> None:
+def test_a_tiny_ttl_is_rounded_up_to_one_millisecond() -> None:
     assert validation.ttl_milliseconds(0.0001) == 1
 
 
-def test_a_context_that_was_given_is_explicit_also_that_of_an_absent_key() -> None:
+def test_any_given_context_is_flagged_as_explicit_even_if_empty() -> None:
     assert validation.put("default", "k", b"v", None).flags == 0
     assert validation.put("default", "k", b"v", None, context=b"").flags == PUT_EXPLICIT
     assert validation.put("default", "k", b"v", None, context=b"c").flags == PUT_EXPLICIT
@@ -114,7 +114,7 @@ def test_a_context_that_was_given_is_explicit_also_that_of_an_absent_key() -> No
     assert deletion.quorum == 2
 
 
-def test_what_a_generator_gives_is_taken_one_by_one() -> None:
+def test_a_generator_of_items_is_consumed_lazily() -> None:
     taken: list[int] = []
 
     def pairs() -> Iterator[tuple[str, bytes]]:
