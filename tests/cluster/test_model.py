@@ -44,7 +44,8 @@ def needs_anti_entropy(steps):
 def test_the_quick_seed_uses_every_step_and_needs_anti_entropy():
     """A new kind of step changes every sequence. If this fails, choose another QUICK_SEED."""
     steps = Runner().steps_of(QUICK_SEED, collection_max=QUICK_COLLECTION)
-    assert {type(step).__name__ for step in steps} == set(STEP_TYPES)
+    expected = {name for name, kind in STEP_TYPES.items() if not kind.needs_users}
+    assert {type(step).__name__ for step in steps} == expected
     assert needs_anti_entropy(steps)
 
 
@@ -65,10 +66,12 @@ def test_further_fixed_seeds_agree_with_the_model(tmp_path, fixed):
 
 @pytest.mark.slow
 def test_consecutive_seeds_agree_with_the_model(tmp_path, seed):
-    """One seed in CI. In the soak, fresh seeds for half an hour."""
+    """One seed in CI. In the soak, fresh seeds for half an hour, the odd ones with users."""
     runner, deadline = Runner(shrink_s=600), time.monotonic() + lasting(0, soak_s=1_800)
     for number in itertools.count(seed):
-        steps = runner.steps_of(number, rounds=2 if is_soak() else 1)
+        steps = runner.steps_of(
+            number, rounds=2 if is_soak() else 1, users=is_soak() and number % 2 == 1
+        )
         check(runner, steps, tmp_path, f"seed {number}")
         if time.monotonic() >= deadline:
             break
@@ -90,3 +93,20 @@ def test_a_lost_write_is_found_and_shrunk_to_a_file_that_repeats_it(tmp_path, mo
     assert short[0] == Put(key="k1")
     assert len(short) <= 2
     assert runner.run(short, tmp_path / "again").failure.kind == "wrong value"
+
+
+@pytest.mark.slow
+def test_rights_that_change_while_a_node_is_down_agree_with_the_model(tmp_path):
+    steps = parse_steps(
+        "SetRights(user='ada', rights=[['read', '', ''], ['write', 'default', 'k1']])\n"
+        "AsUser(client='ada', key='k1', action='put', size=600000)\n"
+        "AsUser(client='ada', key='k2', action='put')\n"
+        "Kill(node='n3')\n"
+        "SetRights(user='ada', rights=[['read', 'default', 'k1']])\n"
+        "Revive(node='n3')\n"
+        "AsUser(client='ada', key='k1', action='delete')\n"
+        "AsUser(client='ada', key='k1')"
+    )
+    result = Runner().run(steps, tmp_path)
+    assert result.failure is None
+    assert result.notes["denied as expected"] == 2

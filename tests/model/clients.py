@@ -14,6 +14,8 @@ import kvclient
 
 NEW = "new"
 NAMES = ("a", "b", "async", NEW)
+USERS = ("ada", "bob")
+"""Clients that log in as the user of that name, which is also the password."""
 TIMEOUT_S = 15.0
 _VIEWS = ("keyspace", "collection", "as_text")
 
@@ -103,7 +105,8 @@ class Clients:
                     client.close()
                     raise
             else:
-                client = kvclient.Client(self._seeds(), session=token, timeout=TIMEOUT_S)
+                login = {"user": name, "password": name} if name in USERS else {}
+                client = kvclient.Client(self._seeds(), session=token, timeout=TIMEOUT_S, **login)
             self._open[name] = client
         return self._open[name]
 

@@ -49,7 +49,8 @@ def execute(
     if not steps or not isinstance(steps[-1], Converge):
         steps = [*steps, Converge()]
     with ExitStack() as stack:
-        world = World(stack, folder, Layout(), kvnode)
+        is_secured = any(step.needs_users for step in steps)
+        world = World(stack, folder, Layout(), kvnode, is_secured=is_secured)
         result = Result(notes=world.notes)
         for step in steps:
             if not step.is_possible(world.layout):

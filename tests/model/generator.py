@@ -11,18 +11,19 @@ import random
 from collections import deque
 
 from tests.model.reference.layout import Layout
-from tests.model.steps.base import DRAWS, Draw, Step
+from tests.model.steps.base import DRAWS, USER_DRAWS, Draw, Step
 
 _TRIES = 12
 """A draw that is impossible is tried this often in its round, each time a few steps later."""
 
 
-def generate(seed: int, layout: Layout, rounds: int = 1) -> list[Step]:
+def generate(seed: int, layout: Layout, rounds: int = 1, *, users: bool = False) -> list[Step]:
     """Return the steps for a seed. `layout` is the initial layout, and is modified."""
     rng = random.Random(seed)
     steps: list[Step] = []
+    registered = [*DRAWS, *USER_DRAWS] if users else DRAWS
     for _ in range(rounds):
-        draws = [draw for draw, count in DRAWS for _ in range(count)]
+        draws = [draw for draw, count in registered for _ in range(count)]
         rng.shuffle(draws)
         waiting = deque((draw, _TRIES) for draw in draws)
         while waiting:

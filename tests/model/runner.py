@@ -31,8 +31,10 @@ class Runner:
     shrink_s: float = 120.0
     on_step: Callable[[Step, float], None] | None = None
 
-    def steps_of(self, seed: int, rounds: int = 1, collection_max: int = 30_000) -> list[Step]:
-        return generate(seed, Layout(collection_max), rounds)
+    def steps_of(
+        self, seed: int, rounds: int = 1, collection_max: int = 30_000, *, users: bool = False
+    ) -> list[Step]:
+        return generate(seed, Layout(collection_max), rounds, users=users)
 
     def run(self, steps: Sequence[Step], folder: Path) -> Result:
         """Run steps in a folder. The nodes' data and logs are kept only after a failure."""

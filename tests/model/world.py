@@ -36,6 +36,7 @@ class World:
         folder: an empty folder for the nodes' data and the commands' files.
         layout: the initial layout.
         kvnode: the path of another version's `kvnode` command, for nodes and commands.
+        is_secured: whether the cluster uses TLS. Clients and commands then log in as `admin`.
 
     Attributes:
         notes: how often each tolerated event occurred.
@@ -45,7 +46,15 @@ class World:
         backup: the expected contents of the latest backup.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, layout: Layout, kvnode: str | None) -> None:
+    def __init__(
+        self,
+        stack: ExitStack,
+        folder: Path,
+        layout: Layout,
+        kvnode: str | None,
+        *,
+        is_secured: bool = False,
+    ) -> None:
         self._stack = stack
         self._command = (kvnode,) if kvnode else command_found()
         # The kit puts this checkout on the nodes' path, which would hide the other version.
@@ -61,6 +70,7 @@ class World:
                 directory=folder / "cluster",
                 settings=_SETTINGS,
                 links=False,
+                is_secured=is_secured,
                 command=self._command,
                 environment=self._environment,
             )

@@ -61,6 +61,7 @@ class Layout:
         exports: the names of the export files.
         backup: the keyspaces in the latest backup.
         recent_keys: the keys that the generator has chosen, so that later steps can reuse them.
+        users: the rights of each user that a step has created.
     """
 
     collection_max: int = 30_000
@@ -75,6 +76,7 @@ class Layout:
     exports: list[str] = field(default_factory=list)
     backup: dict[str, Settings] = field(default_factory=dict)
     recent_keys: list[dict[str, str]] = field(default_factory=list)
+    users: dict[str, list] = field(default_factory=dict)
 
     def recent_settings(self, keyspace: str) -> list[Settings]:
         """Return all settings that some node may still apply to a keyspace."""

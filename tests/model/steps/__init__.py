@@ -10,6 +10,7 @@ from tests.model.steps import (
     keyspaces,
     listings,
     nodes,
+    users,
 )
 
 __all__ = [
@@ -22,4 +23,5 @@ __all__ = [
     "keyspaces",
     "listings",
     "nodes",
+    "users",
 ]

@@ -17,6 +17,8 @@ Draw = Callable[[random.Random, Layout], "Step | Sequence[Step] | None"]
 
 STEP_TYPES: dict[str, type[Step]] = {}
 DRAWS: list[tuple[Draw, int]] = []
+USER_DRAWS: list[tuple[Draw, int]] = []
+"""Drawn only on request, so that they do not change the sequence of a seed without users."""
 
 
 class Step:
@@ -24,6 +26,8 @@ class Step:
 
     is_read: ClassVar[bool] = False
     """The step changes nothing, so the shrinker tries to remove it first."""
+    needs_users: ClassVar[bool] = False
+    """The step needs a secured cluster."""
 
     def is_possible(self, layout: Layout) -> bool:
         """Return whether the step can run. Otherwise it is skipped."""
@@ -37,14 +41,15 @@ class Step:
         """Record the step's effect on the structure of the cluster, after it has run."""
 
 
-def step(per_round: int = 0) -> Callable[[type], type]:
+def step(per_round: int = 0, *, needs_users: bool = False) -> Callable[[type], type]:
     """Make a class a frozen dataclass and register it. Its `draw` is called `per_round` times."""
 
     def register(cls: type) -> type:
         cls = dataclass(frozen=True, kw_only=True)(cls)
         STEP_TYPES[cls.__name__] = cls
+        cls.needs_users = needs_users
         if per_round:
-            DRAWS.append((cls.draw, per_round))
+            (USER_DRAWS if needs_users else DRAWS).append((cls.draw, per_round))
         return cls
 
     return register

@@ -15,6 +15,7 @@ from tests.model.reference.failure import Failure
 from tests.model.reference.layout import Layout, Settings
 from tests.model.reference.listings import Selection
 from tests.model.reference.model import Attempt, Model, Place
+from tests.model.reference.rights import allows
 from tests.model.reference.versions import NEVER, Interval, Observation, expiry_at
 
 KEYS, ROOM = Place("default"), Place("default", b"room")
@@ -214,3 +215,13 @@ def test_a_backup_has_every_write_from_before_it_began(began, expected):
     model.layout.keyspaces["copy"] = Settings()
     copies.restore(model, "copy", saved, at(104))
     assert readable(model, at(105), place=Place("copy")) == expected
+
+
+def test_a_right_covers_only_its_role_keyspace_and_prefix():
+    rights = [["read", "red", "k"], ["admin", "blue", ""]]
+    assert allows(rights, "read", "red", "k1")
+    assert allows(rights, "write", "blue", "x")
+    assert allows([["write", "", ""]], "write", "green", "x")
+    assert not allows(rights, "write", "red", "k1")
+    assert not allows(rights, "read", "red", "x")
+    assert not allows(rights, "read", "green", "k1")
