@@ -30,7 +30,8 @@ def test_a_seed_determines_its_steps():
 
 
 def test_a_few_seeds_use_every_type_of_step():
-    used = {type(step).__name__ for seed in range(5) for step in Runner().steps_of(seed)}
+    sequences = [Runner().steps_of(seed, users=seed == 0) for seed in range(5)]
+    used = {type(step).__name__ for steps in sequences for step in steps}
     assert used == set(STEP_TYPES)
 
 

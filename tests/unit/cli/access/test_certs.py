@@ -348,6 +348,7 @@ def test_certificates_of_an_own_authority_are_verified_and_never_replaced(home, 
     for file in (own.ca, *own.node("n1"), *own.node("n2"), *own.admin()):
         shutil.copy(file, home / "certs")
     assert run(home) == 0
+    assert "an intermediate authority  until" in capsys.readouterr().out  # It ends before ca.crt.
     before = contents(home)
     assert run(home, "--renew") == run(home, "--also", "kv.example.org") == 1
     assert "is not valid for kv.example.org" in capsys.readouterr().err

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -10,6 +11,7 @@ import pytest
 import kvclient
 from kvclient._transport import topology_change
 from kvproto import kv_pb2 as pb
+from kvproto.status import Code, StreamEnded, Unanswered
 from tests.unit.client.fakes import Break, FakeCluster, Hold, Refuse
 
 NO_MAJORITY = grpc.StatusCode.UNAVAILABLE, "1 of 3 members reached, 2 are needed"
@@ -193,3 +195,20 @@ def test_a_put_is_retried_elsewhere_if_a_node_does_not_know_a_new_keyspace_yet(
     cluster.script(lambda _: Refuse(pb.UNKNOWN_KEYSPACE))
     with pytest.raises(kvclient.UnknownKeyspace):
         db.keyspace("crats").get("k")
+
+
+def test_a_change_whose_reply_was_lost_is_uncertain_even_if_the_next_login_fails():
+    async def ask(address, *_):
+        if address == "first":
+            raise Unanswered(Code.UNAVAILABLE, "connection lost")
+        raise StreamEnded(Code.UNAUTHENTICATED, "wrong name or password")
+
+    cluster = SimpleNamespace(
+        asker=SimpleNamespace(ask=ask),
+        cluster_id=b"",
+        seeds=("first", "second"),
+        engine=SimpleNamespace(lanes=[]),
+        topology=SimpleNamespace(members=[]),
+    )
+    with pytest.raises(kvclient.Uncertain):
+        asyncio.run(topology_change.make(cluster, [pb.Change(remove_user="me")], 30.0))
