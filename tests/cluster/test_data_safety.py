@@ -123,6 +123,7 @@ def test_a_restore_that_failed_halfway_can_be_run_again(db, name, run, tmp_path)
     failure = run("restore", folder, status=1)
     (tmp_path / "away").rename(second)
     assert "restored 2 keys" in run("restore", folder)
+    assert "(2 keys) was already complete" in run("restore", folder)
 
     assert "1 of 2 keys done. Correct the cause" in failure
     assert not re.search("^restored", failure, re.MULTILINE)

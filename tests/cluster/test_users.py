@@ -257,7 +257,7 @@ def test_a_client_that_changes_its_own_password_succeeds_and_keeps_working(secur
     assert shared.authorization == TLS.of(certs(secured), "mia", "p1").authorization
     monkeypatch.setenv("KVNODE_PASSWORD", "p2")
     words = ("user", "alter", "mia", "--password", "--user", "mia")
-    assert command(secured, *words, said="p3\n") == (0, "mia is changed\n")
+    assert command(secured, *words, said="p3\n") == (0, "updated user mia\n")
     with client(secured, "mia", "p3") as db:
         db.remove_user("mia", timeout=60)  # It cannot log in afterwards, but the change was made.
 

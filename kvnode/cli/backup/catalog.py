@@ -1,6 +1,6 @@
-"""The snapshots of a backup folder: listing them, choosing one to restore, and removing old ones.
+"""The snapshots in a backup directory: listing them, choosing one and removing old ones.
 
-A folder can hold the backups of several clusters, typically of one that was lost and of its
+A directory can hold the backups of several clusters, typically of one that was lost and of its
 replacement. The replacement's backups must neither displace nor hide the old ones, so snapshots are
 counted and chosen per cluster unless the user asks otherwise.
 """

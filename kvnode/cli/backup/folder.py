@@ -1,4 +1,4 @@
-"""A folder of backups: snapshots, and the segments that they share.
+"""A backup directory: snapshots, and the segments that they share.
 
     snapshots/2026-12-31T23-59-59Z.json    the keyspaces, their settings and their segments
     snapshots/2026-12-31T23-59-59Z.users   the users and their rights, if they were saved

@@ -26,7 +26,7 @@ from kvnode.cli.arguments import Arguments
 from kvnode.cli.backup import catalog, settings, users
 from kvnode.cli.backup.conflict_log import decode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
-from kvnode.cli.backup.resume import ForeignData, restored_segments, rounds_of
+from kvnode.cli.backup.resume import ForeignData, ResumePoint, find_resume_point, rounds_of
 from kvnode.cli.backup.segments import count_keys, keys_of
 from kvnode.cli.cluster import config_file, target
 from kvnode.cli.errors import CommandError, describe_error
@@ -72,6 +72,10 @@ def restore(arguments: Arguments) -> int:
         finally:
             if restorer.has_changed_keyspaces:
                 config_file.update(arguments)
+    if total and restorer.was_complete:
+        keys = terminal.count(total, "key")
+        print(f"the restore of {snapshot.name} ({keys}) was already complete")
+        return 0
     took, done = terminal.seconds(time.monotonic() - began), terminal.count(restorer.keys, "key")
     resumed = f", {restorer.skipped:,} were already restored" if restorer.skipped else ""
     print(
@@ -106,15 +110,16 @@ async def _restore_snapshot(
     saved_users = folder.users(snapshot.name) if wants_users else None
     async with kvclient.AsyncClient(addresses, timeout=arguments.timeout, session=False) as client:
         target.check_cluster(client.topology.cluster_id, arguments)
-        done = [await _restored_segments(client, folder, space, name) for space, name in spaces]
+        done = [await _resume_point(client, folder, space, name) for space, name in spaces]
+        restorer.was_complete = all(point.has_all_values for point in done)
         restorer.has_begun = True
-        for (space, name), segments in zip(spaces, done, strict=True):
+        for (space, name), point in zip(spaces, done, strict=True):
             had_ttl = name in client.topology.keyspaces and client.topology.keyspaces[name].ttl_ms
             restorer.has_changed_keyspaces |= await settings.restore(
                 client, space, name, keep_existing=arguments.keep_settings
             )
             store, has_ttl = client.keyspace(name).stored(), bool(had_ttl or space.ttl_ms)
-            await restorer.keyspace(space, store, shown, done=segments, has_ttl=has_ttl)
+            await restorer.keyspace(space, store, shown, done=point.segments, has_ttl=has_ttl)
         names = {space.name: name for space, name in spaces}
         for name, lost in restorer.conflicts(snapshot, names):
             await client.keyspace(name).stored().restore_conflicts(lost)
@@ -124,14 +129,14 @@ async def _restore_snapshot(
             await users.restore(client, saved_users, create=arguments.users or is_other_cluster)
 
 
-async def _restored_segments(
+async def _resume_point(
     client: kvclient.AsyncClient, folder: BackupFolder, space: SavedKeyspace, name: str
-) -> dict[int, int]:
-    """Return the segments that a keyspace already has. Raises: CommandError, if it is in use."""
+) -> ResumePoint:
+    """Return what a keyspace already holds. Raises: CommandError, if it holds other data."""
     if name not in client.topology.keyspaces:
-        return {}
+        return ResumePoint({}, has_all_values=False)
     try:
-        return await restored_segments(folder, space, client.keyspace(name).stored().saved())
+        return await find_resume_point(folder, space, client.keyspace(name).stored().saved())
     except ForeignData as found:
         key = terminal.brief(found.key)
         why = f"is not empty, and holds data that the backup does not (key {key}). Restore"
@@ -155,6 +160,8 @@ class Restorer:
         self.keys = self.expired = 0
         self.skipped = 0
         """The keys that an earlier, interrupted run had restored."""
+        self.was_complete = False
+        """Whether the cluster held all values of the backup before this run."""
         self.has_begun = False
         """Whether the cluster may have been changed."""
         self.has_changed_keyspaces = False
@@ -172,6 +179,8 @@ class Restorer:
     def failure(self, error: Exception, snapshot: Snapshot, total: int) -> CommandError:
         """Return the error that says why the restore stopped and how far it got."""
         cause, status = describe_error(error)
+        if isinstance(error, kvclient.Unavailable):
+            cause = _summarise_failures(error) or cause
         if self.has_begun:
             cause += f": {self.describe_progress(snapshot, total, 'Correct the cause, then run')}"
         return CommandError(cause, status=status)
@@ -244,6 +253,23 @@ class Restorer:
                     yield from found.items()
                     size, found = 0, {}
             yield from found.items()
+
+
+def _summarise_failures(error: kvclient.Unavailable) -> str:
+    """Return each reason why a request failed once, with its nodes, or "" if none is known.
+
+    The client labels every failed call "unreached", even if the node responded with a refusal.
+    """
+    nodes = defaultdict[str, list[str]](list)
+    for reply in error.replies:
+        if reply.answer == "pending":
+            nodes["no response in time"].append(reply.node)
+        elif reply.answer.startswith("unreached: "):
+            nodes[reply.answer.removeprefix("unreached: ")].append(reply.node)
+        else:
+            return ""
+    reasons = "; ".join(f"{reason} ({', '.join(names)})" for reason, names in nodes.items())
+    return reasons and f"a request failed on every node that was tried: {reasons}"
 
 
 def _with_explicit_expiry(key: SavedRecord) -> SavedRecord:

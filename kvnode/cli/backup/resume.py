@@ -18,6 +18,7 @@ import sqlite3
 import time
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, closing
+from typing import NamedTuple
 
 from kvclient._calls.raw_keyspace import SavedRecord
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace
@@ -28,6 +29,7 @@ from kvproto.expiry import stored_expiry
 from kvproto.parts import is_part_key
 
 _SEGMENTS_A_ROUND = 4
+_MISSING = "NOT is_present AND (expires_s IS NULL OR expires_s > ?)"
 
 
 def rounds_of(segments: int) -> list[range]:
@@ -49,10 +51,19 @@ class ForeignData(Exception):
         self.is_tombstone = is_tombstone
 
 
-async def restored_segments(
+class ResumePoint(NamedTuple):
+    """How much of a backup's keyspace the target keyspace already holds."""
+
+    segments: dict[int, int]
+    """The segments that need not be restored: their positions and their numbers of keys."""
+    has_all_values: bool
+    """Whether every value that has not expired can be read, if only from one replica."""
+
+
+async def find_resume_point(
     folder: BackupFolder, space: SavedKeyspace, present: AsyncGenerator[SavedRecord, None]
-) -> dict[int, int]:
-    """Return the segments that need not be restored: their positions and their numbers of keys.
+) -> ResumePoint:
+    """Compare the target keyspace with the backup, and return what it already holds.
 
     Args:
         folder: The backups.
@@ -65,7 +76,7 @@ async def restored_segments(
     async with aclosing(present):
         key = await anext(present, None)
         if key is None:
-            return {}
+            return ResumePoint({}, has_all_values=not space.keys)
         try:
             # SQLite keeps an unnamed database in a temporary file, so memory use is bounded.
             with closing(sqlite3.connect("")) as database:
@@ -75,7 +86,7 @@ async def restored_segments(
                 while key is not None:
                     index.mark_present(key)
                     key = await anext(present, None)
-                return index.complete_segments()
+                return ResumePoint(index.complete_segments(), index.has_all_values())
         except sqlite3.OperationalError as error:
             raise CommandError(f"cannot write a temporary file (see TMPDIR): {error}") from error
 
@@ -89,17 +100,19 @@ class _VersionIndex:
         """The number of keys in each segment."""
         database.execute(
             "CREATE TABLE versions (id BLOB PRIMARY KEY, content BLOB, expires_s REAL,"
-            " segment INTEGER, is_present INTEGER DEFAULT 0) WITHOUT ROWID"
+            " is_deleted INTEGER, segment INTEGER, is_present INTEGER DEFAULT 0) WITHOUT ROWID"
         )
 
     def add_segment(self, data: bytes) -> None:
         keys, segment = list(keys_of(data)), len(self._keys)
         rows = (
-            (identity, _content(one), one.expires_ms / 1_000 or None, segment)
+            (identity, _content(one), one.expires_ms / 1_000 or None, one.is_deleted, segment)
             for key in keys
             for identity, one in _versions(key)
         )
-        self._database.executemany("INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, 0)", rows)
+        self._database.executemany(
+            "INSERT OR REPLACE INTO versions VALUES (?, ?, ?, ?, ?, 0)", rows
+        )
         self._keys.append(count_keys(keys))
 
     def mark_present(self, key: SavedRecord) -> None:
@@ -116,12 +129,14 @@ class _VersionIndex:
 
     def complete_segments(self) -> dict[int, int]:
         begun = self._segments_with("is_present")
-        incomplete = self._segments_with(
-            "NOT is_present AND (expires_s IS NULL OR expires_s > ?)", time.time()
-        )
+        incomplete = self._segments_with(_MISSING, time.time())
         rounds = rounds_of(len(self._keys))
         last = max((at for at, each in enumerate(rounds) if begun.intersection(each)), default=0)
         return {at: self._keys[at] for each in rounds[:last] for at in each if at not in incomplete}
+
+    def has_all_values(self) -> bool:
+        # A restored tombstone may have been reaped since.
+        return not self._segments_with(f"{_MISSING} AND NOT is_deleted", time.time())
 
     def _segments_with(self, condition: str, *values: float) -> set[int]:
         query = f"SELECT DISTINCT segment FROM versions WHERE {condition}"

@@ -33,10 +33,9 @@ def plan(arguments: Arguments) -> int:
     """Print the rebalancing plan for the given changes, without applying them."""
     with NewNodes(arguments.data) as made, target.client(arguments) as client:
         parts = _name_new_nodes(parted(arguments.changes), made, arguments)
-        wanted = _parse_changes(parts)
+        _parse_changes(parts)  # Report wrong usage before any node is started.
         made.start()
-        show(client.plan(_joined(parts)))
-        _suggest_lost(wanted, client.topology)
+        _show_plan(parts, client)
     return 0
 
 
@@ -90,6 +89,9 @@ def _change(verb: str, arguments: Arguments) -> int:
             raise CommandError(
                 "the change did not complete: it was cancelled or superseded by another change"
             )
+        for change in wanted:
+            if node := change.remove_node.node or change.replace_node.node:
+                print(f"removed {node}")
     return 0
 
 
@@ -98,12 +100,9 @@ def _plan_and_apply(
 ) -> bool:
     """Show a plan and apply it after confirmation; return False if the plan was stale."""
     interrupts.set_outcome(interrupts.NOTHING_CHANGED)
-    wanted = _joined(parts)
-    found = client.plan(wanted)
-    show(found)
-    _suggest_lost(_parse_changes(parts), client.topology)
+    found = _show_plan(parts, client)
     if not arguments.yes:
-        confirmation.require(client.topology.name if wanted.startswith("recover") else "")
+        confirmation.require(client.topology.name if parts[0][0] == "recover" else "")
     transfers.expect_change(arguments, "transfers")
     made.may_have_joined = True  # Set first: after an interrupt they may be members.
     try:
@@ -116,22 +115,55 @@ def _plan_and_apply(
     return True
 
 
-def _suggest_lost(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> None:
-    """Warn about each node that is to hand over its data but does not answer."""
+def _show_plan(parts: Sequence[Sequence[str]], client: kvclient.Client) -> kvclient.Plan:
+    """Print and return the plan for the changes, with advice about dead nodes that are to leave."""
+    changes = _parse_changes(parts)
+    try:
+        found = client.plan(_joined(parts))
+    except kvclient.InvalidRequest as error:
+        if advice := _advice_after_refusal(changes, client.topology):
+            raise UsageError(f"{error}. {advice}") from error
+        raise
+    show(found)
+    sys.stdout.flush()  # The warning belongs below the plan.
+    for node in _unresponsive(_handing_over(changes), client.topology):
+        print(
+            f"kvnode: {node} is not responding, and this change cannot finish "
+            "until it is back. If it is permanently gone, run the command with --lost",
+            file=sys.stderr,
+        )
+    return found
+
+
+def _advice_after_refusal(changes: Sequence[kv_pb2.Change], known: kvclient.Topology) -> str:
+    """Return what to do about the dead nodes in a refused change, or "" if there are none."""
+    removed = {change.remove_node.node for change in changes}
+    sentences = []
+    for node in _unresponsive(_handing_over(changes), known):
+        advice = f"{node} is not responding. If it is permanently gone, run the command with --lost"
+        if node in removed:
+            advice += f", or replace it with `kvnode replace {node} NEW HOST:PORT --lost`"
+        sentences.append(advice)
+    return ". ".join(sentences)
+
+
+def _handing_over(changes: Sequence[kv_pb2.Change]) -> set[str]:
+    """Return the nodes that are to leave without --lost, and so must hand over their data."""
     departures = [
         change.replace_node if change.HasField("replace_node") else change.remove_node
         for change in changes
     ]
-    leaving = {departure.node for departure in departures if not departure.lost}
-    names = {member.address: member.id for member in known.members if member.id in leaving}
-    sys.stdout.flush()  # The warning belongs below the plan.
-    for address, status in admin_rpc.statuses(names).items():
-        if status in (admin_rpc.TIMED_OUT, admin_rpc.REFUSED):
-            print(
-                f"kvnode: {names[address]} is not responding, and this change cannot finish "
-                "until it is back. If it is permanently gone, run the command with --lost",
-                file=sys.stderr,
-            )
+    return {departure.node for departure in departures if not departure.lost}
+
+
+def _unresponsive(nodes: set[str], known: kvclient.Topology) -> list[str]:
+    """Return the members among `nodes` that do not respond."""
+    names = {member.address: member.id for member in known.members if member.id in nodes}
+    return [
+        names[address]
+        for address, status in admin_rpc.statuses(names).items()
+        if status in (admin_rpc.TIMED_OUT, admin_rpc.REFUSED)
+    ]
 
 
 def _name_new_nodes(

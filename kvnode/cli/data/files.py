@@ -78,7 +78,7 @@ class Tally:
 
 
 def load(arguments: Arguments) -> int:
-    """Store every regular file below a folder."""
+    """Store every regular file in a directory tree."""
     return _work(arguments, Loader, "loaded", ("failed",))
 
 

@@ -1,6 +1,6 @@
 """Notes on standard error that explain a result which is correct but easy to misread.
 
-Collections and plain keys have separate names, so `keys`, `count` and `delete` do not see
+Collections and plain keys have separate names, so `get`, `keys`, `count` and `delete` do not see
 collections. These commands look for one afterwards. The search is limited in time and its errors
 are ignored, so it never changes a command's output or exit status.
 """
@@ -21,7 +21,7 @@ from kvnode.cli.arguments import Arguments, command_line
 SEARCH_S = 0.3
 """The time limit of the search for a collection, unless one of the next two allows more."""
 SEARCH_IF_EMPTY_S = 1.0
-"""The limit after a scan that found nothing, where the note matters most."""
+"""The limit after a scan or get that found nothing, where the note matters most."""
 _SEARCH_SHARE = 0.2
 """The limit as a share of the scan's time. Finding that no collection exists takes a whole scan."""
 _WILDCARD = re.compile(rb"[*?\[]")
@@ -56,14 +56,26 @@ def after_scan(
 
 def after_delete(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
     """Point out a collection that has the name of the deleted key."""
-    try:
-        entry = _first(lambda: keyspace.collection(arguments.key).keys(limit=1), SEARCH_S)
-    except TimeoutError:
-        return
-    if entry is not None:
+    if _is_collection(keyspace, arguments.key, SEARCH_S):
         name = _quoted(arguments.key)
         deletes = _command(f"range {name} --delete", arguments)
         _note(f"the collection {name} was not deleted: `{deletes}` deletes its entries")
+
+
+def after_missing_key(keyspace: kvclient.Keyspace, arguments: Arguments) -> None:
+    """Point out a collection that has the name of a key which was not found."""
+    if _is_collection(keyspace, arguments.key, SEARCH_IF_EMPTY_S):
+        name = _quoted(arguments.key)
+        prints = _command(f"range {name}", arguments)
+        _note(f"there is a collection named {name}: `{prints}` prints its entries")
+
+
+def _is_collection(keyspace: kvclient.Keyspace, name: bytes, limit_s: float) -> bool:
+    """Return whether an entry of a collection with this name is found within `limit_s`."""
+    try:
+        return _first(lambda: keyspace.collection(name).keys(limit=1), limit_s) is not None
+    except TimeoutError:
+        return False
 
 
 def _first(listing: Callable[[], Iterator[bytes]], limit_s: float) -> bytes | None:

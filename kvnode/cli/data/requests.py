@@ -40,6 +40,8 @@ def get(arguments: Arguments) -> int:
             ) from several
         if pieces is None:
             print(f"kvnode: key '{terminal.printable(arguments.key)}' not found", file=sys.stderr)
+            if arguments.collection is None:
+                notes.after_missing_key(cast("kvclient.Keyspace", keys), arguments)
             return FAILED
         terminal.show_value(pieces)
     return 0

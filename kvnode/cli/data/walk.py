@@ -25,7 +25,7 @@ class Changed(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class File:
-    """One regular file, as it was when the folder was walked."""
+    """One regular file, as it was when the directory was walked."""
 
     key: bytes
     """The prefix followed by the relative path, with `/` separators and the names' exact bytes."""

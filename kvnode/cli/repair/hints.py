@@ -50,7 +50,8 @@ def _rows(
     node: str, kept: tuple[kvclient.HintLedger, ...] | None, now_ms: float
 ) -> Iterator[list[str]]:
     if not kept:
-        yield [node, "no answer" if kept is None else "nobody", *["-"] * 6]
+        no_owner = "-" if terminal.is_terminal() else "nobody"
+        yield [node, "no answer" if kept is None else no_owner, *["-"] * 6]
         return
     for each in kept:
         age_s = max(0.0, now_ms - each.oldest_ms) / 1000

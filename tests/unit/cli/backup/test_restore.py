@@ -1,18 +1,20 @@
-"""What is restored, and into which keyspaces."""
+"""Restoring a backup: batching, resuming and selecting keyspaces."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 
 import pytest
 
-from kvclient import Conflict
+from kvclient import Conflict, KVError
 from kvclient._calls.raw_keyspace import SavedRecord
+from kvclient._transport.unary import first_answer
 from kvnode.cli.backup.conflict_log import encode_conflict
 from kvnode.cli.backup.folder import BackupFolder, SavedKeyspace, Snapshot
 from kvnode.cli.backup.restore import Restorer, requests_of, select_keyspaces, within_limit
-from kvnode.cli.backup.resume import ForeignData, restored_segments
+from kvnode.cli.backup.resume import ForeignData, find_resume_point
 from kvnode.cli.backup.segments import packed
 from kvnode.cli.errors import CommandError
 from kvnode.cli.progress import Lines
@@ -20,6 +22,7 @@ from kvnode.core.versions import saved
 from kvnode.core.versions.saved import SavedVersion
 from kvproto import parts
 from kvproto.expiry import NEVER
+from kvproto.status import Code, Status, StreamEnded
 
 
 def space(name: str = "carts", *segments: str) -> SavedKeyspace:
@@ -41,7 +44,7 @@ class Store:
         return sum(one.key == b"old" for one in self.taken[-1])
 
 
-def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
+def test_restore_sends_all_keys_and_counts_the_expired_ones(
     folder: BackupFolder,
 ) -> None:
     keys = [record(0), record(1)._replace(collection=b"room"), record(2)._replace(key=b"old")]
@@ -55,7 +58,7 @@ def test_all_keys_are_taken_back_and_those_that_have_expired_are_counted(
     assert (restoring.keys, restoring.expired) == (2, 1)
 
 
-def test_a_request_is_bounded_and_has_the_keys_of_one_owner() -> None:
+def test_restore_batches_are_bounded_and_grouped_by_owner() -> None:
     small = [SavedRecord(b"", b"%d" % at, b"v") for at in range(600)]
     medium = [SavedRecord(b"", b"medium", bytes(200_000))] * 3
 
@@ -87,11 +90,15 @@ def saved_space(folder, segments):
 
 
 def resume(folder, keyspace, present):
+    return resume_point(folder, keyspace, present).segments
+
+
+def resume_point(folder, keyspace, present):
     async def listing():
         for key in present:
             yield key
 
-    return asyncio.run(restored_segments(folder, keyspace, listing()))
+    return asyncio.run(find_resume_point(folder, keyspace, listing()))
 
 
 def restore(folder, keyspace, done, *, has_ttl=False):
@@ -169,7 +176,7 @@ def test_settled_conflicts_go_to_the_keyspaces_that_are_restored(folder: BackupF
     assert found == [("before", [lost[0], lost[2]])]
 
 
-def test_keyspaces_are_chosen_by_name_and_one_may_get_another() -> None:
+def test_keyspaces_are_selected_by_name_and_into_renames_one() -> None:
     both = (space("default"), space("carts"))
     snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="", keyspaces=both)
 
@@ -179,3 +186,35 @@ def test_keyspaces_are_chosen_by_name_and_one_may_get_another() -> None:
         select_keyspaces(snapshot, ["cards"], None)
     with pytest.raises(CommandError, match="--into needs exactly one keyspace"):
         select_keyspaces(snapshot, [], "before")
+
+
+def test_a_restore_is_complete_only_if_no_live_value_is_missing(folder):
+    live = [record(at) for at in range(3)]
+    gone = [record(8, expires_ms=5), record(9, is_deleted=True, value=b"")]
+    keyspace = replace(saved_space(folder, [live, gone]), keys=4)
+
+    complete = [resume_point(folder, keyspace, live[:count]).has_all_values for count in range(4)]
+
+    assert complete == [False, False, False, True]
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        Status(Code.UNAVAILABLE, "write quorum not met"),
+        Status(Code.RESOURCE_EXHAUSTED, "the disk is full"),
+        Status(Code.UNAUTHENTICATED, "wrong name or password"),
+    ],
+)
+def test_a_failed_restore_gives_the_reason_of_the_nodes_once(folder, status):
+    async def refuse(address, left_s):
+        raise StreamEnded(*status)
+
+    with pytest.raises(KVError) as caught:
+        asyncio.run(first_answer(["a:1", "b:1", "c:1"], refuse, 60, stagger_s=0.001))
+    snapshot = Snapshot(name="1", cluster="c", cluster_id="", ended="")
+
+    message = str(Restorer(folder).failure(caught.value, snapshot, 5))
+
+    assert message.count(status.details) == 1
+    assert "reached" not in message

@@ -1,4 +1,4 @@
-"""A cluster of one fake node that plans and makes changes of members, and moves a partition."""
+"""A fake one-node cluster that plans and applies membership changes."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from kvproto import kv_pb2 as pb
 from tests.unit.cli.fakes import FakeNode, Refusal
 
 
-class Moving:
-    """What a change has begun to move has moved after so many looks."""
+class RebalancingCluster:
+    """A fake cluster that reports a partition transfer for a few polls after each change."""
 
     def __init__(self, cluster_id: bytes = b"c" * 16, *, port: int = 0, looks: int = 3) -> None:
         self.asked: list[pb.ChangeTopologyRequest] = []
         self.planned: list[pb.ChangeTopologyRequest] = []
         self.looks = looks
-        """So many answers say that copies move, after each change."""
+        """The number of topology responses that show a transfer after each change."""
         self.stale = 0
-        """So many plans are out of date when they are to be carried out."""
+        """The number of changes that are rejected as stale before one is accepted."""
         self.is_forgetful = False
-        """Whether changes come to nothing."""
+        """Whether changes are accepted but have no effect, as if they were cancelled."""
         self._left = 0
         self._goes = ""
         self.node = FakeNode(

@@ -1,4 +1,4 @@
-"""Nothing is done that nobody has agreed to."""
+"""The confirmation prompt before a change."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ class Terminal(io.StringIO):
 
 
 @pytest.mark.parametrize("typed", ["y\n", " YES \n"])
-def test_yes_is_yes(typed: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_y_or_yes_confirms_a_change(typed: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(typed))
     confirmation.require()
     assert sys.stdin.read() == "", "it was asked"
 
 
 @pytest.mark.parametrize("typed", ["", "\n", "n\n", "yess\n", "j\n"])
-def test_anything_else_is_no(
+def test_any_answer_other_than_yes_declines_a_change(
     typed: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal(typed))
@@ -34,7 +34,9 @@ def test_anything_else_is_no(
     assert capsys.readouterr() == ("", "Proceed? [y/N] ")
 
 
-def test_what_a_slip_would_cost_too_much_takes_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dangerous_change_requires_typing_a_name_instead_of_yes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(sys, "stdin", Terminal("yes\nShop\n"))
     with pytest.raises(CommandError, match="nothing was changed"):
         confirmation.require("shop")
@@ -42,7 +44,7 @@ def test_what_a_slip_would_cost_too_much_takes_a_name(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("stdin", [None, io.StringIO("y\n")], ids=["closed", "a pipe"])
-def test_where_nobody_can_answer_the_flag_is_named(
+def test_without_a_terminal_the_error_suggests_the_yes_option(
     stdin: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", stdin)

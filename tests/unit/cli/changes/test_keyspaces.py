@@ -1,4 +1,4 @@
-"""keyspace create, alter, drop and list: what is asked of the nodes, and what is told."""
+"""`kvnode keyspace create`, `alter`, `drop` and `list`: their requests and output."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.unit.cli.conftest import Run
 from tests.unit.cli.fakes import FakeNode
 
 
-class Changing:
-    """A cluster of one node that makes whatever change of keyspaces it is asked for."""
+class KeyspaceCluster:
+    """A fake one-node cluster that applies every keyspace change."""
 
     def __init__(self, cluster_id: bytes = b"c" * 16, *, port: int = 0) -> None:
         self.asked: list[kv_pb2.Change] = []
         self.kept = [0]
-        """Hints, one look after another; the last one again and again."""
+        """The number of pending hints at each poll. The last entry repeats."""
         self.plan = kv_pb2.TopologyPlan(epoch=1)
         self.node = FakeNode(
             kv_pb2.Status(node="n1", epoch=1, state="up", hlc=1 << 60, records=12_345),
@@ -58,7 +58,8 @@ class Changing:
             if told.name:
                 made = kv_pb2.Keyspace()
                 made.CopyFrom(known.get(told.name, known["default"]))
-                made.MergeFromString(told.SerializeToString())  # the same fields
+                # Both messages use the same field numbers.
+                made.MergeFromString(told.SerializeToString())
                 known[told.name] = made
         self.node.topology.epoch += 1
         del self.node.topology.keyspaces[:]
@@ -73,8 +74,8 @@ class Changing:
 
 
 @pytest.fixture
-def far() -> Iterator[Changing]:
-    changing = Changing()
+def far() -> Iterator[KeyspaceCluster]:
+    changing = KeyspaceCluster()
     with changing.node:
         yield changing
 
@@ -84,7 +85,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspaces, "_POLL_S", 0.001)
 
 
-def test_a_keyspace_is_made_as_the_flags_say(run: Run, far: Changing) -> None:
+def test_keyspace_create_passes_on_its_options(run: Run, far: KeyspaceCluster) -> None:
     words = "--w 1 --strict --resolve Siblings --ttl 3600 --durability PERIODIC"
     status, out, said = run(
         "keyspace", "create", "carts", *words.split(), "--seeds", far.node.address
@@ -99,14 +100,14 @@ def test_a_keyspace_is_made_as_the_flags_say(run: Run, far: Changing) -> None:
     )
 
 
-def test_what_is_not_named_stays(run: Run, far: Changing) -> None:
+def test_keyspace_alter_changes_only_the_given_settings(run: Run, far: KeyspaceCluster) -> None:
     assert run("keyspace", "alter", "default", "--ttl", "0", "--seeds", far.node.address)[0] == 0
     assert far.asked[0].alter_keyspace == kv_pb2.KeyspaceSettings(name="default", ttl_ms=0)
     status, _, said = run("keyspace", "alter", "default", "--seeds", far.node.address)
     assert (status, "specify at least one setting to change" in said) == (2, True)
 
 
-def test_another_n_is_agreed_to_once_its_plan_was_shown(run: Run, far: Changing) -> None:
+def test_changing_n_shows_a_plan_and_requires_confirmation(run: Run, far: KeyspaceCluster) -> None:
     far.plan = kv_pb2.TopologyPlan(
         epoch=1, copies=256, copies_total=768, bytes=10**9, seconds_idle=60, seconds_busy=240
     )
@@ -124,20 +125,22 @@ def test_another_n_is_agreed_to_once_its_plan_was_shown(run: Run, far: Changing)
     assert out.splitlines()[-1].startswith("changed keyspace default: n = 3, ")
 
 
-def test_another_w_needs_no_yes_since_no_copy_moves(run: Run, far: Changing) -> None:
+def test_changing_w_needs_no_confirmation(run: Run, far: KeyspaceCluster) -> None:
     where = ("--seeds", far.node.address)
     assert run("keyspace", "alter", "default", "--w", "1", *where)[0] == 0
     assert far.asked[0].alter_keyspace == kv_pb2.KeyspaceSettings(name="default", w=1)
 
 
-def test_one_that_becomes_strict_is_waited_for(run: Run, far: Changing) -> None:
+def test_alter_strict_waits_until_all_hints_are_delivered(run: Run, far: KeyspaceCluster) -> None:
     far.kept = [7, 3, 0]
     status, out, _ = run("keyspace", "alter", "default", "--strict", "--seeds", far.node.address)
     assert (status, far.kept) == (0, [0])
     assert out.splitlines()[1] == "keyspace default is strict: all hints are delivered"
 
 
-def test_one_that_is_not_strict_yet_is_told_with_who_keeps_hints(run: Run, far: Changing) -> None:
+def test_alter_strict_names_the_nodes_with_hints_when_it_times_out(
+    run: Run, far: KeyspaceCluster
+) -> None:
     far.kept = [7]
     flags = ("--strict", "--timeout", "0.2", "--seeds", far.node.address)
     status, out, said = run("keyspace", "alter", "default", *flags)
@@ -145,8 +148,8 @@ def test_one_that_is_not_strict_yet_is_told_with_who_keeps_hints(run: Run, far: 
     assert "is not strict until all hints are delivered: n1 keeps hints: 7 for n2" in said
 
 
-def test_dropping_shows_what_goes_and_needs_a_yes(
-    run: Run, far: Changing, monkeypatch: pytest.MonkeyPatch
+def test_keyspace_drop_warns_and_requires_confirmation(
+    run: Run, far: KeyspaceCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     where = ("--seeds", far.node.address)
     assert run("keyspace", "create", "carts", *where)[0] == 0
@@ -162,13 +165,15 @@ def test_dropping_shows_what_goes_and_needs_a_yes(
     assert far.asked[1].drop_keyspace == "carts"
 
 
-def test_one_that_is_not_there_is_told_with_what_may_be_meant(run: Run, far: Changing) -> None:
+def test_dropping_an_unknown_keyspace_suggests_a_similar_name(
+    run: Run, far: KeyspaceCluster
+) -> None:
     status, _, said = run("keyspace", "drop", "defualt", "--yes", "--seeds", far.node.address)
     assert (status, far.asked) == (1, [])
     assert said == "kvnode: keyspace 'defualt' does not exist: did you mean 'default'?\n"
 
 
-def test_all_are_listed_for_people_and_for_programs(run: Run, far: Changing) -> None:
+def test_keyspace_list_prints_a_table_or_json(run: Run, far: KeyspaceCluster) -> None:
     where = ("--seeds", far.node.address)
     run("keyspace", "create", "carts", "--ttl", "60", "--strict", *where)
     header, *rows = (line.split("\t") for line in run("keyspace", "list", *where)[1].splitlines())
@@ -185,10 +190,8 @@ def test_all_are_listed_for_people_and_for_programs(run: Run, far: Changing) -> 
     }  # fmt: skip
 
 
-def test_the_file_of_a_local_cluster_says_what_it_has_become(
-    run: Run, cluster: LocalCluster
-) -> None:
-    own = Changing(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+def test_a_keyspace_change_updates_the_local_cluster_toml(run: Run, cluster: LocalCluster) -> None:
+    own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
     with own.node:
         status, _, said = run("keyspace", "create", "carts", "--data", cluster.directory)
     assert (status, said) == (0, "")
@@ -196,8 +199,10 @@ def test_the_file_of_a_local_cluster_says_what_it_has_become(
     assert [each.name for each in now.keyspaces] == ["default", "carts"]
 
 
-def test_a_change_is_made_though_the_file_cannot_say_so(run: Run, cluster: LocalCluster) -> None:
-    own = Changing(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+def test_a_keyspace_change_succeeds_even_if_cluster_toml_cannot_be_updated(
+    run: Run, cluster: LocalCluster
+) -> None:
+    own = KeyspaceCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
     file = cluster.directory / "cluster.toml"
     file.write_text(f"{file.read_text()}\n[limits]\nvalue_byte = 7\n")
     with own.node:
@@ -207,11 +212,11 @@ def test_a_change_is_made_though_the_file_cannot_say_so(run: Run, cluster: Local
     assert 'did you mean "value_bytes"?' in said
 
 
-def test_nobody_there_is_told(run: Run) -> None:
+def test_keyspace_list_reports_an_unreachable_cluster(run: Run) -> None:
     status, _, said = run("keyspace", "list", "--seeds", f"127.0.0.1:{free_base(1)}")
     assert (status, "no node answers" in said) == (1, True)
 
 
-def test_the_words_are_those_of_cluster_toml() -> None:
+def test_resolve_and_durability_options_accept_the_values_of_cluster_toml() -> None:
     assert tuple(Resolve) == commands.RESOLVE
     assert tuple(Durability) == commands.DURABILITY

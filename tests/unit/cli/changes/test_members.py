@@ -1,4 +1,4 @@
-"""add, remove, replace, set and plan: what is shown, asked for, and waited for."""
+"""`kvnode add`, `remove`, `replace`, `set` and `plan`: their output, requests and waiting."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from kvnode.cli.changes import new_nodes, transfers
 from kvnode.cli.cluster.local import LocalCluster
 from kvnode.runtime.lifecycle.cluster_key import load
 from kvnode.runtime.settings import config
-from tests.unit.cli.changes.fakes import Moving
+from kvproto import kv_pb2
+from tests.unit.cli.changes.fakes import RebalancingCluster
 from tests.unit.cli.conftest import Run
 
 
 @pytest.fixture
-def far() -> Iterator[Moving]:
-    moving = Moving()
+def far() -> Iterator[RebalancingCluster]:
+    moving = RebalancingCluster()
     with moving.node:
         yield moving
 
@@ -27,11 +28,11 @@ def far() -> Iterator[Moving]:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfers, "POLL_S", 0.001)
-    # Fake nodes speak HTTP alone.
+    # Fake nodes serve only HTTP.
     monkeypatch.setattr(new_nodes, "_is_responding", lambda node: node.why_not_ready() is not None)
 
 
-def test_a_plan_is_shown_and_nothing_changed(run: Run, far: Moving) -> None:
+def test_plan_prints_the_plan_and_changes_nothing(run: Run, far: RebalancingCluster) -> None:
     words = "remove n2 and add n6 10.0.0.6:7001"
     status, out, said = run("plan", *words.split(), "--seeds", far.node.address)
     assert (status, said, far.asked) == (0, "", [])
@@ -49,7 +50,7 @@ def test_a_plan_is_shown_and_nothing_changed(run: Run, far: Moving) -> None:
     ]  # fmt: skip
 
 
-def test_what_was_shown_is_done_and_waited_for(run: Run, far: Moving) -> None:
+def test_add_applies_the_plan_and_waits_for_rebalancing(run: Run, far: RebalancingCluster) -> None:
     where = ("--seeds", far.node.address, "--yes")
     status, out, said = run("add", "n6", "10.0.0.6:7001", "--rack", "b", *where)
     assert (status, said) == (0, "")
@@ -58,8 +59,8 @@ def test_what_was_shown_is_done_and_waited_for(run: Run, far: Moving) -> None:
     assert (asked.epoch, asked.changes[0].add_node.rack) == (1, "b")
 
 
-def test_without_a_yes_nothing_is_done(
-    run: Run, far: Moving, monkeypatch: pytest.MonkeyPatch
+def test_remove_changes_nothing_without_confirmation(
+    run: Run, far: RebalancingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
     status, out, said = run("remove", "n2", "--seeds", far.node.address)
@@ -71,21 +72,24 @@ def test_without_a_yes_nothing_is_done(
     )
 
 
-def test_a_plan_that_is_out_of_date_is_made_anew_and_shown(run: Run, far: Moving) -> None:
+def test_a_stale_plan_is_recomputed_and_shown_again(run: Run, far: RebalancingCluster) -> None:
     far.stale = 1
     status, out, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
     assert (status, out.count("replicas to move,"), len(far.asked)) == (0, 2, 2)
+    assert out.endswith("\nremoved n2\n")
     assert said == "kvnode: the cluster has changed since that plan was made; planning again\n"
 
 
-def test_detached_it_returns_once_it_is_agreed_on(run: Run, far: Moving) -> None:
+def test_detach_returns_as_soon_as_the_change_is_accepted(
+    run: Run, far: RebalancingCluster
+) -> None:
     far.looks = 10**6
     status, out, _ = run("remove", "n2", "--yes", "--detach", "--seeds", far.node.address)
     assert (status, len(far.asked)) == (0, 1)
     assert out.splitlines()[-1].startswith("change accepted; `kvnode transfers --watch")
 
 
-def test_joining_twice_is_joining_once(run: Run, far: Moving) -> None:
+def test_adding_an_existing_member_does_nothing(run: Run, far: RebalancingCluster) -> None:
     where = ("--seeds", far.node.address, "--yes")
     assert run("add", "n1", far.node.address, *where) == (
         0, "nothing to do: the node is already a member at that address\n", "",
@@ -93,7 +97,9 @@ def test_joining_twice_is_joining_once(run: Run, far: Moving) -> None:
     assert far.planned == far.asked == []
 
 
-def test_what_was_cancelled_by_others_is_no_success(run: Run, far: Moving) -> None:
+def test_add_fails_if_the_change_is_cancelled_while_it_waits(
+    run: Run, far: RebalancingCluster
+) -> None:
     far.is_forgetful = True
     status, _, said = run("add", "n6", "h:1", "--yes", "--seeds", far.node.address)
     assert (status, "it was cancelled or superseded" in said) == (1, True)
@@ -111,15 +117,19 @@ def test_what_was_cancelled_by_others_is_no_success(run: Run, far: Moving) -> No
         ("plan", "no change"),
     ],
 )
-def test_what_cannot_be_meant_is_wrong_usage(run: Run, far: Moving, words: str, said: str) -> None:
+def test_a_malformed_change_is_a_usage_error(
+    run: Run, far: RebalancingCluster, words: str, said: str
+) -> None:
     status, _, told = run(*words.split(), "--seeds", far.node.address)
     assert (status, said in told, far.asked) == (2, True, [])
 
 
-def test_the_next_node_of_a_local_cluster_is_made_and_started(
+def test_add_without_an_id_creates_and_starts_a_local_node(
     run: Run, cluster: LocalCluster, fake_serve: None
 ) -> None:
-    own = Moving(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port, looks=0)
+    own = RebalancingCluster(
+        load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port, looks=0
+    )
     with own.node:
         status, out, said = run("add", "and", "add", "--yes", "--data", cluster.directory)
     assert (status, said) == (0, ""), out
@@ -127,15 +137,16 @@ def test_the_next_node_of_a_local_cluster_is_made_and_started(
     assert {"n4", "n5"} <= set(grown.running())
     assert [each.add_node.id for each in own.asked[0].changes] == ["n4", "n5"]
     now = config.load(cluster.directory / "cluster.toml")
-    assert [node.id for node in now.nodes] == ["n1", "n4", "n5"]  # as the fake node knows them
+    # These are the members of the fake cluster.
+    assert [node.id for node in now.nodes] == ["n1", "n4", "n5"]
 
 
-def test_a_node_that_is_not_wanted_after_all_leaves_nothing_behind(
+def test_an_unconfirmed_add_removes_the_new_node_and_its_files(
     run: Run, cluster: LocalCluster, fake_serve: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "stdin", None)
     before = (cluster.directory / "cluster.toml").read_text()
-    own = Moving(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
+    own = RebalancingCluster(load(cluster.directory).cluster_id, port=cluster.nodes["n1"].port)
     with own.node:
         assert run("add", "--data", cluster.directory)[0] == 2
     assert (cluster.directory / "cluster.toml").read_text() == before
@@ -158,3 +169,33 @@ def test_an_interrupted_change_reports_how_far_it_got(run, far, monkeypatch, ste
     monkeypatch.setattr(kvclient.Client, step, interrupt)
     status, _, said = run("remove", "n2", "--yes", "--seeds", far.node.address)
     assert (status, said.startswith(f"kvnode: interrupted: {outcome}")) == (130, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("remove n2", "with --lost, or replace it with `kvnode replace n2 NEW HOST:PORT --lost`"),
+        ("plan remove n2", "`kvnode replace n2 NEW HOST:PORT --lost`"),
+        ("replace n2 n3 h:1", "run the command with --lost"),
+        ("remove n2 --lost", ""),
+        ("remove n1", ""),
+    ],
+)
+def test_a_refused_removal_of_a_dead_node_suggests_lost_or_replace(
+    run, far, monkeypatch, base_port, words, advice
+):
+    def refuse(*_, **__):
+        raise kvclient.InvalidRequest("refused")
+
+    dead = kv_pb2.Member(id="n2", number=2, address=f"127.0.0.1:{base_port}", weight=1.0)
+    far.node.topology.members.append(dead)
+    monkeypatch.setattr(kvclient.Client, "plan", refuse)
+
+    status, _, error = run(*words.split(), "--seeds", far.node.address)
+
+    assert (status, far.asked) == (2, [])
+    if advice:
+        assert error.startswith("kvnode: refused. n2 is not responding. If it is permanently gone")
+        assert error.endswith(f"{advice}\n")
+    else:
+        assert error == "kvnode: refused\n"

@@ -1,4 +1,4 @@
-"""The next node of a local cluster gets a name and a port that nobody has."""
+"""Choosing ids and ports for new local nodes, and cleaning up after them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvnode.runtime.settings import config
 from kvnode.runtime.sockets import listen
 
 
-def test_each_has_the_next_number_and_the_next_port(cluster: LocalCluster) -> None:
+def test_concurrent_commands_give_new_nodes_distinct_ids_and_ports(cluster: LocalCluster) -> None:
     last, before = cluster.nodes["n3"].port, cluster.text()
     with NewNodes(cluster.directory) as some, NewNodes(cluster.directory) as others:
         nodes = [some.name_next(), others.name_next(), some.name_next()]
@@ -27,19 +27,21 @@ def test_each_has_the_next_number_and_the_next_port(cluster: LocalCluster) -> No
     assert (cluster.text(), nodes_not_joined(cluster)) == (before, set())
 
 
-def test_who_is_not_wanted_goes_though_the_file_was_written_anew(cluster: LocalCluster) -> None:
+def test_an_unused_new_node_is_removed_even_if_cluster_toml_was_rewritten(
+    cluster: LocalCluster,
+) -> None:
     with NewNodes(cluster.directory) as made:
         made.name_next()
         cluster.describe(config.render(LocalCluster.open(cluster.directory).settings))
     assert list(LocalCluster.open(cluster.directory).nodes) == ["n1", "n2", "n3"]
 
 
-def test_what_is_left_of_another_node_is_not_taken_for_it(cluster: LocalCluster) -> None:
+def test_the_id_of_a_leftover_data_directory_is_not_reused(cluster: LocalCluster) -> None:
     (cluster.directory / "n7").mkdir()
     assert next_node(cluster).id == "n8"
 
 
-def test_a_port_that_is_taken_is_passed_over(
+def test_a_new_node_skips_a_port_that_is_in_use(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wanted = next_node(cluster)
@@ -52,7 +54,9 @@ def test_a_port_that_is_taken_is_passed_over(
             next_node(cluster)
 
 
-def test_one_that_dies_is_told_with_its_last_words(cluster: LocalCluster, fake_serve: None) -> None:
+def test_a_new_node_that_dies_is_reported_with_its_error_and_removed(
+    cluster: LocalCluster, fake_serve: None
+) -> None:
     made = NewNodes(cluster.directory)
     with pytest.raises(CommandError, match="n4 died: the disk is not mine"), made:
         folder = cluster.directory / made.name_next().id

@@ -1,4 +1,4 @@
-"""transfers: what moves is listed, and orders reach the nodes."""
+"""`kvnode transfers`: listing, pausing, resuming and cancelling partition transfers."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 import kvclient
 from kvnode.cli.changes import transfers
 from kvproto import kv_pb2 as pb
-from tests.unit.cli.changes.fakes import Moving
+from tests.unit.cli.changes.fakes import RebalancingCluster
 from tests.unit.cli.conftest import Run
 
 
 @pytest.fixture
-def far() -> Iterator[Moving]:
-    moving = Moving()
+def far() -> Iterator[RebalancingCluster]:
+    moving = RebalancingCluster()
     with moving.node:
         yield moving
 
@@ -35,7 +35,7 @@ def _unknown_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", without_h)
 
 
-def test_at_rest_nothing_moves(run: Run, far: Moving) -> None:
+def test_transfers_reports_an_idle_cluster(run: Run, far: RebalancingCluster) -> None:
     for flags in ([], ["--watch"]):
         assert run("transfers", *flags, "--seeds", far.node.address) == (
             0,
@@ -44,7 +44,7 @@ def test_at_rest_nothing_moves(run: Run, far: Moving) -> None:
         )
 
 
-def test_each_partition_that_moves_is_listed(run: Run, far: Moving) -> None:
+def test_each_partition_that_moves_is_listed(run: Run, far: RebalancingCluster) -> None:
     where = ("--seeds", far.node.address)
     far.looks = 10**6
     assert run("add", "n6", "h:1", "--yes", "--detach", *where)[0] == 0
@@ -72,7 +72,9 @@ def test_each_partition_that_moves_is_listed(run: Run, far: Moving) -> None:
         ("--cancel", pb.TRANSFERS_CANCEL),
     ],
 )
-def test_orders_reach_the_nodes(run: Run, far: Moving, flag: str, order: int) -> None:
+def test_pause_resume_and_cancel_are_sent_to_the_cluster(
+    run: Run, far: RebalancingCluster, flag: str, order: int
+) -> None:
     far.looks = 10**6
     where = ("--seeds", far.node.address)
     assert run("add", "n6", "h:1", "--yes", "--detach", *where)[0] == 0
@@ -80,12 +82,16 @@ def test_orders_reach_the_nodes(run: Run, far: Moving, flag: str, order: int) ->
     assert [each.transfers for each in far.asked[1].changes] == [order]
 
 
-def test_with_nothing_to_cancel_nothing_is_asked(run: Run, far: Moving) -> None:
+def test_cancel_sends_no_change_if_no_transfer_is_running(
+    run: Run, far: RebalancingCluster
+) -> None:
     status, out, _ = run("transfers", "--cancel", "--seeds", far.node.address)
     assert (status, out, far.asked) == (0, "nothing to cancel: no rebalancing in progress\n", [])
 
 
-def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
+def test_transfer_progress_is_printed_periodically_in_a_pipe(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     found = kvclient.Transfers(
         partitions=(kvclient.Transfer(0, "filling", ("n1",), ("n2",), ("n2",)),),
         waits=("n2 does not answer",),
@@ -98,6 +104,6 @@ def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize(("after_s", "told"), [(3600, ""), (0, "n2 does not answer")])
-def test_beside_the_bar_stands_what_holds_copies_up(after_s: int, told: str) -> None:
+def test_the_cause_of_a_stalled_transfer_is_shown_after_a_delay(after_s: int, told: str) -> None:
     found = kvclient.Transfers(partitions=(), waits=("n2 does not answer",))
     assert transfers.StallDetector(after_s=after_s).why(found) == told

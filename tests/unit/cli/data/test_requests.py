@@ -1,4 +1,4 @@
-"""get, put and delete, on a client that notes what it is asked."""
+"""`kvnode get`, `put` and `delete`, with a fake client that records its calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STAMP = 1_700_000_000_000 << 16
 
 
 class Fake:
-    """A client and its keyspace in one."""
+    """A fake that acts as both the client and its keyspace."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[Any, ...]] = []
@@ -87,7 +87,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Fake:
 SEEDS = ("--seeds", "a:1,b:2")
 
 
-def test_a_value_comes_out_of_a_pipe_as_it_is(run: Run, fake: Fake) -> None:
+def test_get_writes_the_raw_value_to_a_pipe(run: Run, fake: Fake) -> None:
     assert run("get", "k", *SEEDS) == (0, "v\x1b\n", "")
     assert fake.asked == [
         (("a:1", "b:2"), 5.0),
@@ -110,14 +110,14 @@ def test_flags_reach_the_client(run: Run, fake: Fake) -> None:
     ]  # fmt: skip
 
 
-def test_an_absent_key_is_failure_and_never_an_empty_value(run: Run, fake: Fake) -> None:
+def test_get_fails_for_a_missing_key_but_not_for_an_empty_value(run: Run, fake: Fake) -> None:
     fake.record = None
     assert run("get", "k\x07", *SEEDS) == (1, "", "kvnode: key 'k\\x07' not found\n")
     fake.record = kvclient.Record(b"", b"", STAMP)
     assert run("get", "k", *SEEDS) == (0, "", "")
 
 
-def test_a_value_comes_from_a_word_a_file_or_stdin(
+def test_put_reads_the_value_from_an_argument_a_file_or_stdin(
     run: Run, fake: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_bytes(b"\0of a file\n")
@@ -130,19 +130,19 @@ def test_a_value_comes_from_a_word_a_file_or_stdin(
     assert fake.asked[2][2] == {"ttl": 9.0, "w": 2, "timeout": 5.0}
 
 
-def test_a_write_tells_who_holds_it(run: Run, fake: Fake) -> None:
+def test_put_and_delete_print_the_nodes_that_acknowledged(run: Run, fake: Fake) -> None:
     assert run("put", "k", "word", *SEEDS) == (0, "stored 4 B on n1, n2\n", "")
     assert run("delete", "k", *SEEDS) == (0, "deleted on n3\n", "")
 
 
-def test_a_missing_file_is_told_before_anyone_is_asked(run: Run, fake: Fake) -> None:
+def test_put_reports_a_missing_file_before_connecting(run: Run, fake: Fake) -> None:
     assert run("put", "k", "@missing", *SEEDS) == (
         1, "", "kvnode: file not found: missing; pass --raw to store @missing literally\n",
     )  # fmt: skip
     assert fake.asked == []
 
 
-def test_a_raw_value_is_what_was_typed(run: Run, fake: Fake) -> None:
+def test_put_raw_stores_the_argument_literally(run: Run, fake: Fake) -> None:
     for word in ("@ada", "-", "@"):
         assert run("put", "k", word, "--raw", *SEEDS)[0] == 0
     assert [one[1] for one in fake.asked if len(one) == 3] == [b"@ada", b"-", b"@"]
@@ -156,7 +156,7 @@ def test_an_endless_file_is_refused(run: Run, fake: Fake, monkeypatch: pytest.Mo
     )  # fmt: skip
 
 
-def test_what_the_store_refuses_is_told_in_its_words(run: Run, fake: Fake) -> None:
+def test_client_errors_are_printed_unchanged(run: Run, fake: Fake) -> None:
     fake.error = kvclient.InvalidRequest("r must be 1 to 3, got 9")
     assert run("get", "k", *SEEDS) == (2, "", "kvnode: r must be 1 to 3, got 9\n")
     fake.error = kvclient.Unavailable("1 of 2 replicas")
@@ -170,7 +170,7 @@ def siblings(*values: bytes | None) -> tuple[kvclient.Sibling, ...]:
     )
 
 
-def test_several_values_are_not_passed_off_as_one(run: Run, fake: Fake) -> None:
+def test_get_fails_if_a_key_has_several_sibling_values(run: Run, fake: Fake) -> None:
     fake.error = kvclient.MultipleValues((b"a", b"b"), b"")
     status, out, said = run("get", "k", *SEEDS)
     assert (status, out) == (1, "")
@@ -200,7 +200,7 @@ def test_explain_shows_replicas_votes_and_the_rule(run: Run, fake: Fake) -> None
     ]
 
 
-def test_explaining_an_absent_key_shows_who_said_so_and_fails(run: Run, fake: Fake) -> None:
+def test_explain_of_a_missing_key_prints_the_rule_and_fails(run: Run, fake: Fake) -> None:
     explain = kvclient.Explain("r replicas agree", (), ())
     fake.record = kvclient.Record(None, b"", 0, explain=explain)
     status, out, _ = run("get", "k", *SEEDS, "--explain")
@@ -214,3 +214,13 @@ def test_a_key_may_be_in_a_collection(run: Run, fake: Fake) -> None:
         status, _, _ = run(*words, "--in", "room:7", *SEEDS)
         assert status == 0
         assert fake.asked[1:3] == [("default",), ("in", b"room:7")]
+
+
+def test_get_of_a_missing_key_points_out_a_collection_with_that_name(run, fake, monkeypatch):
+    fake.record = None
+    monkeypatch.setattr(fake, "keys", lambda **_: iter([b"entry"]))
+    missing = "kvnode: key 'q' not found\n"
+    note = "there is a collection named q: `kvnode range q --seeds a:1,b:2` prints its entries"
+
+    assert run("get", "q", *SEEDS) == (1, "", f"{missing}kvnode: {note}\n")
+    assert run("get", "q", "--in", "other", *SEEDS) == (1, "", missing)
