@@ -1,4 +1,4 @@
-"""Nodes, terminals and calls of the command for its tests."""
+"""Fixtures for CLI tests: fake clusters, a terminal and in-process command runs."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ OnTerminal = Callable[[], Callable[[], str]]
 
 @pytest.fixture
 def on_terminal(monkeypatch: pytest.MonkeyPatch) -> Iterator[OnTerminal]:
-    """Give a function that makes stdout a terminal, and returns what reads the text shown on it."""
+    """Provide a function that makes stdout a terminal and returns a reader for its output."""
     parent, child = pty.openpty()
     stream = os.fdopen(child, "w", encoding="utf-8", buffering=1)
 
     def attach() -> Callable[[], str]:
-        # Not before the test runs: pytest's capture sets its own stdout just before.
+        # This must happen inside the test, because pytest replaces stdout just before it starts.
         monkeypatch.setattr(sys, "stdout", stream)
         monkeypatch.setenv("TERM", "xterm-256color")
         monkeypatch.setenv("COLUMNS", "120")

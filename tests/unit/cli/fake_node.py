@@ -1,8 +1,12 @@
-"""Stands in for `kvnode serve` where only processes, ports and readiness matter.
+"""A fake `kvnode serve`, for tests of processes, ports and readiness.
 
-A file in the data folder changes its ways: `refuse` (says why and exits 3), `mute` (exits without a
-word), `stubborn` (does not obey SIGTERM), `slow` (is ready only once the file is gone).
-It imports next to nothing: a hundred of them start.
+A file in the data directory selects its behaviour:
+- `refuse`: It prints an error and exits with status 3.
+- `mute`: It exits without a message.
+- `stubborn`: It ignores SIGTERM.
+- `slow`: It is not ready until the file is removed.
+
+It imports very little, because the tests start about a hundred of them.
 """
 
 from __future__ import annotations
@@ -31,14 +35,14 @@ def main() -> None:
 
 
 def _serve(port: int, data: Path) -> None:
-    """Take the port, and say on the one of HTTP whether we are ready."""
+    """Bind the request port, and answer readiness checks on the HTTP port."""
     with (
         socket.create_server(("127.0.0.1", port)),
         socket.create_server(("127.0.0.1", port + 1000)) as asked,
     ):
         while True:
             connection, _ = asked.accept()
-            with connection, suppress(OSError):  # who only looks whether somebody listens
+            with connection, suppress(OSError):  # A port probe disconnects without a request.
                 connection.recv(4_096)
                 is_slow = (data / "slow").exists()
                 said = b"503 No\r\n\r\nno: it is slow\n" if is_slow else b"200 OK\r\n\r\n"

@@ -1,4 +1,4 @@
-"""What the command's tests put in place of nodes."""
+"""Fake nodes for CLI tests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class _Message(Protocol):
 
 
 class FakeNode:
-    """Answers the questions of /kvnode.v1.Cluster with what it was made with."""
+    """A gRPC server for /kvnode.v1.Cluster that returns preset responses."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class FakeNode:
         self.topology = topology or kv_pb2.Topology()
         self.conflicts = list(conflicts)
         self.states: list[str] = []
-        """Of the conflicts that were asked for."""
+        """The `state` filter of each ListConflicts request."""
         self._server = grpc.server(ThreadPoolExecutor(1))
         answers = {
             "GetStatus": lambda _request: self.status,
@@ -50,7 +50,7 @@ class FakeNode:
         self.address = f"127.0.0.1:{self.port}"
 
     def _page(self, data: bytes) -> kv_pb2.ListConflictsResponse:
-        """Return one conflict a page."""
+        """Return one conflict per page."""
         request = kv_pb2.ListConflictsRequest.FromString(data)
         self.states.append(request.state)
         at = int(request.after or b"0")
@@ -67,7 +67,7 @@ class FakeNode:
 
 
 class Refusal(Exception):
-    """What an answer raises that is a gRPC status: its code and its details."""
+    """Raised by a handler to end the call with a gRPC status code and details."""
 
 
 def _handler(answer: Callable[[bytes], _Message]) -> grpc.RpcMethodHandler[bytes, bytes]:

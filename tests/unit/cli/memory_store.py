@@ -1,4 +1,4 @@
-"""A keyspace of plain memory, for commands that store and read."""
+"""An in-memory keyspace for tests of commands that read and write."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import kvclient
 
 
 class Memory:
-    """A keyspace as a dict, in the order of writing."""
+    """A fake keyspace that keeps its values in write order."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}

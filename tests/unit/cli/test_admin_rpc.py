@@ -1,4 +1,4 @@
-"""Dead and silent nodes do not hold up a question to all."""
+"""Admin requests to many nodes, some of which are dead or unresponsive."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.nodes import free_base
 from tests.unit.cli.fakes import FakeNode
 
 
-def test_live_nodes_answer_beside_dead_and_silent_ones() -> None:
+def test_live_nodes_respond_despite_dead_and_unresponsive_ones() -> None:
     status = kv_pb2.Status(node="n1", pid=7)
     with FakeNode(status) as node, socket.create_server(("127.0.0.1", 0)) as deaf:
         silent, dead = f"127.0.0.1:{deaf.getsockname()[1]}", f"127.0.0.1:{free_base(1)}"
@@ -22,7 +22,7 @@ def test_live_nodes_answer_beside_dead_and_silent_ones() -> None:
     assert answers[silent] in (admin_rpc.TIMED_OUT, admin_rpc.REFUSED)
 
 
-def test_all_nodes_are_asked_at_once_so_silent_ones_cost_one_timeout() -> None:
+def test_all_nodes_are_called_concurrently() -> None:
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
         deaf = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
         silent = [f"127.0.0.1:{each.getsockname()[1]}" for each in deaf]
@@ -30,7 +30,7 @@ def test_all_nodes_are_asked_at_once_so_silent_ones_cost_one_timeout() -> None:
         asking = thread.submit(
             admin_rpc.call_all, silent, "GetStatus", request, parse, timeout_s=3_600
         )
-        for each in deaf:  # every node is called before any has answered or timed out
+        for each in deaf:  # Every node is called before any has responded or timed out.
             each.settimeout(60)
             stack.enter_context(each.accept()[0])
     assert list(asking.result()) == silent
@@ -47,7 +47,7 @@ def test_the_newest_topology_wins() -> None:
     assert admin_rpc.topology([f"127.0.0.1:{free_base(1)}"]) is None
 
 
-def test_an_error_is_told_by_name() -> None:
+def test_an_rpc_error_is_returned_with_its_status_name() -> None:
     with FakeNode() as node:
         request = kv_pb2.GetStatusRequest()
         answers = admin_rpc.call_all([node.address], "NoSuch", request, kv_pb2.Status.FromString)

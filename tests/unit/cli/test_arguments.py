@@ -1,4 +1,4 @@
-"""What is wrong usage, and what is said about it."""
+"""Parsing arguments, and the messages for wrong usage."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_wrong_usage_says_what_was_expected(words: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_explains_itself(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_a_help_text(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as left:
         parse(name, COMMANDS[name], ["--help"])
     assert left.value.code == 0
@@ -73,17 +73,17 @@ def test_every_command_explains_itself(name: str, capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_has_what_carries_it_out(name: str) -> None:
+def test_every_command_has_an_importable_handler(name: str) -> None:
     module, _, function = COMMANDS[name].handler.partition(":")
     assert callable(getattr(importlib.import_module(f"kvnode.cli.{module}"), function))
 
 
-def test_a_command_without_words_of_its_own_speaks_of_no_dashes() -> None:
+def test_a_command_without_positional_arguments_does_not_suggest_a_double_dash() -> None:
     assert refused("status", "--jsn") == "unknown option --jsn for status: did you mean '--json'?"
     assert refused("status", "--foo") == "unknown option --foo for status"
 
 
-def test_a_command_line_that_is_suggested_can_be_typed() -> None:
+def test_a_suggested_command_line_is_quoted_and_omits_the_default_directory() -> None:
     assert command_line("up", Path("a b")) == "kvnode up --data 'a b'"
     assert command_line("up", Path(".kvnode")) == "kvnode up"
 
@@ -92,7 +92,7 @@ def test_flags_are_never_abbreviated() -> None:
     assert "unknown option --expl " in refused("get", "k", "--expl")
 
 
-def test_words_after_two_dashes_are_words() -> None:
+def test_arguments_after_a_double_dash_are_not_options() -> None:
     found = parse("put", COMMANDS["put"], ["--", "--key", "--value"])
     assert (found.key, found.value) == (b"--key", "--value")
 
@@ -101,7 +101,7 @@ def test_a_key_is_the_bytes_that_were_typed() -> None:
     assert parse("get", COMMANDS["get"], ["ü\udcff"]).key == "ü".encode() + b"\xff"
 
 
-def test_signals_go_by_name_or_number() -> None:
+def test_a_signal_is_given_by_name_or_number() -> None:
     for word in ("kill", "SIGKILL", "9"):
         assert parse("kill", COMMANDS["kill"], ["n1", "--signal", word]).signal == signal.SIGKILL
 

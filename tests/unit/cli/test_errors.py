@@ -1,4 +1,4 @@
-"""Every failure is one line and a status."""
+"""Turning failures into one line and an exit status."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_every_known_failure_has_its_line_and_status(
     assert describe_error(error) == (line, status)
 
 
-def test_an_unknown_failure_is_one_line_too_and_names_the_switch() -> None:
+def test_an_unexpected_exception_is_one_line_that_mentions_kvnode_debug() -> None:
     line, status = describe_error(ZeroDivisionError("division by zero"))
     assert status == 1
     assert line == (
@@ -41,7 +41,7 @@ def test_an_unknown_failure_is_one_line_too_and_names_the_switch() -> None:
     )
 
 
-def test_a_complaint_is_one_line_whatever_the_error_says(
+def test_a_multiline_error_is_printed_as_one_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("KVNODE_DEBUG", raising=False)
@@ -49,7 +49,7 @@ def test_a_complaint_is_one_line_whatever_the_error_says(
     assert capsys.readouterr().err == "kvnode: a b\n"
 
 
-def test_the_traceback_is_there_for_those_who_ask(
+def test_kvnode_debug_prints_the_traceback(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVNODE_DEBUG", "1")
@@ -60,6 +60,6 @@ def test_the_traceback_is_there_for_those_who_ask(
     assert "Traceback" in capsys.readouterr().err
 
 
-def test_only_what_is_near_is_suggested() -> None:
+def test_only_a_close_match_is_suggested() -> None:
     assert nearest("stauts", ["status", "start"]) == ": did you mean 'status'?"
     assert nearest("xyzzy", ["status", "start"]) == ""

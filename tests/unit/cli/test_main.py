@@ -1,4 +1,4 @@
-"""The command as a whole: statuses, quiet ends, quick starts."""
+"""The CLI as a whole: help, exit statuses, closed streams and fast start-up."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_an_unknown_command_is_wrong_usage_and_names_the_nearest(run: Run) -> No
     )  # fmt: skip
 
 
-def test_what_other_stores_call_a_put_names_ours(run: Run) -> None:
+def test_set_with_a_key_and_value_suggests_put(run: Run) -> None:
     status, _, said = run("set", "user:1", "Ada L.")
     assert status == 2
     assert "`kvnode put user:1 'Ada L.'`" in said
@@ -55,12 +55,12 @@ def test_help_lists_every_command_once_under_a_heading(run: Run) -> None:
     assert "\n\nManage keyspaces:\n  keyspace list " in run("--help")[1]
 
 
-def test_help_is_asked_for_in_either_way(run: Run) -> None:
+def test_the_help_command_equals_the_help_option(run: Run) -> None:
     assert run("help") == run("--help")
     assert run("help", "get") == run("get", "--help")
 
 
-def test_a_command_of_two_words_is_explained_word_by_word(run: Run) -> None:
+def test_a_command_group_lists_and_suggests_its_subcommands(run: Run) -> None:
     status, out, _ = run("keyspace", "--help")
     assert (status, "keyspace drop " in out, "verify" in out) == (0, True, False)
     assert run("help", "keyspace", "drop") == run("keyspace", "drop", "--help")
@@ -77,7 +77,7 @@ def test_no_command_is_wrong_usage_and_lists_them(run: Run) -> None:
     assert "verify          Compare" in said
 
 
-def test_help_and_version_are_no_failures(run: Run) -> None:
+def test_help_and_version_exit_with_status_0(run: Run) -> None:
     assert run("--help")[0] == 0
     assert run("get", "--help")[0] == 0
     status, out, _ = run("--version")
@@ -85,7 +85,7 @@ def test_help_and_version_are_no_failures(run: Run) -> None:
     assert out == f"kvnode {__version__}\n"
 
 
-def test_a_failure_without_a_name_is_one_line(
+def test_an_unexpected_exception_in_a_command_is_reported_in_one_line(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(program, "_call", lambda *_: 1 // 0)
@@ -96,7 +96,7 @@ def test_a_failure_without_a_name_is_one_line(
     assert said.count("\n") == 1
 
 
-def test_a_reader_that_goes_away_is_no_noise() -> None:
+def test_a_broken_pipe_prints_no_error() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     done = subprocess.run(
@@ -107,7 +107,7 @@ def test_a_reader_that_goes_away_is_no_noise() -> None:
     assert (done.returncode, done.stderr) == (1, b"")
 
 
-def test_no_locale_lacks_what_it_takes_to_print() -> None:
+def test_help_can_be_printed_in_an_ascii_locale() -> None:
     done = called(["get", "--help"], PYTHONIOENCODING="ascii")
     assert (done.returncode, done.stderr) == (0, "")
     assert "--seeds HOST:PORT,?" in done.stdout
@@ -122,14 +122,14 @@ def closed(stream: str, *words: str) -> subprocess.CompletedProcess[str]:
     )  # fmt: skip
 
 
-def test_a_closed_stream_is_as_good_as_one_that_nobody_reads() -> None:
+def test_closed_standard_streams_do_not_change_the_exit_status() -> None:
     assert closed(">", "--version").returncode == 0
     done = closed("2>", "stauts")
     assert (done.returncode, done.stdout) == (2, "")
     assert closed("<", "--version").stdout.startswith("kvnode ")
 
 
-def test_a_closed_input_is_no_value() -> None:
+def test_put_from_a_closed_stdin_fails_instead_of_storing_an_empty_value() -> None:
     done = closed("<", "put", "k", "-", "--seeds", "127.0.0.1:1")
     assert (done.returncode, done.stderr) == (1, "kvnode: no value: standard input is closed\n")
 
@@ -140,7 +140,7 @@ def test_an_interrupt_reports_its_outcome_and_exits_with_130() -> None:
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment(),
     )  # fmt: skip
     assert child.stdin is not None
-    _fill(child.stdin.fileno())  # it reads: so it is past its imports
+    _fill(child.stdin.fileno())  # Once it reads, its imports have finished.
     child.send_signal(signal.SIGINT)
     out, said = child.communicate(timeout=20)
     assert (child.returncode, out, said) == (
@@ -178,7 +178,7 @@ def test_the_settings_are_described(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_debug_switch_shows_where_it_failed() -> None:
+def test_a_traceback_is_printed_only_with_kvnode_debug() -> None:
     done = called(["get", "k", "--data", "/nowhere"], KVNODE_DEBUG="1")
     assert "Traceback" in done.stderr
     assert "Traceback" not in called(["get", "k", "--data", "/nowhere"], KVNODE_DEBUG="").stderr

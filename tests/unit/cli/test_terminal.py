@@ -1,4 +1,4 @@
-"""What a terminal shows and what a pipe gets."""
+"""Formatting for terminals and pipes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_text_is_shown_as_it_is_and_the_rest_escaped() -> None:
     assert terminal.printable(b"a\tb\n", keep="\n\t") == "a\tb\n"
 
 
-def test_one_of_many_versions_is_told_in_a_few_words() -> None:
+def test_brief_value_shortens_a_value_or_describes_its_absence() -> None:
     def told(value: bytes | None, expires_ms: int = 0) -> str:
         return terminal.brief_value(Sibling("1:1", value, 0, value is None, expires_ms, False))
 
@@ -47,7 +47,7 @@ def test_a_value_is_escaped_on_a_terminal(on_terminal: OnTerminal) -> None:
     assert shown() == "two\nlines\\x1b]0;evil\\x07\n"
 
 
-def test_of_a_value_in_parts_its_size_is_told_and_no_internals() -> None:
+def test_brief_shows_the_size_of_a_large_value_instead_of_its_manifest() -> None:
     manifest = parts.manifest_of(3_000_000, parts.digest())
     assert terminal.brief(manifest.encoded()) == "(3.0 MB, in parts)"
     assert terminal.brief(parts.whole(parts.MARK)) == terminal.brief(parts.MARK) == "\\x00kvnode."
@@ -63,7 +63,7 @@ def test_sizes_are_decimal(number: float, text: str) -> None:
     assert terminal.size(number) == text
 
 
-def test_durations_and_counts_read_well() -> None:
+def test_durations_counts_and_times_are_formatted_for_people() -> None:
     assert [terminal.seconds(s) for s in (0.418, 12.34, 125)] == ["0.42 s", "12.3 s", "2 min 5 s"]
     assert [terminal.count(n, "file") for n in (0, 1, 10_132)] == [
         "0 files", "1 file", "10,132 files",
@@ -72,7 +72,7 @@ def test_durations_and_counts_read_well() -> None:
     assert terminal.instant(2**64 - 1).startswith("9999-12-31 ")
 
 
-def test_a_table_in_a_pipe_is_one_line_a_row(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_table_in_a_pipe_has_one_line_per_row(capsys: pytest.CaptureFixture[str]) -> None:
     terminal.table(("key", "size"), [["a\tb\nc", "1"], ["d", "22"]], right="size")
     assert capsys.readouterr().out == "key\tsize\na\\tb\\nc\t1\nd\t22\n"
 
@@ -102,7 +102,7 @@ def narrowed(
     return [line.rstrip() for line in re.sub(r"\x1b\[[0-9;]*m", "", output()).splitlines()]
 
 
-def test_a_short_line_breaks_text_between_words_and_cuts_values(
+def test_a_narrow_terminal_wraps_text_between_words_and_truncates_values(
     on_terminal: OnTerminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert narrowed(on_terminal, monkeypatch, 78) == [
@@ -112,7 +112,7 @@ def test_a_short_line_breaks_text_between_words_and_cuts_values(
     ]
 
 
-def test_a_shorter_line_has_fewer_columns(
+def test_a_very_narrow_terminal_omits_spare_columns(
     on_terminal: OnTerminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     head, row = narrowed(on_terminal, monkeypatch, 50, spare="versions,value,pid")
@@ -121,7 +121,7 @@ def test_a_shorter_line_has_fewer_columns(
     )  # fmt: skip
 
 
-def test_what_no_line_is_long_enough_for_is_whole_all_the_same(
+def test_numbers_and_addresses_stay_whole_even_if_the_table_does_not_fit(
     on_terminal: OnTerminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, row, _ = narrowed(on_terminal, monkeypatch, 20)
@@ -135,7 +135,7 @@ def test_a_table_on_a_terminal_has_columns_and_colours(
     terminal.table(("node", "state"), [["n1", "up"], ["n2", "[red]down"]], right="state")
     shown = output()
     assert "\x1b[32m" in shown
-    assert "[red]down" in shown  # no markup of ours in what others say
+    assert "[red]down" in shown  # Cell text is not interpreted as rich markup.
 
 
 def test_headings_change_on_a_terminal_but_not_in_a_pipe(on_terminal, capsys):

@@ -1,4 +1,4 @@
-"""`kvnode certs`: certificates for a cluster, again and again."""
+"""`kvnode certs`: issuing, renewing, verifying and rotating certificates."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def names(home: Path) -> set[str]:
     return {file.name for file in (home / "certs").iterdir()}
 
 
-def test_one_command_makes_all_that_a_cluster_needs(home, capsys):
+def test_certs_creates_all_files_and_enables_tls(home, capsys):
     assert main(["certs", "--data", str(home)]) == 0
     every = {f"{name}.{kind}" for name in ("n1", "n2", "admin") for kind in ("crt", "key")}
     assert names(home) == {"ca.crt", *every}
@@ -61,7 +61,7 @@ def test_one_command_makes_all_that_a_cluster_needs(home, capsys):
     assert TLS.of(home / "certs").context().get_ca_certs()
 
 
-def test_what_is_good_stays(home):
+def test_valid_certificates_are_kept_unless_renewal_is_requested(home):
     first = certs.issue(home)
     assert all(each.is_new for each in first)
     before = (home / "certs" / "n1.crt").read_bytes()
@@ -70,10 +70,11 @@ def test_what_is_good_stays(home):
     key = (home / "certs" / "n1.key").read_bytes()
     assert all(each.is_new for each in certs.issue(home, is_renewing=True))
     assert (home / "certs" / "n1.crt").read_bytes() != before
-    assert (home / "certs" / "n1.key").read_bytes() == key  # both fit at any moment
+    # The key is kept, so it always matches its certificate.
+    assert (home / "certs" / "n1.key").read_bytes() == key
 
 
-def test_what_ends_soon_or_names_another_place_is_made_anew(home):
+def test_a_certificate_is_renewed_if_it_expires_soon_or_the_address_changed(home):
     certs.issue(home, days=20, users=["ada"])
     made = {each.name: each.is_new for each in certs.issue(home)}
     assert made == {"n1": True, "n2": True, "admin": True, "ada": True}
@@ -83,7 +84,7 @@ def test_what_ends_soon_or_names_another_place_is_made_anew(home):
     assert made == {"n1": True, "n2": False, "admin": False, "ada": False}
 
 
-def test_a_node_that_is_to_join_and_further_hosts_get_theirs(home):
+def test_a_joining_node_gets_a_certificate_that_includes_the_extra_hosts(home):
     issued = certs.issue(home, nodes={"n6": "10.0.0.6:7001"}, also=["kv.example.org"])
     assert "n6" in {each.name for each in issued}
     found = ssl._ssl._test_decode_cert(str(home / "certs" / "n6.crt"))  # type: ignore[attr-defined]
@@ -92,21 +93,21 @@ def test_a_node_that_is_to_join_and_further_hosts_get_theirs(home):
     assert ("URI", "kvnode://node/n6") in found["subjectAltName"]
 
 
-def test_an_odd_name_of_a_node_is_no_others(home):
+def test_similar_node_ids_get_distinct_host_names(home):
     strange = [node(name, ()).hosts[0] for name in ("n1", "N1", "n1.", "x-1", "a" * 64)]
     assert len({name.lower() for name in strange}) == 5
     assert strange[0] == "n1.node.kvnode"
 
 
-def test_without_the_secret_nobody_signs(home):
+def test_renewal_fails_without_the_authority_key(home):
     certs.issue(home)
     (home / "ca.key").unlink()
-    certs.issue(home)  # nothing is due
+    certs.issue(home)  # No certificate is due for renewal.
     for each in certs.issue(home, is_renewing=True):
         assert "where `kvnode certs` was first run" in each.problem
 
 
-def test_without_a_cluster_it_says_what_to_do(tmp_path, capsys):
+def test_certs_without_a_cluster_toml_says_how_to_create_one(tmp_path, capsys):
     assert main(["certs", "--data", str(tmp_path)]) == 1
     assert "write one that lists your nodes" in capsys.readouterr().err
 
@@ -225,7 +226,7 @@ def test_the_key_of_another_authority_signs_nothing(home, capsys):
     assert contents(home) == before
 
 
-def test_what_was_written_is_read_back(home, capsys, monkeypatch):
+def test_a_certificate_that_was_written_incorrectly_is_reported(home, capsys, monkeypatch):
     write = authority.write_file
 
     def lossy(path, content, **options):

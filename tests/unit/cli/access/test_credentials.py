@@ -1,4 +1,4 @@
-"""What a command shows to the nodes that it asks, and for how long."""
+"""The credentials that a command presents to nodes."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def certs_of(**words: object) -> str | None:
-    """Return the folder that is in use while a command runs."""
+    """Return the certificate directory that is in use while a command runs."""
     asked = Namespace(**{"certs": None, "user": None, "seeds": None, "data": Path("none")} | words)
     with in_environment(asked):
         tls = usual()
         return None if tls is None else str(tls.files[0].parent)
 
 
-def test_flags_come_first_then_the_clusters_own_then_the_environment(tmp_path):
+def test_certs_option_overrides_the_cluster_directory_which_overrides_the_environment(tmp_path):
     file = tmp_path / "cluster.toml"
     file.write_text(f'{PLAIN}[cluster]\ncerts = "own"\n')
     assert certs_of(certs=Path("mine"), data=tmp_path) == "mine"
@@ -39,11 +39,11 @@ def test_flags_come_first_then_the_clusters_own_then_the_environment(tmp_path):
     assert certs_of(data=tmp_path, seeds=("h:1",)) == "usual"
     assert certs_of() == "usual"
     file.write_text(PLAIN)
-    assert certs_of(data=tmp_path) is None  # it speaks no TLS
+    assert certs_of(data=tmp_path) is None  # This cluster has no TLS.
     assert os.environ["KVNODE_CERTS"] == "usual"
 
 
-def test_a_user_is_named_or_the_administrator(monkeypatch):
+def test_the_user_defaults_to_admin_and_a_password_replaces_the_certificate(monkeypatch):
     with in_environment(Namespace(certs=Path("c"), user="ada", seeds=None, data=Path())):
         assert usual().files[1].name == "ada.crt"
     assert usual().files[1].name == "admin.crt"

@@ -1,4 +1,4 @@
-"""`kvnode user`: what its words mean."""
+"""`kvnode user`: parsing its options."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def rights(*words: str) -> list[Right]:
     return users._rights(parse("user add", COMMANDS["user add"], ["ada", *words]))
 
 
-def test_rights_are_for_all_a_keyspace_or_keys_that_begin_so():
+def test_a_right_covers_all_keyspaces_one_keyspace_or_a_prefix():
     assert rights("--read") == [Right("read")]
     assert rights("--write", "carts") == [Right("write", "carts")]
     assert rights("--read", "--write", "carts", "cart:", "--write", "logs") == [
@@ -27,7 +27,7 @@ def test_rights_are_for_all_a_keyspace_or_keys_that_begin_so():
         rights("--read", "a", "b", "c")
 
 
-def test_a_name_that_no_certificate_could_bear_is_refused():
+def test_a_user_name_that_is_invalid_in_a_certificate_is_refused():
     with pytest.raises(UsageError, match="a name of letters, digits and"):
         parse("user add", COMMANDS["user add"], ["a b", "--read"])
 
@@ -40,7 +40,7 @@ def test_a_password_is_read_from_a_pipe(monkeypatch):
         users._password("ada")
 
 
-def test_whoever_is_added_may_do_something():
+def test_user_add_and_alter_without_options_are_usage_errors():
     with pytest.raises(UsageError, match="specify the permissions of ada"):
         users.add(parse("user add", COMMANDS["user add"], ["ada"]))
     with pytest.raises(UsageError, match="nothing to change: pass"):

@@ -1,4 +1,4 @@
-"""A folder of backups that is open for writing."""
+"""A fixture for a backup directory that is open for writing."""
 
 from __future__ import annotations
 

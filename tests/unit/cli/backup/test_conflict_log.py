@@ -1,4 +1,4 @@
-"""Settled conflicts as lines, and back."""
+"""Encoding and decoding the conflict log of a backup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOST = (
 WON = Sibling("000000000000000a:3", b"told", 9, False, 0, True)
 
 
-def test_a_conflict_comes_back_but_for_votes_and_the_winner_s_value() -> None:
+def test_a_conflict_round_trips_except_for_votes_and_the_winning_value() -> None:
     one = Conflict("carts", b"k", LOST, {"n1": LOST[0].dot}, 5, "newest", WON, True, b"room")
 
     again = decode_conflict(encode_conflict(one))

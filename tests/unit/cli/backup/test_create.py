@@ -1,4 +1,4 @@
-"""What a backup writes of a keyspace, and what it finds damaged."""
+"""Saving keyspaces into a backup, and verifying backups."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def taken(folder: BackupFolder) -> tuple[SavedKeyspace, ByteCounts]:
     return asyncio.run(taking.keyspace(CARTS, saved(5))), written
 
 
-def test_the_second_time_nothing_is_new(folder: BackupFolder) -> None:
+def test_a_second_backup_of_unchanged_data_reuses_all_segments(folder: BackupFolder) -> None:
     space, first = taken(folder)
     again, second = taken(folder)
 
@@ -44,7 +44,7 @@ def test_the_second_time_nothing_is_new(folder: BackupFolder) -> None:
     assert first.old_bytes == second.new_bytes == 0 < first.new_bytes == second.old_bytes
 
 
-def test_verifying_names_what_is_damaged(
+def test_verify_names_the_damaged_file(
     folder: BackupFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     space, _ = taken(folder)

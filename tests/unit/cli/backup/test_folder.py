@@ -1,4 +1,4 @@
-"""A folder of backups: what is there is whole, and nothing is written twice."""
+"""The backup directory: integrity, deduplication, pruning and choosing a snapshot."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_segment_is_written_once(folder: BackupFolder, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("damage", [b"", b"x", b"x\x9c\x03\x00\x00\x00\x00\x01"])
-def test_what_is_not_what_was_written_is_named(
+def test_a_corrupt_or_missing_segment_is_reported(
     folder: BackupFolder, tmp_path: Path, damage: bytes
 ) -> None:
     name, _ = folder.add(b"segment")
@@ -63,7 +63,9 @@ def test_what_is_not_what_was_written_is_named(
         folder.read(name)
 
 
-def test_snapshots_come_back_the_latest_first(folder: BackupFolder, tmp_path: Path) -> None:
+def test_the_latest_snapshot_is_chosen_and_a_missing_or_corrupt_one_is_reported(
+    folder: BackupFolder, tmp_path: Path
+) -> None:
     with pytest.raises(CommandError, match="no backup"):
         latest(folder)
     for day in ("2026-01-01", "2026-01-02"):
@@ -79,7 +81,9 @@ def test_snapshots_come_back_the_latest_first(folder: BackupFolder, tmp_path: Pa
         latest(folder)
 
 
-def test_old_ones_go_with_what_no_other_needs(folder: BackupFolder, tmp_path: Path) -> None:
+def test_pruning_removes_old_snapshots_and_their_unused_segments(
+    folder: BackupFolder, tmp_path: Path
+) -> None:
     names = [folder.add(data)[0] for data in (b"old", b"both", b"new")]
     folder.save(snapshot("1", *names[:2]))
     folder.save(snapshot("2", *names[1:]))
@@ -89,7 +93,7 @@ def test_old_ones_go_with_what_no_other_needs(folder: BackupFolder, tmp_path: Pa
     assert sorted(place.name for place in files(tmp_path)) == sorted(names[1:])
 
 
-def test_a_folder_of_something_else_is_left_alone(tmp_path: Path) -> None:
+def test_a_directory_with_other_files_is_refused_for_backups(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
 
     with (
@@ -107,7 +111,7 @@ def test_one_backup_is_taken_at_a_time(folder: BackupFolder, tmp_path: Path) -> 
         pass
 
 
-def test_backups_that_begin_within_a_second_have_names_of_their_own(folder: BackupFolder) -> None:
+def test_backups_that_start_in_the_same_second_get_distinct_names(folder: BackupFolder) -> None:
     began = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
     names = []
     for _ in range(3):
@@ -118,7 +122,7 @@ def test_backups_that_begin_within_a_second_have_names_of_their_own(folder: Back
     assert folder.names() == names
 
 
-def test_the_latest_of_each_keyspace_are_kept(folder: BackupFolder) -> None:
+def test_pruning_keeps_the_latest_snapshots_of_each_keyspace(folder: BackupFolder) -> None:
     for name, keyspace in enumerate(("carts", "carts", "users", "users", "users")):
         folder.save(snapshot(str(name), keyspace=keyspace))
 

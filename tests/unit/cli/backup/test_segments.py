@@ -1,4 +1,4 @@
-"""Keys as a backup keeps them, and where segments end."""
+"""Encoding records, and splitting them into backup segments."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ keys = st.builds(SavedRecord, st.binary(), st.binary(min_size=1), st.binary())
 
 
 @given(st.lists(keys))
-def test_keys_come_back_as_they_were(several: list[SavedRecord]) -> None:
+def test_records_round_trip_through_a_segment(several: list[SavedRecord]) -> None:
     assert list(keys_of(b"".join(map(packed, several)))) == several
 
 
 @given(keys, st.data())
-def test_what_is_cut_short_is_refused(key: SavedRecord, data: st.DataObject) -> None:
+def test_a_truncated_segment_is_rejected(key: SavedRecord, data: st.DataObject) -> None:
     whole = packed(key)
     with pytest.raises(DamagedSegment):
         list(keys_of(whole[: data.draw(st.integers(1, len(whole) - 1))]))

@@ -1,4 +1,4 @@
-"""A cluster as it is now, as a cluster.toml that can be read, with the limits that were in it."""
+"""Rendering a cluster's current topology as a valid cluster.toml that keeps its limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ client_bytes = 99_000_000
 
 
 def grown(settings: config.ClusterConfig) -> Topology:
-    """Return what has become of a cluster: it has one keyspace more."""
+    """Return the cluster's topology after one keyspace has been added."""
     born = config.topology_at_birth(settings, b"c" * 16)
     return changed(born, [CreateKeyspace("carts", {"n": 2, "ttl_s": 60})], b"i" * 16)
 
@@ -37,7 +37,9 @@ def grown(settings: config.ClusterConfig) -> Topology:
     ],
     ids=["first", "last", "between"],
 )
-def test_limits_and_folders_stay_and_all_else_is_as_the_nodes_have_it(text: str) -> None:
+def test_rendering_keeps_limits_and_data_paths_and_takes_the_rest_from_the_topology(
+    text: str,
+) -> None:
     text = f"{text}\n[[node]]\nid = 'n2'\naddress = 'b:1'\n"
     before = config.parse(text)
     now = render_topology(encode_topology(grown(before)), before, text)
@@ -49,14 +51,14 @@ def test_limits_and_folders_stay_and_all_else_is_as_the_nodes_have_it(text: str)
     assert (read.keyspaces[1].n, read.keyspaces[1].ttl_s) == (2, 60)
 
 
-def test_limits_that_were_written_in_another_way_stay_in_force() -> None:
+def test_rendering_keeps_limits_that_are_written_as_dotted_keys() -> None:
     text = "limits.value_bytes = 77\n[[node]]\nid = 'n1'\naddress = 'a:1'\n"
     before = config.parse(text)
     born = config.topology_at_birth(before, b"c" * 16)
     assert config.parse(render_topology(encode_topology(born), before, text)) == before
 
 
-def test_the_cluster_of_a_node_is_printed(run: Run, cluster: LocalCluster) -> None:
+def test_config_of_prints_the_current_configuration(run: Run, cluster: LocalCluster) -> None:
     with FakeNode(topology=encode_topology(grown(cluster.settings))) as node:
         status, out, said = run("config", "--of", node.address)
     assert (status, said) == (0, "")
@@ -64,6 +66,6 @@ def test_the_cluster_of_a_node_is_printed(run: Run, cluster: LocalCluster) -> No
     assert "[keyspace.carts]\nn = 2\n" in out
 
 
-def test_nobody_there_is_told(run: Run) -> None:
+def test_config_of_reports_an_unreachable_node(run: Run) -> None:
     status, _, said = run("config", "--of", f"127.0.0.1:{free_base(1)}")
     assert (status, "no node answers at 127.0.0.1:" in said) == (1, True)

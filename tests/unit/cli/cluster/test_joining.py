@@ -1,4 +1,4 @@
-"""serve --join: what a node starts from that is no member yet."""
+"""`kvnode serve --join`: the cluster.toml of a node that is not a member yet."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ def made(file: Path, *words: str) -> config.ClusterConfig:
     return config.load(file)
 
 
-def test_the_cluster_is_as_its_members_say_with_the_newcomer(seed: str, tmp_path: Path) -> None:
+def test_join_writes_the_current_members_and_the_new_node(seed: str, tmp_path: Path) -> None:
     now = made(tmp_path / "cluster.toml", "--join", seed, "--address", "h:7")
     assert [(node.id, node.address) for node in now.nodes][2:] == [
         ("n3", "127.0.0.1:7003"), ("n4", "h:7"),
     ]  # fmt: skip
 
 
-def test_the_same_command_starts_it_again_while_nobody_answers(seed: str, tmp_path: Path) -> None:
+def test_join_reuses_its_cluster_toml_when_no_seed_is_reachable(seed: str, tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     first = made(file, "--join", seed, "--address", "h:7")
     assert made(file, "--join", f"127.0.0.1:{free_base(1)}", "--address", "h:7") == first
 
 
-def test_limits_that_are_there_stay(seed: str, tmp_path: Path) -> None:
+def test_join_keeps_the_limits_in_an_existing_file(seed: str, tmp_path: Path) -> None:
     file = tmp_path / "cluster.toml"
     file.write_text(config.render(config.default_config(3)) + "\n[limits]\nvalue_bytes = 7\n")
     assert made(file, "--join", seed, "--address", "h:7").limits.value_bytes == 7
 
 
-def test_what_is_missing_is_told(seed: str, tmp_path: Path) -> None:
+def test_join_reports_a_missing_address_or_an_unreachable_seed(seed: str, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="--join needs --address"):
         made(tmp_path / "cluster.toml", "--join", seed)
     with pytest.raises(CommandError, match="no node answers at"):

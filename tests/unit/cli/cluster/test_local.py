@@ -1,4 +1,4 @@
-"""Processes of a local cluster: started once, found again, stopped for good."""
+"""Starting, finding and stopping the processes of a local cluster."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_killed_node_is_seen_as_dead_and_starts_again(cluster: LocalCluster) -
     assert ready(cluster, "n2") == {}
 
 
-def test_stopping_is_graceful_and_kills_only_those_that_do_not_obey(cluster: LocalCluster) -> None:
+def test_stop_kills_only_the_nodes_that_ignore_sigterm(cluster: LocalCluster) -> None:
     (cluster.nodes["n3"].folder).mkdir(parents=True)
     (cluster.nodes["n3"].folder / "stubborn").touch()
     cluster.start(cluster.nodes)
@@ -62,14 +62,14 @@ def test_stopping_is_graceful_and_kills_only_those_that_do_not_obey(cluster: Loc
     assert [cluster.exit_status(pid) for pid in pids.values() if pid] == [0, 0, -signal.SIGKILL]
 
 
-def test_a_halted_node_is_woken_to_stop(cluster: LocalCluster) -> None:
+def test_a_suspended_node_is_resumed_so_that_it_stops_gracefully(cluster: LocalCluster) -> None:
     cluster.start(["n1"])
     assert ready(cluster, "n1") == {}
     cluster.signal("n1", signal.SIGSTOP)
     assert cluster.stop(timeout_s=10) == 0
 
 
-def test_what_runs_is_stopped_without_its_file_and_other_programs_pid_files_stay(
+def test_stop_works_without_cluster_toml_and_keeps_foreign_pid_files(
     cluster: LocalCluster,
 ) -> None:
     foreign = cluster.directory / "gunicorn.pid"
@@ -83,7 +83,7 @@ def test_what_runs_is_stopped_without_its_file_and_other_programs_pid_files_stay
         LocalCluster.open(cluster.directory)
 
 
-def test_a_node_that_refuses_to_start_is_told_with_its_last_words(cluster: LocalCluster) -> None:
+def test_a_node_that_fails_to_start_is_reported_with_its_error(cluster: LocalCluster) -> None:
     cluster.nodes["n2"].folder.mkdir(parents=True)
     (cluster.nodes["n2"].folder / "refuse").touch()
     cluster.start(cluster.nodes)
@@ -91,7 +91,7 @@ def test_a_node_that_refuses_to_start_is_told_with_its_last_words(cluster: Local
     assert cluster.running() == ("n1", "n3")
 
 
-def test_the_end_of_an_earlier_life_is_not_told_of_a_later_one(cluster: LocalCluster) -> None:
+def test_the_error_of_a_previous_run_is_not_reported_for_a_later_one(cluster: LocalCluster) -> None:
     node = cluster.nodes["n2"]
     node.folder.mkdir(parents=True)
     for way in ("refuse", "mute"):
@@ -103,8 +103,8 @@ def test_the_end_of_an_earlier_life_is_not_told_of_a_later_one(cluster: LocalClu
     assert "not mine" in Path(f"{node.stderr_file}.1").read_text()
 
 
-def test_the_log_is_the_nodes_alone(cluster: LocalCluster) -> None:
-    """It is rotated, and what else a process says would go on into the renamed file."""
+def test_standard_error_is_not_written_to_the_node_log(cluster: LocalCluster) -> None:
+    """The log is rotated, so redirected output would continue into the renamed file."""
     node = cluster.nodes["n2"]
     node.folder.mkdir(parents=True)
     (node.folder / "refuse").touch()
@@ -113,7 +113,7 @@ def test_the_log_is_the_nodes_alone(cluster: LocalCluster) -> None:
     assert not node.log.exists()
 
 
-def test_a_node_that_is_not_ready_in_time_is_told_with_its_log(cluster: LocalCluster) -> None:
+def test_a_readiness_timeout_reports_the_reason_and_the_log_path(cluster: LocalCluster) -> None:
     node = cluster.nodes["n1"]
     node.folder.mkdir(parents=True)
     (node.folder / "slow").touch()
@@ -148,7 +148,7 @@ def test_a_node_inherits_no_descriptor_and_no_terminal(cluster: LocalCluster) ->
     cluster.start(["n1"])
     assert ready(cluster, "n1") == {}
     os.close(writer)
-    assert os.read(reader, 1) == b""  # the end of the pipe: nobody else holds it open
+    assert os.read(reader, 1) == b""  # End of file: no other process holds the pipe open.
     os.close(reader)
     pid = cluster.pids()["n1"]
     assert pid is not None
@@ -169,7 +169,7 @@ def _with_path() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
 
 
-def test_no_cluster_and_no_folder_are_told(tmp_path: Path) -> None:
+def test_a_missing_cluster_or_a_file_instead_of_a_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match=r"no cluster in .*kvnode up"):
         LocalCluster.open(tmp_path / "none")
     file = tmp_path / "file"

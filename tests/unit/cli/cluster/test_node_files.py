@@ -1,4 +1,4 @@
-"""Where a node of this machine is found."""
+"""The addresses of a local node."""
 
 from __future__ import annotations
 
@@ -17,5 +17,5 @@ from kvnode.runtime.settings.config import NodeConfig
         ("[::1]:7001", "http://[::1]:8001/metrics"),
     ],
 )
-def test_the_address_of_a_nodes_metrics_can_be_opened(address: str, metrics: str) -> None:
+def test_the_metrics_url_is_valid_for_ipv4_and_ipv6(address: str, metrics: str) -> None:
     assert local_node(Path("d"), NodeConfig(id="n1", address=address)).metrics == metrics

@@ -1,4 +1,4 @@
-"""A pid with its birth names one life of one process."""
+"""Identifying a process by its pid and start time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_process_is_found_again_by_its_file(tmp_path: Path) -> None:
     assert me.age_s() > 0
 
 
-def test_a_copied_file_names_no_process_and_a_moved_folder_takes_it_along(tmp_path: Path) -> None:
+def test_a_pid_file_is_valid_in_a_moved_directory_but_not_in_a_copy(tmp_path: Path) -> None:
     me = process.observed(os.getpid())
     assert me is not None
     (tmp_path / "one").mkdir()
@@ -38,7 +38,7 @@ def test_a_copied_file_names_no_process_and_a_moved_folder_takes_it_along(tmp_pa
     assert process.read(tmp_path / "moved" / "pid") == me
 
 
-def test_an_older_file_that_does_not_say_where_it_stands_is_believed(tmp_path: Path) -> None:
+def test_an_older_pid_file_without_a_directory_id_is_accepted(tmp_path: Path) -> None:
     me = process.observed(os.getpid())
     assert me is not None
     (tmp_path / "pid").write_text(json.dumps({"pid": me.pid, "born": me.born}))
@@ -59,7 +59,7 @@ def test_a_zombie_is_dead() -> None:
     assert seen is not None
     assert seen.is_alive()
     assert seen.send(signal.SIGKILL)
-    assert seen.wait(60)  # not reaped yet: that comes below
+    assert seen.wait(60)  # It is a zombie until communicate() reaps it.
     child.communicate()
     assert not seen.send(signal.SIGTERM)
 
@@ -71,7 +71,7 @@ ctypes.CDLL(None).syscall({"x86_64": 60, "aarch64": 93}[platform.machine()], 0) 
 """
 
 
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="told from /proc only")
+@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="needs /proc")
 def test_a_zombie_whose_other_threads_live_still_holds_its_ports() -> None:
     child = subprocess.Popen(
         [sys.executable, "-c", _LEADERLESS], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -85,7 +85,7 @@ def test_a_zombie_whose_other_threads_live_still_holds_its_ports() -> None:
     assert not seen.is_alive()
 
 
-def test_a_halted_process_is_told_from_one_that_runs() -> None:
+def test_a_suspended_process_is_detected() -> None:
     child = subprocess.Popen(_WAITING, stdin=subprocess.PIPE)
     seen = process.observed(child.pid)
     assert seen is not None
@@ -101,13 +101,13 @@ def test_a_halted_process_is_told_from_one_that_runs() -> None:
     assert not seen.is_suspended()
 
 
-def test_waiting_for_one_that_lives_on_ends_in_time() -> None:
+def test_waiting_for_a_running_process_times_out() -> None:
     me = process.observed(os.getpid())
     assert me is not None
     assert not me.wait(0.02)
 
 
-def test_a_missing_or_senseless_file_names_no_process(tmp_path: Path) -> None:
+def test_a_missing_or_malformed_pid_file_yields_no_process(tmp_path: Path) -> None:
     path = tmp_path / "pid"
     assert process.read(path) is None
     for text in ("", "12", "{}", '{"pid": "x", "born": 1}', "[1]", "\0"):
@@ -115,10 +115,10 @@ def test_a_missing_or_senseless_file_names_no_process(tmp_path: Path) -> None:
         assert process.read(path) is None, text
 
 
-def test_ps_tells_a_life_from_another_where_there_is_no_proc() -> None:
+def test_the_ps_fallback_reports_a_stable_start_time() -> None:
     mine = process._seen_by_ps(os.getpid())
     assert mine is not None
     again = process._seen_by_ps(os.getpid())
     assert again is not None
-    assert again.born == mine.born  # the state alternates between running and sleeping
+    assert again.born == mine.born  # The state alternates between running and sleeping.
     assert process._seen_by_ps(2**22 + 1) is None

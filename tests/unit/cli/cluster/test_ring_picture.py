@@ -1,4 +1,4 @@
-"""The ring's picture says what the topology says."""
+"""The picture and table that `kvnode ring` prints."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_default_keyspaces_owners_are_taken_in_order() -> None:
     )
 
 
-def test_the_outer_rim_is_the_first_owner_and_it_runs_clockwise() -> None:
+def test_the_outer_circle_shows_first_replicas_clockwise() -> None:
     lines = [line.ljust(41) for line in drawn(QUARTERS, MARKS)]
     corners = [lines[y][x] for y, x in ((3, 34), (17, 34), (17, 6), (3, 6))]
     assert corners == ["1", "2", "1", "2"]
@@ -44,7 +44,7 @@ def test_the_outer_rim_is_the_first_owner_and_it_runs_clockwise() -> None:
     assert inner == ["2", "1", "2", "1"]
 
 
-def test_what_moves_is_marked_around_the_ring_and_counted(
+def test_moving_partitions_are_marked_and_counted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     moving = Transfer(0, "filling", ("n1", "n2"), ("n3", "n2"), ("n3",))
@@ -61,7 +61,7 @@ def test_what_moves_is_marked_around_the_ring_and_counted(
     assert [row[3:5] for row in rows] == [["4", "3"], ["4", "4"], ["0", "1"]]
 
 
-def test_rims_do_not_touch() -> None:
+def test_adjacent_circles_are_separated_by_a_gap() -> None:
     column = [line.ljust(41)[20] for line in drawn(QUARTERS, MARKS)]
     assert "".join(column) == "1 2               2 1"
 
@@ -78,7 +78,7 @@ def test_shares_count_every_partition(capsys: pytest.CaptureFixture[str]) -> Non
     ]
 
 
-def test_colours_on_a_terminal_only_repeat_the_marks(on_terminal: OnTerminal) -> None:
+def test_node_marks_are_coloured_on_a_terminal(on_terminal: OnTerminal) -> None:
     shown = on_terminal()
     show(QUARTERS)
     assert "\x1b[96m1" in shown()

@@ -1,4 +1,4 @@
-"""serve hands over what it was told, and imports little."""
+"""`kvnode serve` and `kvnode config --key`."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ def test_every_flag_reaches_the_node(run: Run, served: list[ServeOptions]) -> No
     ]
 
 
-def test_a_node_lives_where_its_cluster_says(tmp_path: Path) -> None:
+def test_the_data_directory_comes_from_the_option_then_cluster_toml_then_the_default(
+    tmp_path: Path,
+) -> None:
     options = ServeOptions(node="n2", config=tmp_path / "cluster.toml", home=Path("home"))
     one, two = default_config(2).nodes
     settings = replace(default_config(2), nodes=(one, replace(two, data="disk/2")))
@@ -61,7 +63,7 @@ def test_a_node_lives_where_its_cluster_says(tmp_path: Path) -> None:
     assert runtime._folder_of(replace(options, data=Path("d")), settings) == Path("d")
 
 
-def test_a_key_for_several_machines_is_made_once(run: Run, tmp_path: Path) -> None:
+def test_config_key_creates_a_key_and_never_overwrites_it(run: Run, tmp_path: Path) -> None:
     status, out, _ = run("config", "--key", tmp_path)
     assert (status, out.startswith(f"created {tmp_path}/cluster.key, ")) == (0, True)
     assert "all nodes must be up at the cluster's first start" in out
@@ -78,7 +80,7 @@ def test_a_key_is_made_for_the_nodes_that_cluster_toml_names(run: Run, tmp_path:
     assert load(tmp_path).nodes == ("n1", "n2")
 
 
-def test_a_nodes_own_folder_is_that_of_a_local_cluster(
+def test_serve_defaults_to_the_local_cluster_directory(
     run: Run, served: list[ServeOptions]
 ) -> None:
     run("serve", "--node", "n1", "--config", "c.toml")

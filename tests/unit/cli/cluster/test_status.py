@@ -1,4 +1,4 @@
-"""status and ring: put together from what nodes say and from their processes."""
+"""`kvnode status` and `kvnode ring`, from node responses and local process information."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_every_node_is_listed_however_many_are_dead(run: Run, cluster: LocalClus
     ]  # fmt: skip
 
 
-def test_a_living_node_tells_of_itself(run: Run, cluster: LocalCluster) -> None:
+def test_status_shows_the_report_of_a_running_node(run: Run, cluster: LocalCluster) -> None:
     status = status_of("n2")
     status.cluster_id = load(cluster.directory).cluster_id
     with FakeNode(status, port=cluster.nodes["n2"].port):
@@ -85,7 +85,9 @@ def test_failed_background_jobs_are_reported_on_standard_error(run, cluster):
     ]
 
 
-def test_a_stranger_at_a_nodes_address_is_not_taken_for_it(run: Run, cluster: LocalCluster) -> None:
+def test_another_node_at_a_members_address_is_not_mistaken_for_it(
+    run: Run, cluster: LocalCluster
+) -> None:
     other, namesake = status_of("other"), status_of("n1")
     other.cluster_id = load(cluster.directory).cluster_id
     namesake.cluster_id = b"another"
@@ -95,9 +97,7 @@ def test_a_stranger_at_a_nodes_address_is_not_taken_for_it(run: Run, cluster: Lo
         assert (shown["nodes"][0]["state"], shown["nodes"][0]["pid"]) == ("down", None)
 
 
-def test_a_process_that_nobody_answers_for_is_starting_and_later_suspect(
-    run: Run, cluster: LocalCluster
-) -> None:
+def test_an_unresponsive_process_is_starting_or_suspect(run: Run, cluster: LocalCluster) -> None:
     cluster.start(["n1"])
     assert cluster.wait_ready(["n1"]) == {}
     shown = json.loads(run("status", "--data", cluster.directory, "--json")[1])
@@ -119,13 +119,15 @@ def test_a_process_that_nobody_answers_for_is_starting_and_later_suspect(
         ("INTERNAL: odd", 1.0, "suspect"),
     ],
 )
-def test_the_state_of_a_living_process(said: str, age_s: float, state: str) -> None:
+def test_the_state_of_a_running_node_follows_from_its_response_and_age(
+    said: str, age_s: float, state: str
+) -> None:
     words = {"up", "starting", "unproven", "refusing", "stopping"}
     answer = kv_pb2.Status(state=said) if said in words else said
     assert show.state_of(answer, age_s) == state
 
 
-def test_what_is_not_as_it_should_be_is_explained() -> None:
+def test_status_explains_states_other_than_up() -> None:
     states = {"n1": "up", "n2": "down", "n3": "unproven", "n4": "down"}
     nodes = [
         show.Node(id=name, address="x:1", pid=1, state=state, status=None)
@@ -137,17 +139,17 @@ def test_what_is_not_as_it_should_be_is_explained() -> None:
     assert show.notes(nodes[:1]) == []
 
 
-def test_a_node_that_refuses_says_why() -> None:
+def test_status_shows_why_a_node_rejects_requests() -> None:
     status = kv_pb2.Status(state="refusing", why="its disk is full")
     node = show.Node(id="n1", address="x:1", pid=1, state="refusing", status=status, why=status.why)
     assert show.notes([node]) == ["n1 is not accepting requests: its disk is full"]
     assert node.as_json()["why"] == "its disk is full"
 
 
-def test_a_node_that_starts_for_long_is_no_suspect(
+def test_a_node_with_a_long_start_up_is_not_shown_as_suspect(
     run: Run, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It listens for requests last: a store that is rebuilt may take hours."""
+    """A node opens its request port last, and rebuilding a store may take hours."""
     folder = cluster.nodes["n1"].folder
     folder.mkdir(parents=True)
     (folder / "slow").touch()
@@ -163,7 +165,7 @@ def test_a_node_that_starts_for_long_is_no_suspect(
     ]  # fmt: skip
 
 
-def test_hints_are_explained_by_where_to_look() -> None:
+def test_status_points_to_the_hints_command_if_hints_are_pending() -> None:
     node = show.Node(id="n1", address="x:1", pid=1, state="up", status=status_of("n1"))
     assert show.notes([node]) == [
         "hints: 1,200 writes stored for nodes that were unreachable; `kvnode hints` shows details"
@@ -171,7 +173,7 @@ def test_hints_are_explained_by_where_to_look() -> None:
 
 
 def seen_by(**others: list[str]) -> list[show.Node]:
-    """Return nodes that are up and say what they think of n1, n2 and so on."""
+    """Return nodes that are up, each reporting the given states for n1, n2 and so on."""
     return [
         show.Node(
             id=name,
@@ -202,13 +204,15 @@ def seen_by(**others: list[str]) -> list[show.Node]:
     ],
     ids=["nobody", "one does", "one doubts", "one against one"],
 )
-def test_a_node_that_nobody_hears_is_suspect(nodes: list[show.Node], states: str) -> None:
+def test_a_node_is_suspect_if_all_its_peers_consider_it_down(
+    nodes: list[show.Node], states: str
+) -> None:
     first, *others = show.mark_isolated(nodes)
     assert (first.id, first.state) == ("n1", states)
     assert {node.state for node in others} == {"up"}
 
 
-def test_by_seeds_the_members_are_found_and_the_dead_listed(run: Run) -> None:
+def test_status_with_seeds_discovers_the_members_and_lists_dead_ones(run: Run) -> None:
     dead = f"127.0.0.1:{free_base(1)}"
     with FakeNode(status_of("n1")) as node, socket.create_server(("127.0.0.1", 0)) as deaf:
         node.topology = topology(node.address, dead, f"127.0.0.1:{deaf.getsockname()[1]}")
@@ -219,7 +223,7 @@ def test_by_seeds_the_members_are_found_and_the_dead_listed(run: Run) -> None:
     assert [n["pid"] for n in shown["nodes"]] == [4242, None, None]
 
 
-def test_what_moves_is_counted(run: Run) -> None:
+def test_status_json_counts_partition_transfers(run: Run) -> None:
     with FakeNode(status_of("n1")) as node:
         node.topology = topology(node.address, "127.0.0.1:1")
         at_rest = json.loads(run("status", "--seeds", node.address, "--json")[1])["transfers"]
@@ -233,7 +237,7 @@ def test_what_moves_is_counted(run: Run) -> None:
     assert moving == at_rest | {"moving": 1, "waiting": 1, "copies": 2, "joining": ["n2"]}
 
 
-def test_no_server_is_told(run: Run) -> None:
+def test_status_ring_and_conflicts_report_an_unreachable_cluster(run: Run) -> None:
     dead = f"127.0.0.1:{free_base(1)}"
     for command in ("status", "ring", "conflicts"):
         code, out, said = run(command, "--seeds", dead)

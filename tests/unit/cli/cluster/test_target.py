@@ -1,4 +1,4 @@
-"""Which nodes a command asks, and what it says when nobody is there."""
+"""Choosing the target cluster of a command, and reporting an unreachable one."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ def arguments(*words: str | Path) -> Arguments:
     return parse("get", COMMANDS["get"], ["k", *map(str, words)])
 
 
-def test_seeds_win_over_the_folder(cluster: LocalCluster) -> None:
+def test_seeds_override_the_cluster_directory(cluster: LocalCluster) -> None:
     assert target.addresses_of(arguments("--data", cluster.directory)) == cluster.addresses
     both = arguments("--data", cluster.directory, "--seeds", "a:1")
     assert target.addresses_of(both) == ("a:1",)
 
 
-def test_no_server_is_told_at_once_with_how_to_start_one(
+def test_a_stopped_cluster_is_reported_at_once_with_the_command_to_start_it(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(target, "_PROBE_S", 3_600.0)  # waiting for an answer times the test out
+    monkeypatch.setattr(target, "_PROBE_S", 3_600.0)  # Waiting this long would time out the test.
     with pytest.raises(CommandError) as caught:
         target.reachable(arguments("--data", cluster.directory))
     first = cluster.addresses[0]
@@ -46,7 +46,7 @@ def test_one_listening_seed_is_enough() -> None:
         assert not target.any_reachable([dead], timeout_s=5)
 
 
-def test_any_address_of_a_name_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_host_is_reachable_if_any_of_its_addresses_is(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         found = [
@@ -57,7 +57,7 @@ def test_any_address_of_a_name_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
         assert target.any_reachable([f"localhost:{port}"], timeout_s=5)
 
 
-def test_a_name_that_cannot_be_one_is_nobody_s() -> None:
+def test_an_invalid_host_name_is_unreachable() -> None:
     assert not target.any_reachable(["node1..local:7001"], timeout_s=5)
 
 
@@ -70,6 +70,8 @@ def test_another_cluster_at_the_same_ports_is_left_alone(cluster: LocalCluster) 
     assert f"{cluster.directory} is down, and another cluster" in str(caught.value)
 
 
-def test_no_folder_is_told_with_how_to_make_one(tmp_path: Path) -> None:
+def test_a_missing_cluster_directory_is_reported_with_the_command_to_create_it(
+    tmp_path: Path,
+) -> None:
     with pytest.raises(ClusterError, match=r"`kvnode up --data .*` starts one there"):
         target.reachable(arguments("--data", tmp_path))

@@ -1,4 +1,4 @@
-"""up, down, start and kill, with fake nodes behind them."""
+"""`kvnode up`, `down`, `start` and `kill`, with fake node processes."""
 
 from __future__ import annotations
 
@@ -62,16 +62,16 @@ def test_up_starts_every_node_and_says_what_to_do_next(
     assert f"  http://127.0.0.1:{base_port + 1000}/  " in out
 
 
-@pytest.mark.parametrize(("nodes", "is_told"), [(1, False), (2, False), (3, True)])
-def test_a_death_is_proposed_only_where_reads_outlive_it(
-    run: Run, up: tuple[str, ...], nodes: int, is_told: bool
+@pytest.mark.parametrize(("nodes", "is_suggested"), [(1, False), (2, False), (3, True)])
+def test_up_suggests_killing_a_node_only_if_reads_would_survive(
+    run: Run, up: tuple[str, ...], nodes: int, is_suggested: bool
 ) -> None:
     _, out, _ = run(*up, "--nodes", str(nodes))
-    assert ("then read it again" in out) is is_told
+    assert ("then read it again" in out) is is_suggested
     assert "read it back" in out
 
 
-def test_up_again_leaves_what_runs_alone_and_starts_the_rest(
+def test_a_second_up_starts_only_the_stopped_nodes(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "3")
@@ -87,7 +87,7 @@ def test_up_again_leaves_what_runs_alone_and_starts_the_rest(
     assert LocalCluster.open(data).pids() == after
 
 
-def test_what_contradicts_the_folder_is_refused(
+def test_up_refuses_options_that_contradict_the_existing_cluster(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -104,7 +104,7 @@ def test_what_contradicts_the_folder_is_refused(
     assert run("up", "--nodes", "2", "--config", other)[0] == 2
 
 
-def test_a_new_cluster_is_made_by_the_file_that_was_named(
+def test_up_creates_a_cluster_from_the_config_option(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path
 ) -> None:
     file = tmp_path / "mine.toml"
@@ -112,10 +112,10 @@ def test_a_new_cluster_is_made_by_the_file_that_was_named(
     assert run(*up, "--config", file)[0] == 0
     made = LocalCluster.open(data)
     assert list(made.nodes) == ["a"]
-    assert made.nodes["a"].port == int(up[4])  # --base-port moved it
+    assert made.nodes["a"].port == int(up[4])  # --base-port overrides the port in the file.
 
 
-def test_a_new_cluster_is_made_by_the_file_at_hand(
+def test_up_creates_a_cluster_from_cluster_toml_in_the_current_directory(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -124,7 +124,7 @@ def test_a_new_cluster_is_made_by_the_file_at_hand(
     assert list(LocalCluster.open(data).nodes) == ["here"]
 
 
-def test_a_configuration_that_cannot_be_is_refused_before_a_folder_is_made(
+def test_up_refuses_an_invalid_configuration_before_creating_a_directory(
     run: Run, data: Path, tmp_path: Path
 ) -> None:
     file = tmp_path / "bad.toml"
@@ -135,7 +135,7 @@ def test_a_configuration_that_cannot_be_is_refused_before_a_folder_is_made(
     assert not data.exists()
 
 
-def test_taken_ports_are_told_before_a_folder_keeps_them(
+def test_up_reports_ports_in_use_before_creating_a_directory(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
     with socket.create_server(("127.0.0.1", base_port + 1)):
@@ -147,7 +147,7 @@ def test_taken_ports_are_told_before_a_folder_keeps_them(
     )
 
 
-def test_the_same_words_twice_name_the_same_cluster(
+def test_repeating_up_with_the_same_options_succeeds(
     run: Run, up: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -157,7 +157,7 @@ def test_the_same_words_twice_name_the_same_cluster(
     assert run(*up)[::2] == (0, "")
 
 
-def test_a_file_at_hand_that_is_not_heeded_is_told(
+def test_up_warns_if_it_ignores_cluster_toml_in_the_current_directory(
     run: Run, up: tuple[str, ...], data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(*up, "--nodes", "1")
@@ -168,7 +168,7 @@ def test_a_file_at_hand_that_is_not_heeded_is_told(
         assert run(*up)[::2] == (0, f"kvnode: {told}/cluster.toml\n")
 
 
-def test_a_node_that_does_not_start_is_told_and_the_others_run(
+def test_up_reports_a_node_that_fails_and_keeps_the_others_running(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     (data / "n2").mkdir(parents=True)
@@ -178,7 +178,7 @@ def test_a_node_that_does_not_start_is_told_and_the_others_run(
     assert LocalCluster.open(data).running() == ("n1", "n3")
 
 
-def test_start_returns_when_the_node_is_ready_and_again_when_it_runs_already(
+def test_start_waits_for_readiness_and_accepts_a_running_node(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -207,7 +207,7 @@ def test_kill_sends_the_signal_and_waits_for_the_end(
     )
 
 
-def test_a_halted_node_is_woken_to_end_and_by_what_wants_it_to_run(
+def test_start_up_and_sigterm_resume_a_suspended_node(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -241,7 +241,7 @@ def test_an_unknown_node_is_wrong_usage_and_names_the_nearest(
         )  # fmt: skip
 
 
-def test_down_stops_all_and_is_content_when_nothing_runs(
+def test_down_stops_all_nodes_and_succeeds_if_none_is_running(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -250,7 +250,7 @@ def test_down_stops_all_and_is_content_when_nothing_runs(
     assert LocalCluster.open(data).running() == ()
 
 
-def test_down_stops_also_what_cluster_toml_no_longer_names(
+def test_down_also_stops_nodes_that_are_no_longer_in_cluster_toml(
     run: Run, up: tuple[str, ...], data: Path, base_port: int
 ) -> None:
     run(*up, "--nodes", "2")
@@ -259,7 +259,7 @@ def test_down_stops_also_what_cluster_toml_no_longer_names(
     assert LocalCluster.open(data).living() == {}
 
 
-def test_limits_with_which_no_node_would_start_hide_none_that_runs(
+def test_invalid_limits_prevent_starting_nodes_but_not_status_or_down(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -293,7 +293,7 @@ def test_a_terminal_shows_nodes_becoming_ready(
     assert "starting" in text
 
 
-def test_a_command_that_is_not_on_the_path_is_spelled_so_that_it_can_be_typed(
+def test_suggested_commands_use_a_relative_path_if_kvnode_is_not_on_the_path(
     run: Run, up: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -328,7 +328,7 @@ def foreground(*words: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def until(child: subprocess.Popen[str], end: str) -> str:
-    """Read lines until one holds `end`; a missing one ends with the process or the test."""
+    """Read lines until one contains `end`, and fail if the output ends first."""
     assert child.stdout is not None
     said = ""
     for line in child.stdout:
@@ -353,10 +353,10 @@ def test_a_signal_stops_all_nodes(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_all_nodes_stop_also_when_nobody_reads_any_more(
+def test_a_signal_stops_all_nodes_even_if_the_output_is_closed(
     up: tuple[str, ...], data: Path, number: signal.Signals
 ) -> None:
-    """As `kvnode up | tee` when Ctrl-C ends both, or when the terminal is closed."""
+    """This happens when Ctrl-C ends both sides of `kvnode up | tee`, or the terminal closes."""
     with foreground(*up[:-1], "--nodes", "2") as child:
         until(child, "stop all nodes")
         assert child.stdout is not None
@@ -387,17 +387,19 @@ def test_no_node_outlives_a_command_that_fails(
     assert LocalCluster.open(data).running() == ()
 
 
-def test_no_node_outlives_a_command_that_nobody_reads(run: Run, up: tuple[str, ...]) -> None:
+def test_up_stops_its_nodes_when_writing_to_a_closed_output_fails(
+    run: Run, up: tuple[str, ...]
+) -> None:
     with foreground(*up[:-1], "--nodes", "2") as child:
         until(child, "stop all nodes")
         assert child.stdout is not None
         child.stdout.close()
-        assert run("kill", "n2", "--data", up[2])[0] == 0  # of which it wants to tell
+        assert run("kill", "n2", "--data", up[2])[0] == 0  # `up` tries to report this.
         child.wait(20)
         assert LocalCluster.open(Path(up[2])).running() == ()
 
 
-def test_a_start_that_is_interrupted_leaves_what_ran_before(
+def test_an_interrupted_up_keeps_the_nodes_that_were_already_running(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     run(*up, "--nodes", "2")
@@ -410,7 +412,7 @@ def test_a_start_that_is_interrupted_leaves_what_ran_before(
     assert LocalCluster.open(data).running() == ("n1",)
 
 
-def test_a_node_that_dies_is_told_and_not_started_again(
+def test_up_reports_a_dead_node_and_does_not_restart_it(
     run: Run, up: tuple[str, ...], data: Path
 ) -> None:
     with foreground(*up[:-1], "--nodes", "2") as child:

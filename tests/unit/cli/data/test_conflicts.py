@@ -1,4 +1,4 @@
-"""conflicts: what all nodes list of one key is shown once, open or settled."""
+"""`kvnode conflicts`: merging the open and settled conflicts that all nodes report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SETTLED_MS = 1_700_000_000_000
 
 
 def conflict(keyspace: str, key: bytes, *dots: int, votes: str = "") -> kv_pb2.Conflict:
-    """Return one with values named after their dots; `votes` as in "n1=0 n2=1"."""
+    """Return a conflict whose values are named after their dots. `votes` is like "n1=0 n2=1"."""
     siblings = [
         kv_pb2.Sibling(actor=7, counter=dot, timestamp=STAMP, value=b"v%d" % dot, won=dot == 1)
         for dot in dots
@@ -41,14 +41,14 @@ def test_conflicts_of_all_nodes_and_pages_are_listed_once(run: Run) -> None:
     assert len(only.splitlines()) == 3
 
 
-def test_a_keyspace_that_does_not_exist_is_told(run: Run) -> None:
+def test_conflicts_reports_an_unknown_keyspace(run: Run) -> None:
     with FakeNode() as node:
         node.topology = topology(node.address)
         told = run("conflicts", "--seeds", node.address, "--keyspace", "nope")
     assert told == (1, "", "kvnode: keyspace 'nope' does not exist\n")
 
 
-def test_a_node_that_was_not_asked_is_told(run: Run) -> None:
+def test_conflicts_names_a_node_that_did_not_respond(run: Run) -> None:
     with FakeNode(conflicts=[conflict("x", b"a", 1, 2)]) as node:
         node.topology = topology(node.address, f"127.0.0.1:{free_base(1)}")
         code, out, said = run("conflicts", "--seeds", node.address)
@@ -86,7 +86,7 @@ def test_a_settled_conflict_is_shown_after_the_open_ones_with_rule_losers_and_ti
     ]
 
 
-def test_one_state_alone_is_asked_for(run: Run) -> None:
+def test_the_state_option_is_validated_and_sent_to_the_nodes(run: Run) -> None:
     with FakeNode(conflicts=[settled(b"a", 8)]) as node:
         node.topology = topology(node.address)
         code, _, _ = run("conflicts", "--seeds", node.address, "--state", "settled")

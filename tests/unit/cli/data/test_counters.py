@@ -1,4 +1,4 @@
-"""`incr`, on nodes that answer as a test says."""
+"""`kvnode incr`, with scripted node responses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ WANTED = Namespace(
 
 @pytest.fixture
 def nodes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """What each node answers: a number, or an error. Those that were asked are taken out."""
+    """Each node's response, a number or an error. An entry is removed when its node is called."""
     answers: dict[str, Any] = {}
     asked: list[kv_pb2.IncrementRequest] = []
 
@@ -57,7 +57,7 @@ def test_incr_prints_the_number(nodes: dict[str, Any], capsys: pytest.CaptureFix
     assert list(nodes) == ["b:1"]
 
 
-def test_another_node_is_asked_only_if_the_first_cannot_have_counted(
+def test_incr_tries_another_node_only_if_the_first_did_not_apply_it(
     nodes: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes |= {"a:1": StreamEnded(Code.UNAVAILABLE, "1 of 2 owners can be reached"), "b:1": 7}
@@ -69,7 +69,7 @@ def test_another_node_is_asked_only_if_the_first_cannot_have_counted(
     assert list(nodes) == ["b:1"]
 
 
-def test_what_no_node_would_do_is_told_at_once(nodes: dict[str, Any]) -> None:
+def test_an_invalid_increment_is_not_retried_on_another_node(nodes: dict[str, Any]) -> None:
     nodes |= {"a:1": StreamEnded(Code.INVALID_ARGUMENT, "no whole number"), "b:1": 8}
     with pytest.raises(CommandError, match="no whole number"):
         counters.incr(WANTED)

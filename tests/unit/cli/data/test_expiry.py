@@ -1,4 +1,4 @@
-"""`touch` and `ttl`, on a keyspace of the test's."""
+"""`kvnode touch` and `kvnode ttl`, with a fake keyspace."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WANTED = Namespace(key=b"session:1", ttl=60.0, r=None, w=2, timeout=5.0)
 
 
 class Keys:
-    """Has one value at most."""
+    """A fake keyspace with at most one value."""
 
     def __init__(self, left: float | None) -> None:
         self.left = left
@@ -42,7 +42,9 @@ def keys(monkeypatch: pytest.MonkeyPatch) -> Keys:
     return found
 
 
-def test_both_print_how_long_a_value_lives(keys: Keys, capsys: pytest.CaptureFixture[str]) -> None:
+def test_touch_and_ttl_print_the_remaining_ttl(
+    keys: Keys, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert expiry.touch(WANTED) == expiry.ttl(WANTED) == 0
     keys.left = math.inf
     assert expiry.ttl(WANTED) == 0

@@ -1,4 +1,4 @@
-"""Loading and verifying, on a store of plain memory that can be told to fail."""
+"""`kvnode load` and `kvnode verify`, with an in-memory store that can inject failures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_what_was_loaded_verifies_byte_by_byte(folder: Path) -> None:
+def test_loaded_files_pass_verification(folder: Path) -> None:
     store = Memory()
     loaded = worked(Loader, folder, store)
     assert (loaded.files, loaded.problems) == (24, {})
@@ -73,7 +73,7 @@ def test_no_manifest_is_written_when_a_part_failed(folder: Path) -> None:
     assert b"sub/big" not in store.values
 
 
-def test_no_manifest_outlives_its_parts(folder: Path) -> None:
+def test_parts_never_expire_so_a_manifest_cannot_outlive_them(folder: Path) -> None:
     store = Memory()
 
     async def run() -> None:
@@ -81,12 +81,12 @@ def test_no_manifest_outlives_its_parts(folder: Path) -> None:
         await work.run(walk(folder))
 
     asyncio.run(run())
-    assert store.ttls[b"sub/big"] is None  # the keyspace's
+    assert store.ttls[b"sub/big"] is None  # The manifest gets the keyspace's default TTL.
     assert [ttl for key, ttl in store.ttls.items() if parts.is_part_key(key)] == [math.inf] * 4
 
 
-def test_what_is_loaded_again_shares_no_part_with_what_it_replaces(folder: Path) -> None:
-    """So the old parts can go at any time."""
+def test_a_reloaded_file_shares_no_parts_with_its_previous_value(folder: Path) -> None:
+    """The old parts can therefore be removed at any time."""
     store = Memory()
     worked(Loader, folder, store)
     first = {key for key in store.values if key.startswith(b"\0")}
@@ -100,13 +100,13 @@ def test_an_old_manifest_keeps_its_parts_while_a_new_file_is_loaded(folder: Path
     worked(Loader, folder, store)
     before = dict(store.values)
     (folder / "sub" / "big").write_bytes(os.urandom(BIG))
-    store.failing = {b"sub/big"}  # the new manifest never arrives
+    store.failing = {b"sub/big"}  # The new manifest is never stored.
     worked(Loader, folder, store)
     assert before.items() <= store.values.items()
 
 
 @pytest.mark.parametrize("jobs", [1, 3])
-def test_no_more_is_in_flight_than_was_allowed(folder: Path, jobs: int) -> None:
+def test_jobs_limits_the_requests_in_flight(folder: Path, jobs: int) -> None:
     store = Memory()
     worked(Loader, folder, store, jobs)
     worked(Verifier, folder, store, jobs)
@@ -180,7 +180,7 @@ def test_a_file_that_vanishes_or_changes_is_failed_and_the_rest_is_loaded(folder
     assert tally.files == 22
 
 
-def test_a_cluster_that_is_gone_ends_the_run_soon(tmp_path: Path) -> None:
+def test_load_gives_up_after_many_consecutive_failures(tmp_path: Path) -> None:
     for i in range(GIVE_UP_AFTER + 50):
         (tmp_path / f"{i}").touch()
     store = Memory()
@@ -191,7 +191,7 @@ def test_a_cluster_that_is_gone_ends_the_run_soon(tmp_path: Path) -> None:
     assert (b"99", "skipped after too many failures") in tally.problems["failed"]
 
 
-def test_what_no_file_can_get_past_ends_the_run_at_once(folder: Path) -> None:
+def test_an_unknown_keyspace_ends_the_load_at_once(folder: Path) -> None:
     store = Memory()
     store.failing = {b"*"}
     store.error = kvclient.UnknownKeyspace("no keyspace 'x'")

@@ -1,4 +1,4 @@
-"""What a stopped node's disk holds, read without touching it."""
+"""`kvnode inspect`: reading a record from a stopped node's disk."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def disk(cluster: LocalCluster) -> Path:
     return cluster.directory
 
 
-def test_a_record_is_shown_as_it_lies_on_the_disk(run: Run, disk: Path) -> None:
+def test_inspect_prints_the_stored_record(run: Run, disk: Path) -> None:
     status, out, said = run("inspect", "n1", "k", "--data", disk)
     assert (status, said) == (0, "")
     lines = out.splitlines()
@@ -60,14 +60,14 @@ def test_a_record_is_shown_as_it_lies_on_the_disk(run: Run, disk: Path) -> None:
     ]
 
 
-def test_nothing_stored_is_failure(run: Run, disk: Path) -> None:
+def test_inspect_fails_for_a_missing_key(run: Run, disk: Path) -> None:
     for words in (["other"], ["k", "--keyspace", "carts"]):
         status, out, said = run("inspect", "n1", *words, "--data", disk)
         assert (status, out) == (1, "")
         assert said == "kvnode: key not found on n1's disk\n"
 
 
-def test_of_a_keyspace_with_several_lives_only_the_present_one_is_shown(
+def test_inspect_shows_only_the_current_generation_of_a_keyspace(
     run: Run, cluster: LocalCluster
 ) -> None:
     made, dropped, again = lives_of_carts()
@@ -92,7 +92,7 @@ def test_a_damaged_record_is_not_taken_for_an_absent_one(run: Run, disk: Path) -
     assert said.startswith("kvnode: the record on n1's disk is damaged: ")
 
 
-def test_a_running_node_is_left_alone(run: Run, disk: Path, cluster: LocalCluster) -> None:
+def test_inspect_refuses_a_running_node(run: Run, disk: Path, cluster: LocalCluster) -> None:
     cluster.start(["n1"])
     status, _, said = run("inspect", "n1", "k", "--data", disk)
     pid = cluster.pids()["n1"]
@@ -103,7 +103,7 @@ def test_a_running_node_is_left_alone(run: Run, disk: Path, cluster: LocalCluste
     )
 
 
-def test_a_node_without_a_disk_and_an_unknown_one_are_told(run: Run, disk: Path) -> None:
+def test_inspect_reports_a_missing_data_directory_and_an_unknown_node(run: Run, disk: Path) -> None:
     status, _, said = run("inspect", "n2", "k", "--data", disk)
     assert status == 1
     assert "n2" in said

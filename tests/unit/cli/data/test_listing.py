@@ -1,4 +1,4 @@
-"""keys and count, on a client that has some."""
+"""`kvnode keys`, `count` and `collections`, with a fake client."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from tests.unit.cli.data.test_requests import SEEDS, Fake
 NAMES = [b"a", b"b\n", b"\xff"]
 
 
-class Told(Iterator[bytes]):
-    """A listing that may be broken off."""
+class FakeScan(Iterator[bytes]):
+    """A fake scan that can simulate Ctrl-C after a number of keys."""
 
     def __init__(self, *, ends_after: int) -> None:
         self._left = iter(NAMES)
         self._ends_after = ends_after
-        self._told = 0
+        self._returned = 0
 
     @property
     def cursor(self) -> str:
-        return "" if self._told == len(NAMES) else f"behind{self._told}"
+        return "" if self._returned == len(NAMES) else f"behind{self._returned}"
 
     def __next__(self) -> bytes:
-        if self._told == self._ends_after:
+        if self._returned == self._ends_after:
             raise KeyboardInterrupt
         name = next(self._left)
-        self._told += 1
+        self._returned += 1
         return name
 
 
 class Listed(Fake):
-    """A keyspace that lists."""
+    """A fake keyspace that supports scans."""
 
     ends_after = -1
 
-    def keys(self, **how: Any) -> Told:
+    def keys(self, **how: Any) -> FakeScan:
         self.asked.append(("keys", how))
-        return Told(ends_after=self.ends_after)
+        return FakeScan(ends_after=self.ends_after)
 
     def count(self, *, watch: Callable[[int], object], **how: Any) -> int:
         self.asked.append(("count", how))
@@ -67,12 +67,12 @@ def test_each_key_is_a_line_and_bytes_are_escaped(run: Run, fake: Listed) -> Non
     assert fake.asked[1:3] == [("carts",), ("keys", how)]
 
 
-def test_other_words_for_it_are_known(run: Run, fake: Listed) -> None:
+def test_ls_list_and_scan_are_aliases_of_keys(run: Run, fake: Listed) -> None:
     for word in ("ls", "list", "scan"):
         assert run(word, *SEEDS)[0] == 0
 
 
-def test_what_was_told_by_ctrl_c_is_said_and_how_to_go_on(run: Run, fake: Listed) -> None:
+def test_an_interrupted_scan_reports_its_progress_and_cursor(run: Run, fake: Listed) -> None:
     fake.ends_after = 2
     status, out, said = run("keys", *SEEDS, "--in", "room")
     assert (status, out) == (130, "a\nb\\n\n")
@@ -81,14 +81,16 @@ def test_what_was_told_by_ctrl_c_is_said_and_how_to_go_on(run: Run, fake: Listed
     assert run("count", *SEEDS)[::2] == (130, "kvnode: interrupted after 2 keys\n")
 
 
-def test_a_limit_ends_it_and_says_so_if_there_is_more(run: Run, fake: Listed) -> None:
+def test_limit_ends_a_scan_and_prints_a_cursor_if_more_keys_may_exist(
+    run: Run, fake: Listed
+) -> None:
     assert run("keys", *SEEDS, "--limit", "3") == (0, "a\nb\\n\n\\xff\n", "")
     status, out, said = run("keys", *SEEDS, "--limit", "1")
     assert (status, out) == (0, "a\n")
     assert "--cursor behind1" in said
 
 
-def test_a_count_is_a_number_alone(run: Run, fake: Listed, on_terminal: OnTerminal) -> None:
+def test_count_prints_only_the_number(run: Run, fake: Listed, on_terminal: OnTerminal) -> None:
     assert run("count", "user:", *SEEDS, "--r", "3") == (0, "3\n", "")
     assert ("count", {"prefix": b"user:", "r": 3, "timeout": 30.0}) in fake.asked
 

@@ -1,4 +1,4 @@
-"""range, on a client whose collection has some keys."""
+"""`kvnode range`, with a fake collection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.cli.data.test_requests import SEEDS, Fake
 
 
 class Ranged(Fake):
-    """A collection."""
+    """A fake collection with two entries."""
 
     def range(self, *bounds: bytes | None, **how: Any) -> list[tuple[bytes, bytes]]:
         self.asked.append((*bounds, how))
@@ -43,6 +43,6 @@ def test_bounds_and_direction_reach_the_client(run: Run, fake: Ranged) -> None:
     assert fake.asked[3] == (b"2026-12", b"2027", how)
 
 
-def test_a_range_that_is_deleted_is_counted(run: Run, fake: Ranged) -> None:
+def test_range_delete_prints_the_number_of_deleted_keys(run: Run, fake: Ranged) -> None:
     assert run("range", "room:7", "a", "--delete", *SEEDS) == (0, "deleted 1,200 keys\n", "")
     assert fake.asked[3] == ("delete", b"a", None)

@@ -1,4 +1,4 @@
-"""What a folder holds, and files that change under the reader's hands."""
+"""Listing a directory tree, and reading files that change concurrently."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ def test_every_regular_file_is_found_by_its_relative_path(tmp_path: Path) -> Non
     (tmp_path / "a" / "b" / "deep").write_bytes(b"12")
     (tmp_path / "top").write_bytes(b"")
     odd = os.fsencode(tmp_path) + b"/\xff new\nline"
-    with open(odd, "wb") as file:  # noqa: PTH123 (a name that is no text)
+    # The name is not valid UTF-8.
+    with open(odd, "wb") as file:  # noqa: PTH123
         file.write(b"1")
     found = walk(tmp_path, b"p/")
     assert [(f.key, f.size) for f in found.files] == [
@@ -61,11 +62,11 @@ def test_a_folder_that_cannot_be_read_is_failed(
             raise PermissionError(13, "Permission denied", path)
         return real(path)
 
-    monkeypatch.setattr(os, "scandir", scandir)  # root may read everything
+    monkeypatch.setattr(os, "scandir", scandir)  # File modes would not stop root.
     assert walk(tmp_path).failed == [(b"shut/", "cannot be read: Permission denied")]
 
 
-def test_what_is_no_folder_is_told(tmp_path: Path) -> None:
+def test_walking_a_file_or_a_missing_directory_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(CommandError, match="file: not a directory"):
         walk(tmp_path / "file")
@@ -73,7 +74,7 @@ def test_what_is_no_folder_is_told(tmp_path: Path) -> None:
         walk(tmp_path / "none")
 
 
-def test_a_file_that_shrinks_is_found_out(tmp_path: Path) -> None:
+def test_a_file_that_shrinks_while_open_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"12345")
     with Reader(one(path)) as reader:
@@ -83,7 +84,7 @@ def test_a_file_that_shrinks_is_found_out(tmp_path: Path) -> None:
             reader.read(1, 3)
 
 
-def test_a_file_that_is_written_to_is_found_out(tmp_path: Path) -> None:
+def test_a_file_that_is_modified_while_open_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "f"
     path.write_bytes(b"12345")
     with Reader(one(path)) as reader:

@@ -25,7 +25,7 @@ def always(_: str) -> bool:
     return True
 
 
-def test_text_is_text_and_other_bytes_are_base64_under_a_name_that_says_so() -> None:
+def test_text_is_exported_as_text_and_binary_data_in_a_base64_field() -> None:
     row = Row("schlüssel".encode(), b"\xff\x00", 1_798_761_599_500)
 
     fields = fields_of(row, always)
@@ -39,7 +39,7 @@ def test_text_is_text_and_other_bytes_are_base64_under_a_name_that_says_so() -> 
 
 
 @pytest.mark.parametrize("expires_ms", [0, 1, 1_798_761_599_999, 253_402_300_800_000, 2**63])
-def test_an_expiry_comes_back_to_the_millisecond(expires_ms: int) -> None:
+def test_an_expiry_round_trips_to_the_millisecond(expires_ms: int) -> None:
     row = Row(b"k", b"v", expires_ms)
 
     assert row_of(fields_of(row, always), 1) == row
@@ -74,7 +74,7 @@ def test_an_expiry_may_name_any_zone() -> None:
         ({"key": "k", "value": "v", "ttl": 5, "expires": "never"}, "both expires and ttl"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_line(fields: dict[str, str], why: str) -> None:
+def test_an_invalid_row_is_reported_with_its_line_number(fields: dict[str, str], why: str) -> None:
     with pytest.raises(BadLine, match=why) as refused:
         row_of(fields, 1_234)
 

@@ -1,4 +1,4 @@
-"""CSV: there and back, through what spreadsheets and editors make of it."""
+"""Writing and reading CSV, including files that spreadsheets or editors have saved again."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def written(several: list[Row], separator: str = ",") -> str:
 
 
 def lines(text: str) -> list[str]:
-    """Return the lines as a file gives them: without its mark, each end as one."""
+    """Split text into lines, without the byte order mark and with normalised line ends."""
     return list(io.StringIO(text.removeprefix("\ufeff"), newline=None))
 
 
-def saved_anew(text: str, separator: str = ",", *, end: str = "\r\n", quoting: int = 0) -> str:
+def saved_again(text: str, separator: str = ",", *, end: str = "\r\n", quoting: int = 0) -> str:
     """Return a table as another program saves it."""
     file = io.StringIO(newline="")
     table = csv.reader(lines(text))
@@ -49,7 +49,7 @@ def saved_anew(text: str, separator: str = ",", *, end: str = "\r\n", quoting: i
 
 
 @given(st.lists(rows, max_size=5), st.sampled_from(",\t"))
-def test_rows_come_back_as_they_were(several: list[Row], separator: str) -> None:
+def test_rows_round_trip_through_csv(several: list[Row], separator: str) -> None:
     assert read(written(several, separator)) == several
 
 
@@ -57,7 +57,7 @@ def test_rows_come_back_as_they_were(several: list[Row], separator: str) -> None
 @pytest.mark.parametrize("end", ["\r\n", "\n", "\r"])
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL, csv.QUOTE_NONNUMERIC])
 def test_a_table_that_was_saved_again_is_the_same(separator: str, end: str, quoting: int) -> None:
-    again = saved_anew(written(SEVERAL), separator, end=end, quoting=quoting)
+    again = saved_again(written(SEVERAL), separator, end=end, quoting=quoting)
 
     assert read(again) == SEVERAL
 
@@ -65,13 +65,13 @@ def test_a_table_that_was_saved_again_is_the_same(separator: str, end: str, quot
 @pytest.mark.parametrize(
     "above", ["sep=;\r\n", "Our customers\r\n\r\n", "Our customers;;;;;;\r\n", '"a ""title""";\r\n']
 )
-def test_a_title_and_empty_rows_and_columns_are_nothing(above: str) -> None:
-    table = saved_anew(written(SEVERAL[:2]), ";").replace("_base64\r", "_base64;;\r")
+def test_a_title_and_empty_rows_and_columns_are_ignored(above: str) -> None:
+    table = saved_again(written(SEVERAL[:2]), ";").replace("_base64\r", "_base64;;\r")
 
     assert read(f"{above}{table};;;;\r\n\r\n;;\r\n") == SEVERAL[:2]
 
 
-def test_names_of_columns_may_be_spelled_and_ordered_as_people_do() -> None:
+def test_column_names_match_in_any_order_case_and_spacing() -> None:
     table = " Value Base64 ;KEY;value\r\n;a;b\r\nYg==;c\r\n"
 
     assert read(table) == [Row(b"a", b"b"), Row(b"c", b"b")]
@@ -102,7 +102,7 @@ def test_names_of_columns_may_be_spelled_and_ordered_as_people_do() -> None:
         ),
     ],
 )
-def test_what_cannot_be_read_is_refused_by_line_and_cause(table: str, why: str) -> None:
+def test_an_unreadable_table_is_refused_with_its_line_and_cause(table: str, why: str) -> None:
     with pytest.raises(BadLine) as refused:
         read(table)
 

@@ -1,4 +1,4 @@
-"""What an export tells, from a store of plain memory."""
+"""`kvnode export`, with an in-memory keyspace."""
 
 from __future__ import annotations
 
@@ -39,39 +39,39 @@ class Keyspace:
         return Listing([(name, row) for name, rows in every for row in rows])
 
 
-def told(listed: Listed, collections: dict[bytes, Listed] | None = None) -> list[Row | Missing]:
+def exported(listed: Listed, collections: dict[bytes, Listed] | None = None) -> list[Row | Missing]:
     keyspace: Any = Keyspace(listed, collections or {})
     return list(rows_of(keyspace, b"", 1.0))
 
 
-def test_keys_and_those_in_collections_are_told() -> None:
-    rows = told([kvclient.Row(b"a", b"1", 5)], {b"room": [kvclient.Row(b"x", b"2", 0)]})
+def test_export_includes_plain_keys_and_collection_entries() -> None:
+    rows = exported([kvclient.Row(b"a", b"1", 5)], {b"room": [kvclient.Row(b"x", b"2", 0)]})
 
     assert rows == [Row(b"a", b"1", 5), Row(b"x", b"2", 0, b"room")]
 
 
-def test_what_cannot_be_told_is_named_and_the_others_follow(
+def test_export_reports_an_unexportable_key_and_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(exporting, "VALUE_MAX", 3)
     several = kvclient.MultipleValues((b"1", b"2"), b"")
     several.key = b"both"
 
-    rows = told([several, kvclient.Row(b"large", b"1234", 0), kvclient.Row(b"a", b"1", 0)])
+    rows = exported([several, kvclient.Row(b"large", b"1234", 0), kvclient.Row(b"a", b"1", 0)])
 
     assert [row.key for row in rows] == [b"both", b"large", b"a"]
     assert [type(row) for row in rows] == [Missing, Missing, Row]
 
 
-def test_a_cluster_that_is_gone_ends_it() -> None:
+def test_export_stops_if_the_cluster_is_unavailable() -> None:
     with pytest.raises(kvclient.Unavailable):
-        told([kvclient.Unavailable("nobody is there")])
+        exported([kvclient.Unavailable("nobody is there")])
 
 
 @pytest.mark.parametrize(
     ("separator", "start"), [(",", "\ufeffkey,"), ("\t", "\ufeffkey\t"), (None, '{"key": "a"')]
 )
-def test_a_sheet_leaves_its_file_open(separator: str | None, start: str) -> None:
+def test_the_row_writer_leaves_its_file_open(separator: str | None, start: str) -> None:
     file = io.BytesIO()
     sheet = RowWriter(file, separator)
     sheet.write(Row(b"a", b"1"))

@@ -1,4 +1,4 @@
-"""Importing, into a store of plain memory that can be told to fail."""
+"""`kvnode import`, with an in-memory store that can inject failures."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_rows_are_stored_with_their_exact_expiry() -> None:
     assert (tally.files, tally.expired, tally.problems) == (2, 1, {})
 
 
-def test_a_value_that_fills_no_record_is_stored_in_parts() -> None:
+def test_a_value_too_large_for_one_record_is_stored_in_parts() -> None:
     store, value = Memory(), bytes(2 * parts.PART_BYTES + 1)
 
     stored(store, [Row(b"k", value), Row(b"marked", parts.MARK)])
@@ -59,7 +59,7 @@ def test_a_value_that_fills_no_record_is_stored_in_parts() -> None:
     assert parts.split(store.values[b"marked"]) == parts.MARK
 
 
-def test_many_are_under_way_and_never_more_than_there_is_room_for(
+def test_import_writes_concurrently_up_to_the_row_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(importing, "_ROWS", 8)
@@ -71,7 +71,7 @@ def test_many_are_under_way_and_never_more_than_there_is_room_for(
     assert store.most == 8
 
 
-def test_large_rows_have_less_company(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_byte_limit_reduces_concurrency_for_large_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importing, "_BYTES", 1_000)
     store = Memory()
 
@@ -80,7 +80,7 @@ def test_large_rows_have_less_company(monkeypatch: pytest.MonkeyPatch) -> None:
     assert store.most == 2
 
 
-def test_a_row_of_a_collection_goes_there() -> None:
+def test_a_row_with_a_collection_is_stored_in_that_collection() -> None:
     store = Memory()
 
     tally = stored(store, [Row(b"a", b"1", 0, b"room"), Row(b"a", b"2")])
@@ -90,7 +90,7 @@ def test_a_row_of_a_collection_goes_there() -> None:
     assert store.collection(b"room").values == {b"a": b"1"}
 
 
-def test_what_stands_above_a_bad_line_is_stored() -> None:
+def test_the_rows_above_a_bad_line_are_stored() -> None:
     def rows() -> Iterator[Row]:
         yield Row(b"a", b"1")
         raise BadLine(2, "it is bad")
@@ -103,7 +103,7 @@ def test_what_stands_above_a_bad_line_is_stored() -> None:
     assert store.values == {b"a": b"1"}
 
 
-def test_a_cluster_that_is_gone_ends_it_soon() -> None:
+def test_import_gives_up_after_many_consecutive_failures() -> None:
     store = Memory()
     store.failing = {b"*"}
     store.error = kvclient.Unavailable("nobody is there")
@@ -116,11 +116,11 @@ def test_a_cluster_that_is_gone_ends_it_soon() -> None:
 
 
 @pytest.mark.parametrize("text", ['{"key": "a", "value": "1"}\n', "key;value\r\na;1\r\n"])
-def test_the_first_line_tells_the_format(text: str) -> None:
+def test_the_format_is_detected_from_the_first_line(text: str) -> None:
     file = io.BufferedReader(io.BytesIO(text.encode()))
 
     assert list(rows_of(file, Options(), Notes())) == [Row(b"a", b"1")]
-    assert file.seek(0) == 0  # still open
+    assert file.seek(0) == 0  # The file is still open.
 
 
 def test_an_export_without_keys_can_be_imported() -> None:

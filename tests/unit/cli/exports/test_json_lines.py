@@ -1,4 +1,4 @@
-"""JSON Lines, there and back."""
+"""Writing and reading JSON Lines and other JSON layouts."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ rows = st.builds(
 
 
 @given(st.lists(rows))
-def test_rows_come_back_as_they_were(several: list[Row]) -> None:
+def test_rows_round_trip_through_json_lines(several: list[Row]) -> None:
     lines = [encode_row(row) for row in several]
 
     assert all(line.count("\n") == 1 for line in lines)
     assert read("".join(lines)) == several
 
 
-def test_blank_lines_and_nulls_are_nothing() -> None:
+def test_blank_lines_and_null_fields_are_ignored() -> None:
     lines = ["\n", '{"value": "v", "key": "k", "expires": null}\r\n', "  "]
 
     assert read("".join(lines)) == [Row(b"k", b"v")]
@@ -55,7 +55,7 @@ def test_blank_lines_and_nulls_are_nothing() -> None:
     ],
     ids=lambda text: text[:40],
 )
-def test_a_wrong_line_is_refused_by_its_number(line: str, why: str) -> None:
+def test_invalid_json_is_refused_with_its_line_number(line: str, why: str) -> None:
     with pytest.raises(BadLine, match=f"line 2: .*{why}"):
         read("\n" + line)
 

@@ -1,4 +1,4 @@
-"""Values as files, from a store of plain memory."""
+"""`kvnode save`, with an in-memory keyspace."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvnode.cli.progress import Lines
 
 
 class Values(dict[bytes, bytes]):
-    """A keyspace as a dict; None in a value's place cannot be read."""
+    """A fake keyspace in which the key p/bad is corrupt and p/gone is deleted after the scan."""
 
     async def keys(self, prefix: bytes = b"", /) -> AsyncIterator[bytes]:  # type: ignore[override]
         for key in self:
@@ -43,7 +43,7 @@ def files(folder: Path) -> dict[bytes, bytes]:
     return {os.fsencode(path.relative_to(folder)): path.read_bytes() for path in found}
 
 
-def test_values_become_files_by_what_follows_the_prefix(tmp_path: Path) -> None:
+def test_each_file_is_named_by_its_key_without_the_prefix(tmp_path: Path) -> None:
     values = {b"p/a": b"12345", b"p/deep/\xffb": b"", b"other": b"1", b"p/gone": b""}
 
     tally = saved(values, tmp_path / "new")
@@ -52,7 +52,7 @@ def test_values_become_files_by_what_follows_the_prefix(tmp_path: Path) -> None:
     assert (tally.files, tally.size, tally.problems) == (2, 5, {})
 
 
-def test_nothing_is_written_outside_and_what_cannot_be_is_named(tmp_path: Path) -> None:
+def test_save_never_writes_outside_its_directory_and_reports_failed_keys(tmp_path: Path) -> None:
     folder, outside = tmp_path / "in", tmp_path / "out"
     outside.mkdir()
     folder.mkdir()

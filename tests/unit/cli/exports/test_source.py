@@ -1,4 +1,4 @@
-"""Files as people have them, as lines of text."""
+"""Decoding import files in common encodings and with any line ends."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_a_file_that_is_cut_short_is_refused() -> None:
         read("ab".encode("utf-16")[:-1])
 
 
-def test_a_line_has_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_overlong_line_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "LINE_MAX", 3)
 
     with pytest.raises(CommandError, match="line 2: it has more than 3 characters"):

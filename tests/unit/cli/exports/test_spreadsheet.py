@@ -1,4 +1,4 @@
-"""Texts that spreadsheets would change."""
+"""Protecting text from the automatic conversions of spreadsheets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvnode.cli.exports.spreadsheet import guarded, unguarded
     ["=1+1", "+1", "-x", "@a", "007", "1.50", "1e5", "12345678901", "1-2", "10:30", "MARCH1",
      "may 5", "true", "FALSE", "5 €", "€5", " 5", "(5)", "2026-12-24", "'007", "#N/A", "٣"],
 )  # fmt: skip
-def test_what_a_spreadsheet_would_change_gets_an_apostrophe(text: str) -> None:
+def test_text_that_a_spreadsheet_would_convert_gets_an_apostrophe(text: str) -> None:
     assert guarded(text) == f"'{text}"
 
 
@@ -36,10 +36,10 @@ def test_what_a_spreadsheet_would_change_gets_an_apostrophe(text: str) -> None:
         "/a/b",
     ],
 )
-def test_what_it_keeps_stays_as_it_is(text: str) -> None:
+def test_text_that_a_spreadsheet_preserves_gets_no_apostrophe(text: str) -> None:
     assert guarded(text) == text
 
 
 @given(st.text(alphabet="'=07a \n-", max_size=5) | st.text())
-def test_guards_come_off_again(text: str) -> None:
+def test_unguarded_inverts_guarded(text: str) -> None:
     assert unguarded(guarded(text)) == text

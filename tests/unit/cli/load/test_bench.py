@@ -1,4 +1,4 @@
-"""`kvnode bench`: what is refused before anything starts, which runs there are, what is shown."""
+"""`kvnode bench`: validating options, planning runs and printing results."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def plan(*flags: str) -> list[Job]:
     return planned(arguments(*flags))
 
 
-def test_without_flags_ten_thousand_keys_are_loaded_and_half_read_half_updated() -> None:
+def test_bench_defaults_to_workload_a_on_ten_thousand_keys() -> None:
     loading, running = plan()
     assert (loading.is_load, loading.keys, loading.rate) == (True, 10_000, None)
     assert (running.workload, running.draw, running.value_bytes) == ("a", "zipfian", 100)
@@ -43,7 +43,7 @@ def test_flags_are_carried_into_every_run() -> None:
         *("--workload", "b,d", "--draw", "uniform", "--keys", "7", "--value-bytes", "10KiB"),
         *("--in-flight", "3", "--rate", "2.5", "--seconds", "1", "--seed", "9"),
     )
-    assert loading.rate is None  # the load phase goes as fast as it can
+    assert loading.rate is None  # The load phase is not rate-limited.
     assert [run.workload for run in running] == ["b", "d"]
     assert {(r.draw, r.keys, r.value_bytes, r.in_flight, r.rate, r.seed) for r in running} == {
         ("uniform", 7, 10_240, 3, 2.5, 9)
@@ -51,7 +51,7 @@ def test_flags_are_carried_into_every_run() -> None:
     assert running[0].tag != running[1].tag
 
 
-def test_a_file_that_cannot_be_written_is_told_before_any_load(
+def test_an_unwritable_json_file_is_reported_before_the_load_starts(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(target, "reachable", lambda _: ("a:1",))
@@ -62,7 +62,7 @@ def test_a_file_that_cannot_be_written_is_told_before_any_load(
 
 
 class Stopped:
-    """A load that Ctrl-C ends in its run of this number."""
+    """A fake load generator that is interrupted during the run with this number."""
 
     def __init__(self, number: int) -> None:
         self.left = number
@@ -78,7 +78,7 @@ class Stopped:
     ("number", "status"), [(1, 130), (2, 130), (3, 130), (4, 0)],
     ids=["while loading", "while warming up", "while running", "never"],
 )  # fmt: skip
-def test_ctrl_c_is_told_by_the_exit_status_whenever_it_comes(
+def test_ctrl_c_in_any_phase_of_bench_exits_with_130(
     number: int, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(target, "reachable", lambda _: ("a:1",))
@@ -87,7 +87,7 @@ def test_ctrl_c_is_told_by_the_exit_status_whenever_it_comes(
     assert main(["bench"]) == status
 
 
-def test_either_phase_can_be_had_alone() -> None:
+def test_only_selects_the_load_phase_or_the_run_phase() -> None:
     assert [job.is_load for job in plan("--only", "load")] == [True]
     assert [job.is_load for job in plan("--only", "run")] == [False]
 
@@ -103,18 +103,20 @@ def test_either_phase_can_be_had_alone() -> None:
         (["--value-bytes", "0"], "expected a size from 1 to 16MiB"),
     ],
 )
-def test_what_cannot_be_is_told_in_a_line(flags: list[str], said: str) -> None:
+def test_invalid_bench_options_are_usage_errors(flags: list[str], said: str) -> None:
     with pytest.raises(UsageError) as refused:
         plan(*flags)
     assert said in str(refused.value)
 
 
-def test_nobody_there_is_told_before_any_load(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_reports_an_unreachable_cluster_before_the_load_starts(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["bench", "--seeds", "127.0.0.1:1"]) == 1
     assert "no node answers at 127.0.0.1:1" in capsys.readouterr().err
 
 
-def test_a_row_for_each_kind_of_operation_and_what_spoiled_the_run_below(
+def test_results_have_a_row_per_operation_type_followed_by_the_problems(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     figures = some_figures(a_job(), faults={"Timeout": 2})
@@ -133,7 +135,7 @@ def test_a_row_for_each_kind_of_operation_and_what_spoiled_the_run_below(
     ]
 
 
-def test_the_kept_form_has_settings_machine_and_every_run() -> None:
+def test_the_json_results_contain_settings_machine_and_runs() -> None:
     figures = some_figures(a_job(), faults=Counter({"Timeout": 2}))
     kept = document(arguments("--seed", "5", "--workload", "a"), [figures])
     assert kept["settings"]["seed"] == 5

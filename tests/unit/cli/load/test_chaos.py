@@ -1,4 +1,4 @@
-"""`kvnode chaos`: what is refused before anything starts, what a run will be, how it ends."""
+"""`kvnode chaos`: validating options, planning a run and checking saved histories."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def plan(*flags: str) -> Plan:
 
 @pytest.fixture(autouse=True)
 def no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Fail what would start a node."""
+    """Make any attempt to start a cluster fail."""
 
     def refuse(self: object) -> None:
         raise KitError("a node was to be started")
@@ -35,7 +35,7 @@ def no_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kit.Cluster, "open", refuse)
 
 
-def test_without_flags_it_is_five_nodes_a_mixed_load_and_usual_faults() -> None:
+def test_chaos_defaults_to_five_nodes_a_mixed_load_and_the_default_faults() -> None:
     usual = plan("--seconds", "300", "--seed", "7")
     assert (len(usual.ids), usual.load.workloads, usual.load.seconds) == (5, ("mixed",), 300)
     assert {fault.kind for fault in usual.faults} == set(DEFAULT_FAULTS)
@@ -55,7 +55,7 @@ def test_flags_are_carried_into_the_load() -> None:
     assert (load.workloads, load.rate, load.timeout_s, load.is_strict) == (
         ("set", "rewrite"), 50, 2.0, True,
     )  # fmt: skip
-    assert load.workers == 2  # each workload has somebody who does it
+    assert load.workers == 2  # Each workload needs at least one worker.
 
 
 def test_faults_come_from_a_file_if_there_is_one(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_a_fault_that_would_begin_after_the_load_is_refused(tmp_path: Path) -> N
     assert plan("--schedule", str(path), "--seconds", "31").is_exact
 
 
-def test_a_verdict_needs_all_faults_that_were_named_or_any_of_chance() -> None:
+def test_a_verdict_needs_all_scheduled_faults_or_at_least_one_random_fault() -> None:
     kill, cut = Fault(at_s=1, kind="kill", nodes=("n1",)), Fault(at_s=9, kind="halves")
     verdict = judged(History())
     some, none = Outcome(verdict, 0.1, (kill,), (cut,)), Outcome(verdict, 0.1, (), (kill, cut))
@@ -94,7 +94,7 @@ def test_a_verdict_needs_all_faults_that_were_named_or_any_of_chance() -> None:
 TWO = "\n".join(json.dumps({"at_s": 1, "kind": "kill", "nodes": [name]}) for name in ("n1", "n2"))
 
 
-def test_more_than_quorums_survive_needs_to_be_asked_for(tmp_path: Path) -> None:
+def test_more_faults_than_the_quorums_tolerate_require_the_hard_option(tmp_path: Path) -> None:
     path = tmp_path / "faults.jsonl"
     path.write_text(TWO)
     with pytest.raises(UsageError, match="--hard"):
@@ -103,7 +103,7 @@ def test_more_than_quorums_survive_needs_to_be_asked_for(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("nodes", ["1", "2"])
-def test_of_two_nodes_none_can_be_missed(nodes: str) -> None:
+def test_killing_one_of_one_or_two_nodes_requires_the_hard_option(nodes: str) -> None:
     with pytest.raises(UsageError, match="--hard"):
         plan("--nodes", nodes, "--faults", "kill")
     assert plan("--nodes", nodes, "--faults", "slow,skew").faults
@@ -123,7 +123,7 @@ def test_of_two_nodes_none_can_be_missed(nodes: str) -> None:
         (["--workload", ","], "expected a workload, or several with commas, got ','"),
     ],
 )
-def test_what_makes_no_sense_is_wrong_usage(
+def test_invalid_chaos_options_are_usage_errors(
     flags: list[str], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["chaos", *flags]) == 2
@@ -132,7 +132,7 @@ def test_what_makes_no_sense_is_wrong_usage(
     assert said.out == ""
 
 
-def test_a_schedule_that_is_none_or_not_there_is_one_line(
+def test_a_missing_or_invalid_schedule_is_reported_in_one_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "faults.toml"
@@ -143,16 +143,16 @@ def test_a_schedule_that_is_none_or_not_there_is_one_line(
     assert capsys.readouterr().err.startswith("kvnode: no kind of fault 'flood'; there are kill")
 
 
-def test_a_kit_that_fails_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_test_kit_failure_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["chaos", "--seconds", "1"]) == 1
     assert capsys.readouterr().err == "kvnode: a node was to be started\n"
 
 
-def test_a_comma_list_has_at_least_one_word() -> None:
+def test_a_comma_separated_list_ignores_spaces_and_empty_items() -> None:
     assert words("a word")(" a, b,") == ("a", "b")
 
 
-# --- judging a file -------------------------------------------------------------------------------
+# --- checking a saved history -------------------------------------------------------------------
 
 SOUND = [
     {"op": 0, "worker": 0, "type": "invoke", "f": "put", "key": "k", "value": "1", "time_ms": 0},
@@ -169,7 +169,7 @@ def written(folder: Path, lines: list[dict[str, object]]) -> str:
     return str(path)
 
 
-def test_a_sound_history_is_judged_sound(
+def test_a_consistent_history_passes_the_check(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["chaos", "--judge", written(tmp_path, SOUND)]) == 0
@@ -178,7 +178,7 @@ def test_a_sound_history_is_judged_sound(
     assert said[-1] == "verdict\tsound"
 
 
-def test_a_history_with_a_lost_write_is_not(
+def test_a_history_with_a_lost_write_fails_the_check(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lost = [*SOUND[:-1], {**SOUND[-1], "value": None}]
@@ -204,6 +204,8 @@ def test_a_history_whose_end_is_missing_is_not_complete(
     assert said[-1] == "verdict\tNOT COMPLETE"
 
 
-def test_what_is_no_history_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_malformed_history_is_reported_in_one_line(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["chaos", "--judge", written(tmp_path, [SOUND[1]])]) == 1
     assert capsys.readouterr().err == "kvnode: line 1: KeyError: 0\n"

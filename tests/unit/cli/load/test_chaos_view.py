@@ -1,4 +1,4 @@
-"""What `kvnode chaos` shows: lines in a pipe, a picture on a terminal, a verdict on both."""
+"""The output of `kvnode chaos`: lines in a pipe, a live display on a terminal, and the verdict."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ def verdict(*findings: Finding) -> Verdict:
 LOST = Finding(Kind.LOST, "default", "k\x1b[2J", 7, 3, "3.1 was read after operation 3")
 
 
-def test_a_headline_names_the_seed_that_repeats_it() -> None:
+def test_the_headline_includes_the_seed() -> None:
     load = Load(workloads=("set", "register"), seconds=30, rate=500, seed=42)
     assert headline(IDS, load, [KILL]) == (
         "3 nodes, set, register at up to 500 operations per second, 30.0 s and 1 fault, seed 42"
     )
 
 
-def test_in_a_pipe_faults_are_lines_at_once_and_the_load_is_one_now_and_then(
+def test_a_pipe_gets_faults_immediately_and_load_progress_periodically(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     time = Time()
@@ -82,7 +82,7 @@ def test_in_a_pipe_faults_are_lines_at_once_and_the_load_is_one_now_and_then(
     ]
 
 
-def test_the_latest_worst_begins_anew_with_each_line() -> None:
+def test_the_recent_worst_latency_is_reset_after_each_line() -> None:
     time, told = Time(), tally(10)
     lines = Lines(time, every_s=5)
     time.now += 5
@@ -91,7 +91,7 @@ def test_the_latest_worst_begins_anew_with_each_line() -> None:
 
 
 class Live:
-    """Keeps what was last drawn."""
+    """A fake rich.live.Live that keeps the last rendered text."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -107,21 +107,21 @@ def live() -> Live:
     return Live()
 
 
-def test_on_a_terminal_each_node_shows_what_it_suffers(live: Live) -> None:
+def test_a_terminal_shows_the_active_faults_of_each_node(live: Live) -> None:
     picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
     picture.on_event(Event("begun", KILL))
-    assert live.text.count("kill n2") == 2  # at the node, and among what happened
+    assert live.text.count("kill n2") == 2  # At the node and in the event list.
     picture.on_event(Event("ended", KILL))
-    assert live.text.count("kill n2") == 2  # begun, ended
+    assert live.text.count("kill n2") == 2  # The start and end events.
     picture.on_event(Event("begun", HALVES))
     assert live.text.count("halves") == len(IDS) + 1
 
 
-def test_on_a_terminal_who_joins_is_shown_for_as_long_as_it_is_there(live: Live) -> None:
+def test_a_terminal_shows_a_joining_node_while_its_change_is_active(live: Live) -> None:
     picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
     change = Fault(at_s=1, kind="replace", nodes=("n2", "n4"))
     picture.on_event(Event("begun", change))
-    assert live.text.count("replace n2 by n4") == 3  # at both nodes, and among what happened
+    assert live.text.count("replace n2 by n4") == 3  # At both nodes and in the event list.
     picture.on_event(Event("ended", change))
     assert live.text.count("replace n2 by n4") == 2
 
@@ -135,7 +135,7 @@ def test_on_a_terminal_the_load_and_the_phase_are_shown(live: Live) -> None:
     assert "reading every key" in live.text
 
 
-def test_what_was_passed_over_is_not_suffered(live: Live) -> None:
+def test_a_skipped_fault_is_not_shown_as_active(live: Live) -> None:
     picture = Picture(IDS, live, Time())  # type: ignore[arg-type]
     picture.on_event(Event("passed over", KILL))
     assert live.text.count("kill n2 passed over") == 1
@@ -143,7 +143,7 @@ def test_what_was_passed_over_is_not_suffered(live: Live) -> None:
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_a_view_fits_where_it_is_shown(
+def test_the_view_depends_on_whether_the_output_is_a_terminal(
     is_terminal: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(terminal, "is_terminal", lambda: is_terminal)
@@ -153,7 +153,7 @@ def test_a_view_fits_where_it_is_shown(
     assert "3 nodes, mixed" in capsys.readouterr().out
 
 
-def test_a_sound_outcome_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_successful_run_prints_its_full_summary(capsys: pytest.CaptureFixture[str]) -> None:
     show_outcome(Outcome(verdict(), 0.42, (KILL, KILL, HALVES)), Load(seed=42))
     assert capsys.readouterr().out.splitlines() == [
         "faults\t1 halves, 2 kill",
@@ -175,7 +175,7 @@ def test_a_sound_outcome_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     ]
 
 
-def test_what_never_converged_is_not_complete(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_that_never_converged_is_not_complete(capsys: pytest.CaptureFixture[str]) -> None:
     outcome = Outcome(replace(verdict(), unread=None), None, ())
     show_outcome(outcome, Load())
     said = capsys.readouterr().out.splitlines()
@@ -185,7 +185,7 @@ def test_what_never_converged_is_not_complete(capsys: pytest.CaptureFixture[str]
     assert not outcome.is_sound
 
 
-def test_faults_that_never_began_are_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_faults_that_never_started_are_reported(capsys: pytest.CaptureFixture[str]) -> None:
     outcome = Outcome(verdict(), 0.1, (KILL,), (HALVES,))
     show_outcome(outcome, Load(), is_tried=False)
     show_outcome(outcome, Load())
@@ -196,7 +196,9 @@ def test_faults_that_never_began_are_told(capsys: pytest.CaptureFixture[str]) ->
     ]  # fmt: skip
 
 
-def test_what_was_not_read_is_told_and_is_not_complete(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unread_keys_are_reported_and_make_the_run_incomplete(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     outcome = Outcome(replace(verdict(), unread=1_200), 0.1, ())
     show_outcome(outcome, Load())
     said = capsys.readouterr().out.splitlines()
@@ -205,14 +207,14 @@ def test_what_was_not_read_is_told_and_is_not_complete(capsys: pytest.CaptureFix
     assert not outcome.is_sound
 
 
-def test_what_was_found_counts_for_more_than_what_was_not_read(
+def test_a_violation_takes_precedence_over_unread_keys_in_the_verdict(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     show_verdict(replace(verdict(LOST), unread=3))
     assert "verdict\tNOT SOUND" in capsys.readouterr().out.splitlines()
 
 
-def test_findings_are_told_escaped_and_not_without_end(
+def test_findings_are_escaped_and_limited_in_number(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(terminal, "is_terminal", lambda: True)

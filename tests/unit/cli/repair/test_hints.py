@@ -1,4 +1,4 @@
-"""hints and wait-converged: the ledgers of all nodes together, and what is outstanding."""
+"""`kvnode hints` and `kvnode wait-converged`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.unit.cli.conftest import OnTerminal, Run
 from tests.unit.cli.fakes import FakeNode
 
 
-class Asked:
-    """Says of hints and convergence what a test has put here."""
+class FakeResponses:
+    """Scripted responses of one node to GetHints and GetConvergence."""
 
     def __init__(self, *ledgers: kv_pb2.HintLedger, root: int = 1) -> None:
         self.hints = kv_pb2.Hints(ledgers=ledgers)
         self.convergence = [
             kv_pb2.Convergence(epoch=1, hints=ledgers, partition=[0, 1], n=[2, 2], root=[root] * 2)
         ]
-        """One after another; the last one again and again."""
+        """The response to each poll. The last one repeats."""
 
     def more(self) -> dict[str, Callable[[bytes], kv_pb2.Hints | kv_pb2.Convergence]]:
         return {"GetHints": lambda _: self.hints, "GetConvergence": lambda _: self._next()}
@@ -34,8 +34,8 @@ class Asked:
 
 
 @contextmanager
-def nodes(*asked: Asked, dead: int = 0) -> Iterator[str]:
-    """Run nodes that own everything; yield the seeds. The last `dead` members do not listen."""
+def nodes(*asked: FakeResponses, dead: int = 0) -> Iterator[str]:
+    """Run fake nodes and yield the seeds. `dead` further members do not listen."""
     with ExitStack() as stack:
         running = [stack.enter_context(FakeNode(more=each.more())) for each in asked]
         ports = [free_base(1) for _ in range(dead)]
@@ -58,12 +58,12 @@ def kept(owner: str, pending: int, **more: object) -> kv_pb2.HintLedger:
     return kv_pb2.HintLedger(owner=owner, pending=pending, **more)  # type: ignore[arg-type]
 
 
-def test_the_ledgers_of_all_nodes_are_listed_and_the_dead_with_them(run: Run) -> None:
-    one = Asked(
+def test_hints_lists_every_node_including_dead_ones(run: Run) -> None:
+    one = FakeResponses(
         kept("n3", 1_200, bytes=2_000_000, oldest_ms=1, delivered=5, refused=7,
              dropped=[kv_pb2.HintsDropped(why="aged", count=3)])
     )  # fmt: skip
-    with nodes(one, Asked(), dead=1) as seeds:
+    with nodes(one, FakeResponses(), dead=1) as seeds:
         code, out, said = run("hints", "--seeds", seeds)
     assert (code, said) == (0, "")
     header, first, second, third = (line.split("\t") for line in out.splitlines())
@@ -77,8 +77,8 @@ def test_the_ledgers_of_all_nodes_are_listed_and_the_dead_with_them(run: Run) ->
     assert third == ["n3", "no answer", "-", "-", "-", "-", "-", "-"]
 
 
-def test_programs_get_json_with_null_for_what_is_unknown(run: Run) -> None:
-    with nodes(Asked(kept("n2", 2, bytes=10)), dead=1) as seeds:
+def test_hints_json_has_null_for_an_unreachable_node(run: Run) -> None:
+    with nodes(FakeResponses(kept("n2", 2, bytes=10)), dead=1) as seeds:
         shown = json.loads(run("hints", "--seeds", seeds, "--json")[1])
     assert shown == {
         "nodes": [
@@ -91,31 +91,31 @@ def test_programs_get_json_with_null_for_what_is_unknown(run: Run) -> None:
     }  # fmt: skip
 
 
-def test_on_a_terminal_the_sum_is_told(run: Run, on_terminal: OnTerminal) -> None:
-    with nodes(Asked(kept("n2", 2)), Asked(kept("n1", 1)), dead=1) as seeds:
+def test_hints_prints_a_total_on_a_terminal(run: Run, on_terminal: OnTerminal) -> None:
+    with nodes(FakeResponses(kept("n2", 2)), FakeResponses(kept("n1", 1)), dead=1) as seeds:
         shown = on_terminal()
         run("hints", "--seeds", seeds)
         assert "3 hints pending; 1 node did not answer" in shown()
 
 
-def test_without_a_server_both_say_so(run: Run) -> None:
+def test_hints_and_wait_converged_report_an_unreachable_cluster(run: Run) -> None:
     for command in ("hints", "wait-converged"):
         code, _, said = run(command, "--seeds", f"127.0.0.1:{free_base(1)}")
         assert code == 1
         assert "no node answers" in said
 
 
-def test_a_cluster_at_rest_is_told_with_the_time_it_took(run: Run) -> None:
-    one = Asked(root=1)
-    one.convergence = [Asked(root=2).convergence[0], *one.convergence]
-    with nodes(one, Asked(root=1)) as seeds:
+def test_wait_converged_prints_the_elapsed_time(run: Run) -> None:
+    one = FakeResponses(root=1)
+    one.convergence = [FakeResponses(root=2).convergence[0], *one.convergence]
+    with nodes(one, FakeResponses(root=1)) as seeds:
         code, out, _ = run("wait-converged", "--seeds", seeds)
     assert code == 0
     assert out.startswith("converged in 0.")
 
 
-def test_what_is_outstanding_at_the_time_out_is_told_in_one_line(run: Run) -> None:
-    with nodes(Asked(kept("n2", 200), root=1), Asked(root=2), dead=1) as seeds:
+def test_wait_converged_reports_the_outstanding_work_on_timeout(run: Run) -> None:
+    with nodes(FakeResponses(kept("n2", 200), root=1), FakeResponses(root=2), dead=1) as seeds:
         code, out, said = run("wait-converged", "--seeds", seeds, "--timeout", "0.5")
     assert (code, out) == (1, "")
     assert said.count("\n") == 1
@@ -125,7 +125,9 @@ def test_what_is_outstanding_at_the_time_out_is_told_in_one_line(run: Run) -> No
     assert "2 partitions differ: 0 (n1 | n2), 1 (n1 | n2)" in said
 
 
-def test_in_a_pipe_waiting_is_told_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
+def test_convergence_progress_is_printed_periodically_in_a_pipe(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     found = kvclient.Convergence(silent=("n2",))
     Lines(every_s=3600)(found)
     assert capsys.readouterr().err == ""

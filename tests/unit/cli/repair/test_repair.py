@@ -1,4 +1,4 @@
-"""repair: begun at every node, watched, cancelled, and what is told at its end."""
+"""`kvnode repair`: starting, watching and cancelling a repair, and its final report."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def line(partition: int, peer: str, state: str, differing: int = 0) -> kv_pb2.Re
     )
 
 
-def said(state: str, *lines: kv_pb2.RepairLine) -> kv_pb2.Repair:
+def response(state: str, *lines: kv_pb2.RepairLine) -> kv_pb2.Repair:
     return kv_pb2.Repair(state=state, lines=lines)
 
 
-class Mender:
-    """One node's repair: answers a script, one look after another; the last one again and again."""
+class FakeRepair:
+    """Scripted repair responses of one node, one per request. The last one repeats."""
 
     def __init__(self, *looks: kv_pb2.Repair) -> None:
         self.looks = list(looks)
@@ -56,10 +56,10 @@ class Mender:
 
 
 @contextmanager
-def cluster(*menders: Mender, dead: int = 0) -> Iterator[str]:
+def cluster(*repairs: FakeRepair, dead: int = 0) -> Iterator[str]:
     """Run nodes; yield a seed. The last `dead` members do not listen."""
     with ExitStack() as stack:
-        nodes = [stack.enter_context(FakeNode(more=each.more())) for each in menders]
+        nodes = [stack.enter_context(FakeNode(more=each.more())) for each in repairs]
         gone = [f"127.0.0.1:{free_base(1)}" for _ in range(dead)]
         for node in nodes:
             node.topology = topology(*(each.address for each in nodes), *gone)
@@ -72,13 +72,13 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair, "RECONNECT_WAIT_S", 0.01)
 
 
-def test_it_is_begun_at_every_node_and_watched_to_its_end(run: Run) -> None:
-    one = Mender(
-        said("running", line(0, "n2", "waiting"), line(1, "n2", "waiting")),
-        said("running", line(0, "n2", "running"), line(1, "n2", "done")),
-        said("done", line(0, "n2", "done", 12), line(1, "n2", "done")),
+def test_repair_starts_on_every_node_and_waits_until_it_finishes(run: Run) -> None:
+    one = FakeRepair(
+        response("running", line(0, "n2", "waiting"), line(1, "n2", "waiting")),
+        response("running", line(0, "n2", "running"), line(1, "n2", "done")),
+        response("done", line(0, "n2", "done", 12), line(1, "n2", "done")),
     )
-    two = Mender(said("done"))
+    two = FakeRepair(response("done"))
     with cluster(one, two) as seed:
         code, out, err = run("repair", "--seeds", seed)
     assert (code, err) == (0, "")
@@ -93,25 +93,25 @@ def test_it_is_begun_at_every_node_and_watched_to_its_end(run: Run) -> None:
     assert last.endswith(" s: 12 keys differed, 12 repaired")
 
 
-def test_partitions_are_handed_on_each_once(run: Run) -> None:
-    one = Mender(said("done", line(1, "n2", "done")))
+def test_a_repeated_partition_option_is_sent_once(run: Run) -> None:
+    one = FakeRepair(response("done", line(1, "n2", "done")))
     with cluster(one) as seed:
         code, out, _ = run("repair", "--seeds", seed, "--partition", "1", "--partition", "1")
     assert (code, one.partitions) == (0, [1])
     assert out.startswith("compared 1 of 1 replica pair in ")
 
 
-def test_a_partition_that_is_none_is_wrong_usage(run: Run) -> None:
-    one = Mender(said("done"))
+def test_a_partition_out_of_range_is_a_usage_error(run: Run) -> None:
+    one = FakeRepair(response("done"))
     with cluster(one) as seed:
         code, _, err = run("repair", "--seeds", seed, "--partition", "2")
     assert (code, one.asked) == (2, [])
     assert "--partition must be between 0 and 1" in err
 
 
-def test_what_waits_for_a_dead_node_is_not_waited_for(run: Run) -> None:
-    one = Mender(said("running", line(0, "n2", "waiting"), line(1, "n3", "done")))
-    with cluster(one, dead=1) as seed:  # n2 is dead; n3 is somebody else's affair
+def test_repair_does_not_wait_for_a_dead_node(run: Run) -> None:
+    one = FakeRepair(response("running", line(0, "n2", "waiting"), line(1, "n3", "done")))
+    with cluster(one, dead=1) as seed:  # n2 is dead, and n3 is not in this topology.
         code, out, err = run("repair", "--seeds", seed)
     assert code == 1
     assert "compared 1 of 2 replica pairs" in out
@@ -121,12 +121,12 @@ def test_what_waits_for_a_dead_node_is_not_waited_for(run: Run) -> None:
     )
 
 
-def test_nodes_that_do_not_reach_each_other_are_not_waited_for(run: Run) -> None:
-    one = Mender(
-        said("running", line(0, "n2", "running")),
-        said("running", line(0, "n2", "unreached"), line(1, "n2", "done")),
+def test_repair_does_not_wait_for_nodes_that_cannot_reach_each_other(run: Run) -> None:
+    one = FakeRepair(
+        response("running", line(0, "n2", "running")),
+        response("running", line(0, "n2", "unreached"), line(1, "n2", "done")),
     )
-    with cluster(one, Mender(said("running", line(0, "n1", "unreached")))) as seed:
+    with cluster(one, FakeRepair(response("running", line(0, "n1", "unreached")))) as seed:
         code, out, err = run("repair", "--seeds", seed)
     assert (code, "compared 1 of 3 replica pairs" in out) == (1, True)
     assert (
@@ -135,50 +135,53 @@ def test_nodes_that_do_not_reach_each_other_are_not_waited_for(run: Run) -> None
     )
 
 
-def test_a_node_that_has_restarted_is_asked_again(run: Run) -> None:
-    one = Mender(
-        said("running", line(0, "n2", "waiting")),
-        said("none"),
-        said("running", line(0, "n2", "waiting")),
-        said("done", line(0, "n2", "done")),
+def test_repair_is_started_again_on_a_restarted_node(run: Run) -> None:
+    one = FakeRepair(
+        response("running", line(0, "n2", "waiting")),
+        response("none"),
+        response("running", line(0, "n2", "waiting")),
+        response("done", line(0, "n2", "done")),
     )
-    with cluster(one, Mender(said("done"))) as seed:
+    with cluster(one, FakeRepair(response("done"))) as seed:
         assert run("repair", "--seeds", seed)[0] == 0
     assert one.asked == ["start", "get", "start", "get"]
 
 
-def test_watching_begins_nothing(run: Run) -> None:
-    one = Mender(said("running", line(0, "n2", "running")), said("done", line(0, "n2", "done")))
-    with cluster(one, Mender(said("none"))) as seed:
+def test_watch_does_not_start_a_repair(run: Run) -> None:
+    one = FakeRepair(
+        response("running", line(0, "n2", "running")), response("done", line(0, "n2", "done"))
+    )
+    with cluster(one, FakeRepair(response("none"))) as seed:
         assert run("repair", "--seeds", seed, "--watch")[0] == 0
     assert one.asked == ["get", "get"]
 
 
-def test_with_nothing_to_watch_it_says_what_begins_one(run: Run) -> None:
-    with cluster(Mender(said("none"))) as seed:
+def test_watch_without_a_running_repair_says_how_to_start_one(run: Run) -> None:
+    with cluster(FakeRepair(response("none"))) as seed:
         code, _, err = run("repair", "--seeds", seed, "--watch")
     assert code == 1
     assert "no repair is running: `kvnode repair` starts one" in err
 
 
-def test_cancelling_tells_how_far_it_was(run: Run) -> None:
-    one = Mender(said("cancelled", line(0, "n2", "done"), line(1, "n2", "waiting")))
+def test_cancel_prints_the_progress_of_the_repair(run: Run) -> None:
+    one = FakeRepair(response("cancelled", line(0, "n2", "done"), line(1, "n2", "waiting")))
     with cluster(one) as seed:
         code, out, _ = run("repair", "--seeds", seed, "--cancel")
     assert (code, one.asked) == (0, ["cancel"])
     assert out == "cancelled: 1 of 2 comparisons were done\n"
 
 
-def test_cancelling_nothing_is_told(run: Run) -> None:
-    with cluster(Mender(said("none")), Mender(said("done"))) as seed:
+def test_cancel_without_a_running_repair_says_so(run: Run) -> None:
+    with cluster(FakeRepair(response("none")), FakeRepair(response("done"))) as seed:
         assert run("repair", "--seeds", seed, "--cancel")[1].startswith("nothing to cancel")
 
 
-def test_one_that_somebody_cancels_ends_with_how_to_go_on(run: Run) -> None:
-    one = Mender(
-        said("running", line(0, "n2", "waiting")), said("cancelled", line(0, "n2", "waiting"))
+def test_a_repair_cancelled_by_another_command_says_how_to_resume(run: Run) -> None:
+    one = FakeRepair(
+        response("running", line(0, "n2", "waiting")),
+        response("cancelled", line(0, "n2", "waiting")),
     )
-    with cluster(one, Mender(said("done"))) as seed:
+    with cluster(one, FakeRepair(response("done"))) as seed:
         code, _, err = run("repair", "--seeds", seed)
     assert code == 1
     assert "cancelled: `kvnode repair` resumes it" in err
@@ -190,7 +193,7 @@ def test_watching_and_cancelling_at_once_is_wrong_usage(run: Run) -> None:
 
 def test_on_a_terminal_a_long_list_is_cut(run: Run, on_terminal: OnTerminal) -> None:
     many = [line(number, "n2", "done", 1) for number in range(50)]
-    with cluster(Mender(said("done", *many)), Mender(said("done"))) as seed:
+    with cluster(FakeRepair(response("done", *many)), FakeRepair(response("done"))) as seed:
         shown = on_terminal()
         run("repair", "--seeds", seed)
         text = shown()
@@ -198,9 +201,11 @@ def test_on_a_terminal_a_long_list_is_cut(run: Run, on_terminal: OnTerminal) -> 
     assert "50 keys differed, 50 repaired" in text
 
 
-def test_in_a_pipe_progress_is_told_now_and_then(capsys: pytest.CaptureFixture[str]) -> None:
+def test_repair_progress_is_printed_periodically_in_a_pipe(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     view = RepairProgress.of(
-        {"n1": said("running", line(0, "n2", "done", 3), line(1, "n2", "waiting"))}
+        {"n1": response("running", line(0, "n2", "done", 3), line(1, "n2", "waiting"))}
     )
     Lines(every_s=3600)(view)
     assert capsys.readouterr().err == ""

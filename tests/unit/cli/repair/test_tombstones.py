@@ -1,4 +1,4 @@
-"""why-not-reaped: what each owner of a deleted key says, put together."""
+"""`kvnode why-not-reaped`: combining the responses of a deleted key's replicas."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.unit.cli.cluster.test_status import topology
 from tests.unit.cli.conftest import OnTerminal, Run
 from tests.unit.cli.fakes import FakeNode
 
-Said = kv_pb2.WhyNotReapedResponse
+Response = kv_pb2.WhyNotReapedResponse
 
 
 @contextmanager
-def owners(*said: Said, dead: int = 0) -> Iterator[str]:
+def owners(*said: Response, dead: int = 0) -> Iterator[str]:
     with ExitStack() as stack:
         nodes = [
             stack.enter_context(FakeNode(more={"WhyNotReaped": lambda _, one=one: one}))  # type: ignore[misc]
@@ -27,7 +27,7 @@ def owners(*said: Said, dead: int = 0) -> Iterator[str]:
         yield nodes[0].address
 
 
-WAITS = Said(
+WAITS = Response(
     owner=True,
     state="waits",
     waits_for=[
@@ -38,7 +38,7 @@ WAITS = Said(
 
 
 def test_each_owner_is_shown_with_what_it_waits_for(run: Run) -> None:
-    with owners(WAITS, Said(owner=True, state="none"), Said(owner=False)) as seed:
+    with owners(WAITS, Response(owner=True, state="none"), Response(owner=False)) as seed:
         code, out, err = run("why-not-reaped", "k", "--seeds", seed)
     assert (code, err) == (0, "")
     assert [row.split("\t") for row in out.splitlines()] == [
@@ -49,7 +49,7 @@ def test_each_owner_is_shown_with_what_it_waits_for(run: Run) -> None:
     ]
 
 
-def test_the_verdict_is_told_on_a_terminal(run: Run, on_terminal: OnTerminal) -> None:
+def test_a_conclusion_is_printed_on_a_terminal(run: Run, on_terminal: OnTerminal) -> None:
     cases = [
         ("none", "it was reaped, or the key was never written"),
         ("value", "nothing to reap: the key has a value"),
@@ -57,12 +57,12 @@ def test_the_verdict_is_told_on_a_terminal(run: Run, on_terminal: OnTerminal) ->
     ]
     shown = on_terminal()
     for state, verdict in cases:
-        with owners(Said(owner=True, state=state)) as seed:
+        with owners(Response(owner=True, state=state)) as seed:
             run("why-not-reaped", "k", "--seeds", seed)
             assert verdict in shown()
 
 
-def test_an_owner_that_is_silent_is_named(run: Run) -> None:
+def test_a_replica_that_does_not_respond_is_named(run: Run) -> None:
     with owners(WAITS, dead=1) as seed:
         code, out, err = run("why-not-reaped", "k", "--seeds", seed)
     assert code == 1
