@@ -1,6 +1,6 @@
-"""Measures the store: workloads, a load generator in a process of its own, and reports.
+"""Benchmarks of kvnode, alone or compared with other stores.
 
     python -m bench --help
 
-See bench/README.md. Not installed with the package.
+See bench/README.md. This package is not installed with kvnode.
 """

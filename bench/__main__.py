@@ -1,8 +1,4 @@
-"""`python -m bench`: measure a cluster of this checkout, alone or beside others, or read a profile.
-
-Decides what the words of the command mean. Held by tests/unit/bench/test_main.py. Leaves out
-everything else: each module says at its top what it decides.
-"""
+"""The commands of `python -m bench`, which run benchmarks and report their results."""
 
 from __future__ import annotations
 
@@ -41,11 +37,11 @@ from kvnode.bench.workers import Generator, WorkerDied
 from kvnode.cli.cluster.node_files import ClusterError
 
 DRIVERS = ("aetcd", "redis", "hiredis", "cassandra-driver", "kazoo")
-"""Clients of other stores, whose versions are kept with the figures."""
+"""The client libraries of other stores. Their versions are saved with the results."""
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Do what the command says; return its exit status."""
+    """Run the command and return its exit status."""
     arguments = parser(_DOES).parse_args(words)
     before = signal.signal(signal.SIGTERM, _terminated)
     try:
@@ -61,18 +57,20 @@ def main(words: Sequence[str] | None = None) -> int:
 
 
 def _terminated(_number: int, _frame: FrameType | None) -> None:
-    """Leave as by Ctrl-C: the nodes outlive their starter unless they are stopped."""
+    """Exit by raising SystemExit, so that the cleanup code stops the nodes that were started."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.exit(128 + signal.SIGTERM)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Measure; print a table, keep JSON if asked. 1 if any operation failed."""
+    """Run the benchmark, print a table and optionally save JSON. Return 1 if any operation
+    failed.
+    """
     settings = _settings(arguments)
     where = _machine(arguments.dir)
     with ExitStack() as stack:
         sides = [_side(stack, target, arguments) for target in _targets(stack, arguments)]
-        results = driver.measure(settings, sides, _tell)
+        results = driver.measure(settings, sides, _print_progress)
         notes = {side.target.name: side.target.notes for side in sides}
     print(report.table(report.medians(results), cpu=arguments.cpu))
     _keep(
@@ -83,7 +81,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def fail_over(arguments: argparse.Namespace) -> int:
-    """Kill a node of each store under a steady load; print what its users saw."""
+    """Kill one node of each store under a steady load, and print the effect on clients."""
     where = _machine(arguments.dir)
     plan = failover.Plan(
         rate=arguments.rate,
@@ -110,7 +108,7 @@ def fail_over(arguments: argparse.Namespace) -> int:
 
 
 def compare_checkouts(arguments: argparse.Namespace) -> int:
-    """Measure two checkouts in turn; print how the new one's figures are to the old one's."""
+    """Benchmark two checkouts alternately, and print the ratio of new to old for each metric."""
     where = _machine(arguments.dir)
     with ExitStack() as stack:
         sides = [
@@ -131,7 +129,7 @@ def compare_checkouts(arguments: argparse.Namespace) -> int:
 
 
 def compare_sizes(arguments: argparse.Namespace) -> int:
-    """Read from clusters with more and more keys, and after starts; print what that costs."""
+    """Measure how reads slow down with more keys, and right after a restart."""
     where = _machine(arguments.dir)
     plan = scale.Plan(
         keys=arguments.keys,
@@ -151,7 +149,7 @@ def compare_sizes(arguments: argparse.Namespace) -> int:
 
 
 def grow(arguments: argparse.Namespace) -> int:
-    """Measure clusters of several sizes, and rings that are too large for one machine."""
+    """Benchmark clusters of several sizes, and time ring computations for much larger ones."""
     where = _machine(arguments.dir)
 
     @contextmanager
@@ -163,7 +161,11 @@ def grow(arguments: argparse.Namespace) -> int:
             yield dataclasses.replace(side, target=growth.named(target))
 
     results, idles = growth.grow(
-        _settings(arguments), arguments.sizes, idle_s=arguments.idle, start=start, tell=_tell
+        _settings(arguments),
+        arguments.sizes,
+        idle_s=arguments.idle,
+        start=start,
+        tell=_print_progress,
     )
     rings = [ring.measured(arguments.ring, partitions) for partitions in arguments.partitions]
     made = growth.document(
@@ -175,7 +177,7 @@ def grow(arguments: argparse.Namespace) -> int:
 
 
 def start(arguments: argparse.Namespace) -> int:
-    """Start clusters one after the other; print how soon each answers, and what it takes idle."""
+    """Start several new clusters in turn, and print their startup time and idle memory."""
     where = _machine(arguments.dir)
     results = []
     for number in range(arguments.rounds):
@@ -188,15 +190,15 @@ def start(arguments: argparse.Namespace) -> int:
 
 
 def draw(arguments: argparse.Namespace) -> int:
-    """Make a page of results that were kept."""
+    """Generate the results page from saved result files."""
     kept = [(path.name, _read(path)) for path in arguments.files]
-    for path in page.write(kept, arguments.to, form=arguments.form):
+    for path in page.write(kept, arguments.to, form=arguments.form, only=arguments.plots):
         print(path)
     return 0
 
 
 def top(arguments: argparse.Namespace) -> int:
-    """Print the costliest functions of raw profiles."""
+    """Print the most expensive functions in raw py-spy profiles."""
     for path in arguments.files:
         with path.open() as stacks:
             print(f"{path}\n{report.top_table(profiler.top(stacks), arguments.limit)}")
@@ -215,10 +217,10 @@ _DOES = {
 }
 
 
-# ---- what the words mean ---------------------------------------------------------------------
+# ---- Helpers ----
 
 
-def _tell(result: Result) -> None:
+def _print_progress(result: Result) -> None:
     print(report.progress(result), file=sys.stderr, flush=True)
 
 

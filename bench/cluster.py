@@ -1,8 +1,7 @@
-"""The cluster under test: real nodes of this checkout in a folder that goes away afterwards.
+"""Starts the kvnode cluster under test: real nodes of this checkout, on free ports.
 
-Decides where it lives (ports that are free) and how durable it is.
-Laws: no node and no folder is left behind, unless this process is killed outright. Held by
-tests/unit/bench/test_cluster.py. Leaves out what is asked of it.
+The nodes and their temporary directory are always cleaned up, unless this process is killed with
+SIGKILL.
 """
 
 from __future__ import annotations
@@ -22,9 +21,10 @@ from kvnode.runtime.settings.config import ClusterConfig, default_config
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Serve, every write synced before it is answered, as our defaults have it.
+    """Run a cluster that syncs each write before acknowledging it, which is the default.
 
-    Raises: BenchError.
+    Raises:
+        BenchError: A node did not start.
     """
     with _started("kvnode", wanted, Durability.FSYNC) as target:
         yield target
@@ -32,9 +32,10 @@ def started(wanted: Wanted) -> Iterator[Target]:
 
 @contextmanager
 def started_periodic(wanted: Wanted) -> Iterator[Target]:
-    """Serve with writes that are synced after the answer: less than `wanted` may ask for.
+    """Run a cluster that syncs writes after acknowledging them, even if `wanted.is_synced` is set.
 
-    Raises: BenchError.
+    Raises:
+        BenchError: A node did not start.
     """
     with _started("kvnode-periodic", wanted, Durability.PERIODIC) as target:
         yield target
@@ -62,7 +63,7 @@ def configured(nodes: int, base_port: int, durability: Durability) -> ClusterCon
 
 
 def serving(name: str, cluster: LocalCluster) -> Target:
-    """Start all nodes and wait until they are ready. Raises: BenchError."""
+    """Start all nodes and wait until they are ready. Raise BenchError if one fails to start."""
     cluster.start(cluster.nodes)
     failed = cluster.wait_ready(cluster.nodes)
     if failed:

@@ -1,11 +1,11 @@
-"""Two checkouts side by side: the figures by which a change is judged.
+"""Compares the performance of two checkouts, to judge a change.
 
-Each is served and asked by its own text: nodes, client and load generator. Both clusters are up all
-the while, on the same machine, and take turns.
+Each checkout runs its own nodes, client and load generator. Both clusters stay up on the same
+machine and are measured alternately.
 
-Laws: each round takes every figure of both, one right after the other, and begins with the other
-one; what is told is the median of the rounds, and of their ratios: so a slow minute meets both.
-Held by tests/unit/bench/test_compare.py. Leaves out other stores, and other workloads: `run`.
+Each round measures a metric on both checkouts back to back, and the order alternates between
+rounds. The report gives the median values and the median of the per-round ratios, so that a
+temporary slowdown of the machine affects both checkouts.
 """
 
 from __future__ import annotations
@@ -41,33 +41,35 @@ with started(Wanted(parent=pathlib.Path(sys.argv[1]) if sys.argv[1] else None)) 
 _MEGABYTE = 1_000_000
 _MEGABYTES_PER_S = 10.0
 _GETS_PER_S = 500.0
-"""Beside megabytes: what leaves the machine room."""
+"""The rate of gets that run alongside the large puts. It is low enough not to saturate the CPU."""
 _WARM_SHARE = 0.25
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Side:
-    """A checkout that is being served."""
+    """A checkout's running cluster and its load generators."""
 
     pids: Mapping[str, int]
     load: Load
     beside: Load
-    """Another load generator, for what goes on at the same time."""
+    """A second load generator, for concurrent background load."""
 
 
 class Figure(NamedTuple):
-    """One thing that is measured of each."""
+    """A metric that is measured on both checkouts."""
 
     about: str
     measure: Callable[[Side, float], float]
-    """Told the seconds that it may take."""
+    """Measures the metric on one checkout for the given number of seconds."""
     least: float = 0.0
-    """What a new figure is to be of the old one, at least, or at most."""
+    """The lower bound of the target for new/old, or 0 if there is none. `most` is the upper
+    bound.
+    """
     most: float = 0.0
 
 
 class Row(NamedTuple):
-    """What a figure came to."""
+    """The result for one metric."""
 
     name: str
     old: float
@@ -102,12 +104,12 @@ def _latency_ms(figures: RunMetrics, quantile: str) -> float:
 
 
 def _lone(workload: str) -> Callable[[Side, float], float]:
-    """Return what tells the median latency of one operation at a time, in ms."""
+    """Return a function that measures the median latency with one operation in flight, in ms."""
     return lambda side, seconds: _latency_ms(_run(side.load, _job(workload, 1, seconds)), "p50")
 
 
 def _cost(workload: str, in_flight: int) -> Callable[[Side, float], float]:
-    """Return what tells the processor time of an operation, nodes and client, in microseconds."""
+    """Return a function that measures the CPU time per operation of nodes and client, in µs."""
 
     def measure(side: Side, seconds: float) -> float:
         before = usage.read(side.pids)
@@ -119,12 +121,12 @@ def _cost(workload: str, in_flight: int) -> Callable[[Side, float], float]:
 
 
 def _keys(workload: str) -> Callable[[Side, float], float]:
-    """Return what tells how many keys a second batches carry."""
+    """Return a function that measures the throughput of batch calls, in keys per second."""
     return lambda side, seconds: BATCH * _run(side.load, _job(workload, 1, seconds)).rate
 
 
 def _beside_megabytes(side: Side, seconds: float) -> float:
-    """Return how many times as long gets take (p99) while megabytes are put."""
+    """Return the factor by which concurrent 1 MB puts increase the p99 latency of gets."""
     gets = _job("get", 64, seconds, rate=_GETS_PER_S)
     alone_ms = _latency_ms(_run(side.load, gets), "p99")
     puts = _job("put", 16, 1.2 * seconds, rate=_MEGABYTES_PER_S, value_bytes=_MEGABYTE)
@@ -136,22 +138,22 @@ def _beside_megabytes(side: Side, seconds: float) -> float:
 
 
 FIGURES: dict[str, Figure] = {
-    "lone-get": Figure("a lone get, p50 ms", _lone("get"), most=0.6),
-    "lone-put": Figure("a lone put, p50 ms", _lone("put"), most=0.8),
-    "get-16": Figure("a get, 16 in flight, us of CPU", _cost("get", 16), most=0.75),
-    "get-1024": Figure("a get, 1,024 in flight, us of CPU", _cost("get", 1024), most=0.75),
-    "put-1024": Figure("a put, 1,024 in flight, us of CPU", _cost("put", 1024), most=0.75),
-    "put-many": Figure("put_many, 500 a call, keys/s", _keys("put-many"), least=2.0),
-    "get-many": Figure("get_many, 500 a call, keys/s", _keys("get-many"), least=2.5),
-    "megabytes": Figure("gets beside 10 MB/s of puts, p99 to that without", _beside_megabytes),
+    "lone-get": Figure("get, 1 in flight, p50 ms", _lone("get"), most=0.6),
+    "lone-put": Figure("put, 1 in flight, p50 ms", _lone("put"), most=0.8),
+    "get-16": Figure("get, 16 in flight, CPU us/op", _cost("get", 16), most=0.75),
+    "get-1024": Figure("get, 1,024 in flight, CPU us/op", _cost("get", 1024), most=0.75),
+    "put-1024": Figure("put, 1,024 in flight, CPU us/op", _cost("put", 1024), most=0.75),
+    "put-many": Figure("put_many of 500 keys, keys/s", _keys("put-many"), least=2.0),
+    "get-many": Figure("get_many of 500 keys, keys/s", _keys("get-many"), least=2.5),
+    "megabytes": Figure("get p99 with / without 10 MB/s of puts", _beside_megabytes),
 }
 
 
 @contextmanager
 def serving(checkout: Path, folder: Path | None) -> Iterator[Side]:
-    """Have a cluster of three nodes, and two load generators, of a checkout. Raises: BenchError."""
+    """Run a three-node cluster and two load generators from a checkout, or raise BenchError."""
     if not (checkout / "bench" / "cluster.py").exists():
-        raise BenchError(f"{checkout} is no checkout of kvnode")
+        raise BenchError(f"{checkout} is not a checkout of kvnode")
     root = checkout.resolve()
     own = root / ".venv" / "bin" / "python"
     python = str(own) if own.exists() else sys.executable
@@ -171,9 +173,9 @@ def serving(checkout: Path, folder: Path | None) -> Iterator[Side]:
     ):
         assert server.stdin is not None
         assert server.stdout is not None
-        stack.callback(server.stdin.close)  # which ends it
+        stack.callback(server.stdin.close)  # Closing stdin stops the cluster.
         if not (line := server.stdout.readline()):
-            raise BenchError(f"{checkout} does not start; its last words are above")
+            raise BenchError(f"the cluster of {checkout} failed to start; see its output above")
         where, pids = json.loads(line)
         generator = Generator(where=where, python=python, environment=environment)
         load, beside = (stack.enter_context(working(generator)) for _ in range(2))
@@ -188,7 +190,7 @@ def measure(
     seconds: float,
     tell: Callable[[str], None],
 ) -> list[Row]:
-    """Take these figures of the old and the new one, in turn. Raises: BenchError."""
+    """Measure the named metrics on both checkouts. Raise BenchError if an operation fails."""
     for side in sides:
         _run(side.load, loading(_job("put", 64, 0.0)))
         if "megabytes" in names:
@@ -213,8 +215,8 @@ def _row(name: str, pairs: Sequence[tuple[float, float]]) -> Row:
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Return the rows as text, with what is wanted of each."""
-    head = ("figure", "old", "new", "new/old", "quartiles", "wanted")
+    """Format the results as a text table, with the target for each metric."""
+    head = ("figure", "old", "new", "new/old", "quartiles", "target")
     return aligned([head, *map(_cells, rows)])
 
 

@@ -1,10 +1,11 @@
-"""Carries out a benchmark: which run after which, what is measured around each.
+"""Runs a benchmark: schedules the runs and measures resource usage around each.
 
-Decides the order. Laws: stores take turns, run by run, and the rounds alternate, so that a slow
-minute of the machine meets every workload of every store and none alone; each run is preceded by an
-unmeasured one of the same kind, and what is slow at first is asked for a while before; the CPU time
-of the nodes is read when nothing is under way. Held by tests/unit/bench/test_driver.py. Leaves out
-what is printed (bench/report.py), and the load itself (kvnode/bench).
+Invariants:
+- The stores run each workload in turn, and their order rotates between rounds, so that a temporary
+  slowdown of the machine is spread over all stores and workloads.
+- Each measured run follows an unmeasured run of the same kind. Stores that start slowly get a
+  longer warm-up first.
+- The CPU time of the nodes is read while no operation is in flight.
 """
 
 from __future__ import annotations
@@ -29,18 +30,20 @@ from kvnode.bench.workload import WORKLOADS, Job, default_keys, populations
 T = TypeVar("T")
 CLIENT = "client"
 _SAMPLED_LONGER_S = 1.0
-"""A profiled run goes on for so much longer than the recording, which thus sees load throughout."""
+"""A profiled run lasts this much longer than its recording, so the whole recording is under
+load.
+"""
 _SYNCS = 64
 _SYNC_BYTES = 4096
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """What is run."""
+    """The parameters of a benchmark."""
 
     workloads: Sequence[str]
     draw: Distribution | None
-    """None: as each workload has it."""
+    """The key distribution, or None for each workload's default."""
     in_flight: Sequence[int]
     value_bytes: Sequence[int]
     keys: int | None
@@ -73,20 +76,20 @@ class Settings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
-    """What one run showed."""
+    """The measurements of one run against one store."""
 
     system: str
     round: int
     figures: RunMetrics
     cpu_s: dict[str, float]
-    """By process: CLIENT, and the nodes where they are ours."""
+    """CPU seconds by process: CLIENT, and each node if the benchmark started the cluster."""
     others_s: float
-    """What the rest of the machine used meanwhile, in CPU seconds: the noise."""
+    """CPU seconds that unrelated processes used during the run. This is a measure of noise."""
     resident_mib: dict[str, float]
 
     @property
     def job(self) -> Job:
-        """What was run."""
+        """The job that was run."""
         return self.figures.job
 
     def cpu_us(self, process: str) -> float:
@@ -94,7 +97,7 @@ class Result:
         return self.cpu_s[process] / max(1, self.figures.tally.operations) * 1e6
 
     def to_json(self) -> dict[str, Any]:
-        """Return all of it."""
+        """Return the result as a JSON object."""
         return summary.to_json(self.figures) | {
             "system": self.system,
             "round": self.round,
@@ -105,14 +108,14 @@ class Result:
 
 
 class Load(Protocol):
-    """What the load generator does for us."""
+    """The interface of a load generator."""
 
     @property
     def pids(self) -> Sequence[int]:
-        """Its processes."""
+        """The ids of the load generator's processes."""
 
     def run(self, job: Job) -> RunMetrics:
-        """Carry out one run."""
+        """Run one job and return its metrics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +129,7 @@ class Side:
 def measure(settings: Settings, sides: Sequence[Side], tell: Callable[[Result], None]) -> list[
     Result
 ]:  # fmt: skip
-    """Load the keys, then carry out all rounds; tell each result at once, and return all."""
+    """Load the keys and run all rounds. Pass each result to the callback, and return them all."""
     jobs = settings.jobs()
     for job in populations(jobs):
         for side in sides:
@@ -145,13 +148,13 @@ def measure(settings: Settings, sides: Sequence[Side], tell: Callable[[Result], 
 
 
 def loading(job: Job) -> Job:
-    """Return the load phase before a run."""
+    """Return the job that loads the keys which `job` needs."""
     many = max(64, job.in_flight)
     return dataclasses.replace(job, is_load=True, rate=None, seconds=0.0, in_flight=many)
 
 
 def _settle(side: Side, jobs: Sequence[Job]) -> None:
-    """Ask everything for a while, unmeasured, of a store that needs that."""
+    """Run every workload unmeasured for a while, if the store needs a warm-up."""
     for place, job in enumerate(jobs):
         if side.target.settle_s:
             seconds = side.target.settle_s / len(jobs)
@@ -159,7 +162,7 @@ def _settle(side: Side, jobs: Sequence[Job]) -> None:
 
 
 def in_turn(sides: Sequence[T], number: int) -> Sequence[T]:
-    """Return them in another order each round: who goes first meets what the one before left."""
+    """Rotate the order for round `number`, because a run is affected by the one before it."""
     first = number % len(sides)
     return [*sides[first:], *sides[:first]]
 
@@ -171,7 +174,7 @@ def _measured(settings: Settings, side: Side, job: Job, number: int) -> Result:
         figures = side.load.run(_stretched(settings, job))
     used, took_s = usage.read(processes).since(before), time.monotonic() - began_s
     nodes = {name: used.processes[name] for name in side.target.pids}
-    # A generator that is no lasting process has only told what it used.
+    # A generator that runs as a short-lived process is not in `used`, and reports its own CPU time.
     client_s = max(figures.cpu_s, sum(used.processes.values()) - sum(nodes.values()))
     others_s = max(0.0, used.machine - sum(nodes.values()) - client_s)
     return Result(
@@ -179,7 +182,7 @@ def _measured(settings: Settings, side: Side, job: Job, number: int) -> Result:
         round=number,
         figures=dataclasses.replace(figures, job=job),
         cpu_s={**nodes, CLIENT: figures.cpu_s},
-        # It may also have taken a while to begin, which is no part of the run.
+        # Scale down, to exclude the time that the generator took to start.
         others_s=others_s * min(1.0, figures.elapsed_s / took_s),
         resident_mib={name: usage.resident_mib(pid) for name, pid in processes.items()},
     )
@@ -196,7 +199,9 @@ def _name(job: Job) -> str:
 def _profiled(
     settings: Settings, processes: dict[str, int], name: str, number: int
 ) -> AbstractContextManager[None]:
-    """Record the first round, if profiles are wanted."""
+    """Return a context that records profiles, if they were requested and this is the first
+    round.
+    """
     if settings.profile is None or number:
         return nullcontext()
     return profiler.recording(

@@ -1,9 +1,10 @@
-"""What users see when a node is lost: a steady load, and SIGKILL in its middle.
+"""Measures what clients see when a node is killed with SIGKILL under a steady load.
 
-Decides how the loss is made and what is told of it. Laws: operations begin at a fixed rate and
-count from when they should have begun, so whoever comes during an outage counts; the node whose
-loss hurts most is the one that is killed (a leader, where there is one); nothing is started again.
-Held by tests/unit/bench/test_failover.py. Leaves out what the stores do about it.
+Invariants:
+- Operations start at a fixed rate, and latency counts from the scheduled start, so operations that
+  are due during an outage are included.
+- The node that is killed is the one whose loss hurts most: the leader, if the store has one.
+- The killed node is not restarted.
 """
 
 from __future__ import annotations
@@ -28,24 +29,24 @@ from kvnode.bench.workload import Job
 FORMAT = 2
 WORKLOAD = "a"
 VALUE_BYTES = 100
-_COLUMNS = ("store", "round", "failed", "error s", "silent s", "worst ms", "p50 ms", "p99.9 ms")
+_COLUMNS = ("store", "round", "failed", "error s", "stall s", "worst ms", "p50 ms", "p99.9 ms")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How a node is lost."""
+    """The parameters of a failover test."""
 
     rate: float
-    """Operations a second: well below what the slowest store can do."""
+    """Operations per second. This should be well below the capacity of the slowest store."""
     seconds: float
     kill_after_s: float
     in_flight: int | None
-    """At most; None: nobody waits for a free caller, however many are stuck with the dead node."""
+    """The limit on concurrent operations. None means that stuck operations never delay new ones."""
     keys: int
     seed: int
 
     def job(self) -> Job:
-        """Return the load: half reads, half updates, uniformly."""
+        """Return the load: half reads and half updates, with uniformly distributed keys."""
         return Job(
             workload=WORKLOAD,
             draw="uniform",
@@ -60,7 +61,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loss:
-    """What one loss was like."""
+    """The result of one failover test."""
 
     system: str
     round: int
@@ -69,13 +70,14 @@ class Loss:
     notes: Sequence[str]
 
     def outage(self) -> dict[str, float]:
-        """Return what its users saw from the kill on: see kvnode/bench/summary.py."""
-        # The run's clock begins a little after ours: the window before may have the first of it.
+        """Summarize the failures and latencies from the kill onwards."""
+        # The run's clock starts slightly after the kill timer, so the outage can begin one window
+        # early.
         first = max(0, int(self.plan.kill_after_s * 1000 / WINDOW_MS) - 1)
         return summary.outage(self.figures.tally.windows[first:])
 
     def to_json(self) -> dict[str, Any]:
-        """Return all of it."""
+        """Return the result as a JSON object."""
         told: dict[str, Any] = {
             "system": self.system,
             "round": self.round,
@@ -86,9 +88,10 @@ class Loss:
 
 
 def lose_one(plan: Plan, target: Target, load: Load, number: int) -> Loss:
-    """Load the keys, keep up the load, and kill a node meanwhile.
+    """Load the keys, run the workload, and kill a node while it runs.
 
-    Raises: BenchError, if it was not killed: then there was no loss to be told of.
+    Raises:
+        BenchError: No node was killed, so the run measured no failover.
     """
     job = plan.job()
     load.run(driver.loading(dataclasses.replace(job, in_flight=1)))
@@ -103,12 +106,17 @@ def lose_one(plan: Plan, target: Target, load: Load, number: int) -> Loss:
         timer.cancel()
         timer.join()
     if killed != victims:
-        raise BenchError(f"no node of {target.name} was killed: the run was over before, or it was")
+        raise BenchError(
+            f"no node of {target.name} was killed: the run ended first, or the node had already "
+            "exited"
+        )
     return Loss(system=target.name, round=number, plan=plan, figures=figures, notes=target.notes)
 
 
 def _kill(pids: Sequence[int], killed: list[int]) -> None:
-    """Kill these, and note each that is: in a thread of its own, where nobody catches errors."""
+    """Kill the processes and append each to `killed`. Runs in a timer thread, so it cannot
+    raise.
+    """
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -116,7 +124,7 @@ def _kill(pids: Sequence[int], killed: list[int]) -> None:
 
 
 def table(losses: Sequence[Loss]) -> str:
-    """Return what was seen as text."""
+    """Format the results as a text table."""
     return report.aligned([_COLUMNS, *map(_cells, losses)])
 
 
@@ -136,7 +144,7 @@ def _cells(loss: Loss) -> list[str]:
 
 
 def progress(loss: Loss) -> str:
-    """Return one line on a loss that has just been lived through."""
+    """Return a progress line for a finished failover test."""
     reasons = ", ".join(f"{n} {why}" for why, n in loss.figures.tally.faults.most_common())
     outage = loss.outage()
     told = f"{outage['failed']:,.0f} failed ({reasons or 'none'})"
@@ -146,7 +154,7 @@ def progress(loss: Loss) -> str:
 def document(
     *, machine: dict[str, Any], settings: dict[str, Any], results: Sequence[Loss]
 ) -> dict[str, Any]:
-    """Return everything about the losses, to be kept as JSON."""
+    """Return the JSON document with the results of all failover tests."""
     return {
         "format": FORMAT,
         "kind": "failover",

@@ -1,9 +1,9 @@
-"""A cluster whose stores hold millions of records from the start.
+"""Fills a cluster with millions of records by writing directly to its storage engines.
 
-Decides what the records are: those that a load phase of kvnode/bench would have had the nodes write
-(its keys and values, one version each, voted for by all owners), put into the owners' stores while
-no node runs. So ten million take minutes and not hours. Law: the nodes find nothing to
-mend. Held by tests/cluster/test_bench_filled.py. Leaves out what is asked of them: bench/scale.py.
+The records are those that the load phase of kvnode/bench would produce: the same keys and values,
+one version each, with the votes of all replicas. They are written while the nodes are stopped, so
+ten million take minutes instead of hours. All replicas are identical, so the nodes find nothing to
+repair.
 """
 
 from __future__ import annotations
@@ -32,19 +32,20 @@ from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
 from kvnode.storage.port import Engine, StorageStalled
 
-_ACTOR = 0x66696C6C6564  # "filled": a life that wrote all of it
+_ACTOR = 0x66696C6C6564  # "filled" in ASCII: the actor id of every record.
 _BATCH = 2_000
 _STALL_S = 0.01
 _AT_REST = 0.25
-"""Processors that the nodes of a cluster at rest keep busy together."""
+"""A cluster is considered idle when its nodes together use no more than this many cores."""
 _REST_S_MOST = 300.0
 
 
 def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, thread: int = 0) -> None:
-    """Put `keys` records into the stores of their owners; all nodes have run before and none runs
-    now. `thread`: how many are in each collection; 0: they are in none.
+    """Write `keys` records to the stores of their replicas.
 
-    Made once for all nodes that own the same: where there are as many as copies.
+    Every node must have been started once, and must be stopped now. `thread` is the number of keys
+    per collection, or 0 for plain keys. Records are generated only once for nodes that own the same
+    partitions.
     """
     birth = load_cluster_key(cluster.directory)
     topology = topology_at_birth(cluster.settings, birth.cluster_id)
@@ -62,7 +63,8 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, threa
             assert member is not None
             owned = frozenset(topology.partitions_of(member.number))
             engines.setdefault(owned, []).append(engine)
-        stamp = timestamp(time.time_ns() // 1_000_000)  # one: they hold the same versions
+        # One timestamp for all nodes, so that their replicas are identical.
+        stamp = timestamp(time.time_ns() // 1_000_000)
         for owned, alike in engines.items():
             written = _records(topology, owned, stamp, keys, value_bytes, seed, thread)
             for batch in _batches(topology, written):
@@ -71,7 +73,7 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, threa
 
 
 def let_rest(cluster: LocalCluster) -> None:
-    """Wait until the stores have merged what was put into them at once."""
+    """Wait until the nodes are idle, which means that compaction of the bulk load has finished."""
     pids = {name: pid for name, pid in cluster.pids().items() if pid is not None}
     deadline = time.monotonic() + _REST_S_MOST
     used = math.inf
@@ -87,7 +89,7 @@ def _write(engine: Engine, batch: WriteBatch) -> None:
         try:
             engine.write(batch)
         except StorageStalled:
-            time.sleep(_STALL_S)  # until tables are merged
+            time.sleep(_STALL_S)  # Wait for compaction to catch up.
         else:
             return
 
@@ -95,7 +97,9 @@ def _write(engine: Engine, batch: WriteBatch) -> None:
 def _batches(
     topology: Topology, written: Iterator[tuple[StorageKey, Dot, Encoded]]
 ) -> Iterator[WriteBatch]:
-    """Yield the writes of a store: records, and the trees and floors that speak of them."""
+    """Yield write batches with the records and the matching updates to hash trees and node
+    clock.
+    """
     trees, floors = trees_of(topology), NodeClock()
     while some := list(islice(written, _BATCH)):
         batch = WriteBatch()

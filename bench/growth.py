@@ -1,10 +1,11 @@
-"""What it costs to have more nodes: clusters of several sizes in turn, and a large ring.
+"""Measures how the cost of an operation grows with the number of nodes.
 
-Decides the order, and what is told. Laws: one cluster runs at a time, each size in every round, and
-the rounds begin with another one; all of them share this machine, so what counts is the CPU time of
-an operation, nodes and client together, and not how many there are a second; an idle cluster is
-watched before anything is asked of it: the CPU time and the wake-ups of a node in a second. Held by
-tests/unit/bench/test_growth.py. Leaves out the ring's own figures: bench/ring.py.
+All nodes share one machine, so the useful figure is the CPU time per operation of nodes and client
+together, not the throughput.
+
+Invariants:
+- One cluster runs at a time. Every round measures every size, and starts with a different one.
+- The idle CPU time and wake-ups of a cluster are measured before it receives any request.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from bench.target import Target
 
 FORMAT = 2
 _REST_S = 2.0
-"""After its start a cluster has this long to come to rest."""
-_IDLE = ("nodes", "idle: CPU ms a node and s", "wake-ups a node and s")
+"""How long a new cluster is left to become idle before it is measured."""
+_IDLE = ("nodes", "idle CPU per node, ms/s", "wake-ups per node per second")
 _GROWN = (
-    *("nodes", "workload", "in flight", "ops/s", "nodes us/op", "client us/op", "all us/op"),
-    *("to the smallest", "ops/frame"),
+    *("nodes", "workload", "in flight", "ops/s", "nodes us/op", "client us/op", "total us/op"),
+    *("CPU vs. smallest", "ops/frame"),
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Idle:
-    """What a cluster cost of which nothing was asked, for each node and second."""
+    """The resource usage of an idle cluster, per node and second."""
 
     nodes: int
     round: int
@@ -49,7 +50,7 @@ def grow(
     start: Callable[[int], AbstractContextManager[Side]],
     tell: Callable[[Result], None],
 ) -> tuple[list[Result], list[Idle]]:
-    """Carry out all rounds; `start` has a cluster of so many nodes for a while."""
+    """Run all rounds. `start` returns a context that runs a cluster of the given size."""
     results: list[Result] = []
     idles: list[Idle] = []
     for number in range(settings.rounds):
@@ -64,7 +65,7 @@ def grow(
 
 
 def named(target: Target) -> Target:
-    """Return a target that is called by its size, so that sizes are compared as stores are."""
+    """Name a target after its size, so that the report compares sizes as it compares stores."""
     return dataclasses.replace(target, name=f"{len(target.pids)} nodes")
 
 
@@ -86,7 +87,7 @@ def _switches(target: Target) -> int:
     return sum(map(usage.switches, target.pids.values()))
 
 
-# ---- what is told --------------------------------------------------------------------------------
+# ---- Reporting ----
 
 
 def document(
@@ -97,7 +98,7 @@ def document(
     idles: Sequence[Idle],
     rings: Sequence[Mapping[str, float]],
 ) -> dict[str, Any]:
-    """Return everything, to be kept as JSON."""
+    """Return the JSON document with all results."""
     return {
         "format": FORMAT,
         "kind": "growth",
@@ -111,9 +112,9 @@ def document(
 
 
 def _sized(row: Mapping[str, Any], results: Sequence[Result]) -> dict[str, Any]:
-    """Add how many nodes there were, and an operation's CPU time over that in the smallest cluster.
+    """Add the cluster size to a row, and its CPU time per operation relative to the smallest.
 
-    The latter is the median of the rounds' ratios.
+    The relative CPU time is the median of the per-round ratios.
     """
     kind = _kind(row)
     cost = {
@@ -137,7 +138,7 @@ def _size(system: str) -> int:
 
 
 def tables(kept: Mapping[str, Any]) -> list[list[list[str]]]:
-    """Return what was kept as tables, each with its head first."""
+    """Return the tables for a result document, each starting with its header row."""
     rows = sorted(kept["medians"], key=_kind)
     grown = [list(_GROWN), *map(_grown, rows)]
     sizes = sorted({one["nodes"] for one in kept["idle"]})

@@ -1,10 +1,14 @@
-"""What it costs to add a node: `python -m bench.moving --keys 20000 --value-bytes 1000 --rate 500`.
+"""Measures the cost of adding a sixth node to a cluster of five under a fixed request rate.
 
-Five nodes are filled, and asked at a fixed rate; then a sixth joins. Told are the clients' p99
-meanwhile beside that from before, and time, bytes and memory beside what the plan had said. Laws:
-both p99 are of the same run, in stretches of the same length, with the newcomer's process there
-already: what else the machine does meets both; the plan is asked for before anything moves. Held by
-tests/unit/bench/test_moving.py.
+    python -m bench.moving --keys 20000 --value-bytes 1000 --rate 500
+
+It reports the clients' p99 latency before and during rebalancing, and compares the time, bytes and
+memory with the plan's estimates.
+
+Invariants:
+- Both latencies are measured in slices of the same length, with the new node's process already
+  running, so other load on the machine affects both.
+- The plan is requested before any data moves.
 """
 
 from __future__ import annotations
@@ -40,34 +44,41 @@ from kvnode.runtime.settings.config import NodeConfig
 NODES = 5
 _POLL_S = 0.1
 _SLICE_S = 1.0
-"""The load comes in runs so long: it ends soon after copies have moved."""
+"""The load runs in slices of this length, so that it stops soon after rebalancing ends."""
 _TIMEOUT_S = 3_600.0
 _SEED = 1
 
 
 @dataclasses.dataclass(slots=True)
 class Move:
-    """A node that joins."""
+    """The measurements of a joining node."""
 
     plan: kvclient.Plan
     took_s: float = 0.0
     waiting_mib: float = 0.0
-    """Of the newcomer, before it joins."""
+    """The node's resident memory before it joins."""
     peak_mib: float = 0.0
     cpu_s: float = 0.0
     stored: int = 0
-    """Bytes on its disk at the end."""
+    """The bytes on the node's disk after it has joined."""
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    """Measure once, and print what was seen as JSON."""
-    parser = argparse.ArgumentParser(prog="python -m bench.moving", description="Add a node.")
+    """Run the benchmark once and print the results as JSON."""
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.moving", description="Measure the cost of adding a node."
+    )
     parser.add_argument("--keys", type=int, default=20_000)
     parser.add_argument("--value-bytes", type=int, default=1_000)
-    parser.add_argument("--rate", type=float, default=0.0, help="operations a second; 0: idle")
-    parser.add_argument("--seconds", type=float, default=10.0, help="asked before the node joins")
+    parser.add_argument(
+        "--rate", type=float, default=0.0, help="operations per second; 0 for no load"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=10.0, help="duration of the load before the node joins"
+    )
     asked = parser.parse_args(words)
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # not without the nodes
+    # Exit through the cleanup code, which stops the nodes.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with (
         tempfile.TemporaryDirectory(prefix="kvnode-bench-") as made,
         closing(Ports(2 * NODES)) as ports,
@@ -75,21 +86,23 @@ def main(words: Sequence[str] | None = None) -> int:
         settings = configured(NODES, ports.numbers[0], Durability.FSYNC)
         cluster = LocalCluster.create(Path(made) / "cluster", settings)
         try:
-            serving("kvnode", cluster)  # so that each knows who it is
+            serving("kvnode", cluster)  # The first start initializes the data directories.
             cluster.stop()
             fill(cluster, asked.keys, asked.value_bytes, _SEED)
             generator = workers.Generator(where=serving("kvnode", cluster).where)
-            time.sleep(FIRST_US / 1e6)  # or nodes began to verify their records amid the load
+            # Otherwise the first scrub would start during the measurement.
+            time.sleep(FIRST_US / 1e6)
             let_rest(cluster)
             with workers.working(generator) as load:
                 print(json.dumps(measure(cluster, load, asked), indent=1))
         finally:
-            LocalCluster.open(cluster.directory).stop()  # with the newcomer
+            # Reopen the cluster, so that the new node is stopped too.
+            LocalCluster.open(cluster.directory).stop()
     return 0
 
 
 def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dict[str, Any]:
-    """Ask a cluster, and add a node."""
+    """Add a node to a cluster under load, and return the results."""
     job = Job(
         workload="a",
         draw="uniform",
@@ -103,7 +116,8 @@ def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dic
     before, during = RunResults(), RunResults()
     with NewNodes(cluster.directory) as new, ExitStack() as stack:
         pool = ThreadPoolExecutor(1)
-        stack.callback(pool.shutdown, wait=False)  # who joins is heard of no more once nodes stop
+        # Do not wait: the join never finishes once the nodes are stopped.
+        stack.callback(pool.shutdown, wait=False)
         node = new.name_next()
         new.start()
         for _ in range(round(asked.seconds / _SLICE_S) if asked.rate else 0):
@@ -115,7 +129,7 @@ def measure(cluster: LocalCluster, load: Load, asked: argparse.Namespace) -> dic
 
 
 def add(cluster: LocalCluster, new: NewNodes, node: NodeConfig) -> Move:
-    """Have a node join that waits; return once it has its partitions."""
+    """Add a node that is already running, and return once it has received its partitions."""
     with kvclient.Client(",".join(cluster.addresses)) as db:
         plan = db.plan(f"add {node.id} {node.address}")
         move, pid = Move(plan), LocalCluster.open(cluster.directory).pids()[node.id]
@@ -127,7 +141,7 @@ def add(cluster: LocalCluster, new: NewNodes, node: NodeConfig) -> Move:
         while not db.transfers().is_over:
             move.peak_mib = max(move.peak_mib, usage.resident_mib(pid))
             if time.monotonic() - began > _TIMEOUT_S:
-                raise TimeoutError(f"copies still move after {_TIMEOUT_S:.0f} s")
+                raise TimeoutError(f"rebalancing did not finish within {_TIMEOUT_S:.0f} s")
             time.sleep(_POLL_S)
         move.took_s = time.monotonic() - began
         move.cpu_s = usage.read({node.id: pid}).since(used).processes[node.id]
@@ -137,7 +151,7 @@ def add(cluster: LocalCluster, new: NewNodes, node: NodeConfig) -> Move:
 
 
 def figures(move: Move, before: RunResults, during: RunResults) -> dict[str, Any]:
-    """Return what was seen beside what was to be expected."""
+    """Return the measurements together with the plan's estimates."""
     plan = move.plan
     told: dict[str, Any] = {
         "took_s": round(move.took_s, 1),

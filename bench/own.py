@@ -1,10 +1,12 @@
-"""A store's own load generator in place of ours: a program that comes with it.
+"""Runs a store's native benchmark tool instead of the Python load generator.
 
-Decides how long it runs and what is made of its words. Such programs take a number of operations,
-not a time, so a run is as many as the last one of its kind did in that time. Laws: the percentiles
-that the program told are those of the histogram that is kept; between two of them it holds the
-higher; a program that says nothing of use, or does not end, ends the benchmark. Held by
-tests/unit/bench/test_own.py. Leaves out what each program is asked: bench/peers/own_*.py.
+These tools take a number of operations rather than a duration, so the number is derived from the
+throughput of the previous run of the same kind.
+
+Invariants:
+- The saved histogram reproduces the percentiles that the tool reported. Latencies between two
+  percentiles count as the higher one.
+- The benchmark fails if the tool's output cannot be parsed or the tool does not exit.
 """
 
 from __future__ import annotations
@@ -24,65 +26,65 @@ from kvnode.bench.workers import RunMetrics
 from kvnode.bench.workload import Job, Kind
 
 KINDS: dict[str, Kind] = {"put": "update", "get": "read"}
-"""What these programs can be asked, of our workloads."""
+"""The workloads that native tools support, and the kind of operation in each."""
 _TRIED = 100
-"""Operations at least, two of each caller, to learn how many to ask for."""
+"""The minimum number of operations in the trial run that estimates the throughput."""
 _LATEST_S = 60.0
-"""A run that takes so much longer than it should is ended."""
+"""A run is aborted if it exceeds its planned duration by this many seconds."""
 
 
 class Point(NamedTuple):
-    """So many of a run's operations took at most so long."""
+    """A point of a cumulative distribution: this many operations took at most this long."""
 
     operations: int
     latency_ms: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Told:
-    """What a program said of a run."""
+class ToolOutput:
+    """The parsed output of a benchmark tool."""
 
     ops_per_s: float
     points: Sequence[Point]
-    """In ascending order; the last is of all."""
+    """The latency distribution in ascending order. The last point covers all operations."""
 
 
 class Program(Protocol):
-    """A store's load generator."""
+    """A store's native benchmark tool."""
 
     @property
     def notes(self) -> Sequence[str]:
-        """What a reader of its figures must know, in place of what our client's need."""
+        """Caveats for the results page. They replace the notes about the store's Python client."""
 
     def load(self, job: Job) -> None:
-        """Put what its reads will ask for."""
+        """Write the keys that the tool will read."""
 
     def command(self, job: Job, operations: int) -> Sequence[str]:
-        """Return what starts it."""
+        """Return the tool's command line."""
 
-    def read(self, said: str, operations: int) -> Told:
-        """Return what its output means. Raises: ValueError."""
+    def read(self, said: str, operations: int) -> ToolOutput:
+        """Parse the tool's output, or raise ValueError."""
 
 
 class OwnLoad:
-    """Carries out runs by such a program: see bench/driver.py."""
+    """A load generator for bench/driver.py that runs a native benchmark tool."""
 
     pids: Sequence[int] = ()
-    """None that lasts from run to run."""
+    """Empty, because each run starts a new process."""
 
     def __init__(self, program: Program) -> None:
-        """Ask by `program`."""
+        """Use `program` to generate the load."""
         self._program = program
         self.notes = program.notes
         self._rates: dict[tuple[str, int, int], float] = {}
 
     def run(self, job: Job) -> RunMetrics:
-        """Carry out one run. Raises: BenchError."""
+        """Run one job and return its metrics, or raise BenchError."""
         if job.is_load:
             self._program.load(job)
             return RunMetrics(job=job, elapsed_s=0.0, tally=RunResults(), cpu_s=0.0, client={})
         if job.workload not in KINDS or job.rate is not None:
-            raise BenchError(f"--generator own is for {' and '.join(KINDS)} without --rate")
+            raise BenchError(f"--generator own supports only {' and '.join(KINDS)}, without --rate")
         kind = (job.workload, job.in_flight, job.value_bytes)
         if kind not in self._rates:
             self._rates[kind] = self._run(job, max(_TRIED, 2 * job.in_flight)).rate
@@ -96,7 +98,7 @@ class OwnLoad:
         try:
             told = self._program.read(said, operations)
         except ValueError as error:
-            raise BenchError(f"cannot read what the generator said: {error}") from error
+            raise BenchError(f"cannot parse the output of the benchmark tool: {error}") from error
         return RunMetrics(
             job=job,
             elapsed_s=operations / told.ops_per_s,
@@ -107,16 +109,16 @@ class OwnLoad:
 
 
 def load_of(target: Target) -> OwnLoad:
-    """Return the store's own load generator. Raises: BenchError, if it has none."""
+    """Return the store's native load generator. Raise BenchError if it has none."""
     if target.generator is None:
-        raise BenchError(f"{target.name} has no load generator of its own that we know of")
+        raise BenchError(f"{target.name} has no supported native load generator")
     module, _, name = target.generator.partition(":")
     program: Program = getattr(importlib.import_module(module), name)(target.where)
     return OwnLoad(program)
 
 
 def histogram(points: Iterable[Point]) -> Histogram:
-    """Return a histogram with these points: what lies between two of them counts as the higher."""
+    """Build a histogram from cumulative points. Values between two points count as the higher."""
     counts: dict[str, int] = {}
     seen = 0
     for operations, latency_ms in points:
@@ -128,28 +130,28 @@ def histogram(points: Iterable[Point]) -> Histogram:
 
 
 def output(command: Sequence[str], timeout_s: float) -> str:
-    """Return what a program says. Raises: BenchError, if it fails or does not end."""
+    """Run a program and return its stdout. Raise BenchError if it fails or times out."""
     try:
         done = subprocess.run(
             command, capture_output=True, text=True, timeout=timeout_s, check=False
         )
     except subprocess.TimeoutExpired as error:
-        raise BenchError(f"{command[0]} did not end within {timeout_s:.0f} s") from error
+        raise BenchError(f"{command[0]} did not exit within {timeout_s:.0f} s") from error
     if done.returncode:
         lines = (done.stdout + done.stderr).strip().splitlines()
-        raise BenchError(f"{command[0]}: {lines[-1] if lines else 'failed without a word'}")
+        raise BenchError(f"{command[0]}: {lines[-1] if lines else 'failed with no output'}")
     return done.stdout
 
 
 def number(pattern: str, said: str) -> float:
-    """Return the number that a pattern finds. Raises: ValueError."""
+    """Return the number in the pattern's first group. Raise ValueError if there is no match."""
     found = re.search(pattern, said)
     if found is None:
-        raise ValueError(f"nothing like {pattern!r} in it")
+        raise ValueError(f"no match for {pattern!r}")
     return float(found[1])
 
 
 def _children_cpu_s() -> float:
-    """Return the CPU time of all children that have ended: between two runs, the generator's."""
+    """Return the total CPU time of exited child processes. Its growth in a run is the tool's."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime

@@ -1,51 +1,71 @@
-"""A page that compares stores, made of results that were kept: Markdown, with plots beside it.
+"""Generates the results page, in Markdown with plots, from saved result files.
 
-Decides what is told and in which order: per file of results its origin, what each store promises, a
-table with ratios, and plots; per file of losses what users saw; per file of growth what more nodes
-cost; per file of scale what more keys do. Laws: a ratio is the median of the ratios of the rounds,
-never of medians; runs with failures say so; nothing on the page is typed by hand, so the same files
-give the same page. Held by tests/unit/bench/test_page.py. Leaves out how a plot is drawn:
-bench/plots.py.
+Each file becomes one section, with its commit and machine, the caveats for each store, and its
+tables.
+
+Invariants:
+- A ratio is the median of the per-round ratios, never a ratio of medians.
+- Failed operations are always reported.
+- Each section names the commit that was measured, and says if the tree had uncommitted changes.
+- The page has no manual edits, so the same files always produce the same page.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bench import goals, growth, scale, starting
+from bench import growth, scale, starting
 from bench.target import BenchError
 from kvnode.bench.histogram import Histogram
+from kvproto.formatting import listed
 
 Document: TypeAlias = Mapping[str, Any]
 OURS = "kvnode"
 PAGE = "README.md"
 FORMAT = 2
-_HEAD = """# Stores compared
+_HEAD = """# Benchmark results
 
-Made by `python -m bench page`; [bench](../README.md) tells how all of it is measured, and what each
-store promises. Figures are medians over rounds in which the stores took turns.
+`python -m bench page` generates this page from the result files in this directory. The
+[benchmark guide](../README.md) explains the workloads, the columns and each store's guarantees.
+
+All nodes and the load generator shared one machine. Each figure is the median over several rounds.
+Each section names the commit that it measured, which may be older than the current release. Compare
+figures only within a section, and treat them as noisy where "other CPU" is above 0.1.
 """
 
 
 class Plot(NamedTuple):
-    """A plot that the page shows: the name of its file, and what bench/plots.py is asked for."""
+    """A plot on the page: its file name, and the function and arguments in bench/plots.py."""
 
     stem: str
     kind: Literal["overview", "tails", "losses", "growth", "scale"]
     what: tuple[Any, ...]
 
 
-def write(documents: Sequence[tuple[str, Document]], to: Path, *, form: str = "svg") -> list[Path]:
-    """Write the page of these results, each with the name of its file; return what was written.
+def write(
+    documents: Sequence[tuple[str, Document]],
+    to: Path,
+    *,
+    form: str = "svg",
+    only: Collection[str] | None = None,
+) -> list[Path]:
+    """Write the page and its plots, and return the paths of the files.
 
-    Raises: BenchError, for results of another format, or where there is no matplotlib.
+    Args:
+        documents: The file name and contents of each result file.
+        to: The output directory.
+        form: The image format of the plots.
+        only: The names of the plots to include, without extension, or None for all.
+
+    Raises:
+        BenchError: A file has the wrong format, a plot is unknown, or matplotlib is missing.
     """
-    from bench import plots  # noqa: PLC0415 (slow, and not everybody's)
+    from bench import plots  # noqa: PLC0415 (matplotlib is optional and slow to import)
 
-    text, wanted = told(documents, form=form)
+    text, wanted = render(documents, form=form, only=only)
     to.mkdir(parents=True, exist_ok=True)
     page = to / PAGE
     page.write_text(text)
@@ -56,42 +76,48 @@ def write(documents: Sequence[tuple[str, Document]], to: Path, *, form: str = "s
     return written
 
 
-def told(documents: Sequence[tuple[str, Document]], *, form: str = "svg") -> tuple[str, list[Plot]]:
-    """Return the page's text, and the plots that it shows. Raises: BenchError."""
+def render(
+    documents: Sequence[tuple[str, Document]],
+    *,
+    form: str = "svg",
+    only: Collection[str] | None = None,
+) -> tuple[str, list[Plot]]:
+    """Return the page's text and its plots. The arguments are as for `write`."""
     for name, document in documents:
-        if document.get("format") != FORMAT or document.get("kind") not in _TOLD:
-            raise BenchError(f"{name}: not a result of `python -m bench` of format {FORMAT}")
-    parts = [_HEAD, *_wanted([document for _, document in documents])]
+        if document.get("format") != FORMAT or document.get("kind") not in _SECTIONS:
+            raise BenchError(f"{name}: not a result file of `python -m bench` in format {FORMAT}")
+    parts = [_HEAD]
     plots: list[Plot] = []
     for name, document in documents:
-        lines, drawn = _TOLD[document["kind"]](name, document)
+        lines, drawn = _SECTIONS[document["kind"]](name, document)
+        drawn = [one for one in drawn if only is None or one.stem in only]
         parts += [
-            "\n".join(lines) + "\n",
+            "\n".join(lines).rstrip() + "\n",
             *(f"![{one.stem}]({one.stem}.{form})\n" for one in drawn),
         ]
         plots += drawn
+    if unknown := sorted(set(only or ()) - {one.stem for one in plots}):
+        raise BenchError(f"these results have no plot named {', '.join(unknown)}")
     return "\n".join(parts), plots
-
-
-def _wanted(documents: Sequence[Document]) -> Iterator[str]:
-    """Yield what was wanted and what was reached, if any of the results tell."""
-    if found := goals.goals(documents):
-        yield "\n".join(
-            ["## What is wanted, and what was reached\n", *_drawn([goals.table(found)])]
-        )
 
 
 def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     rows = document["medians"]
-    is_own = document["settings"].get("generator") == "own"
-    title = "How fast, asked by each store's own load generator" if is_own else "How fast"
+    settings = document["settings"]
+    stores = listed([*dict.fromkeys(row["system"] for row in rows)])
+    workloads = [*dict.fromkeys(row["workload"] for row in rows)]
+    title = f"{'Workload' if len(workloads) == 1 else 'Workloads'} {listed(workloads)} on {stores}"
+    if settings.get("generator") == "own":
+        title += ", with native benchmark tools"
+    if settings.get("durability") == "defaults":
+        title += ", with default durability"
     lines = [*_origin(name, document, title), *_notes(document["notes"])]
     lines += [*_table(rows), *_failures(rows)]
     plots = []
     for size in dict.fromkeys(row["value_bytes"] for row in rows):
         of_size = [row for row in rows if row["value_bytes"] == size]
         if len({(row["system"], row["in_flight"], row["rate"]) for row in of_size}) == 1:
-            continue  # a single bar tells no more than its row
+            continue  # A single bar adds nothing to the table.
         stem = f"{_stem(name)}-{size}B"
         plots.append(Plot(stem, "overview", (of_size, size)))
         plots.append(Plot(f"{stem}-tails", "tails", (_tails(document, size),)))
@@ -100,9 +126,16 @@ def _runs(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
     runs = document["runs"]
-    lines = [*_origin(name, document, "When a node is lost")]
+    lines = [*_origin(name, document, "Killing a node under load")]
     lines += _notes({run["system"]: run["notes"] for run in runs})
-    head = ("store", "rounds", "failed", "seconds with errors", "longest silence s", "worst ms")
+    head = (
+        "store",
+        "rounds",
+        "failed operations",
+        "seconds with errors",
+        "longest stall, s",
+        "worst latency, ms",
+    )
     lines += ["| " + " | ".join(head) + " |", "|---|" + "---:|" * (len(head) - 1)]
     for store in dict.fromkeys(run["system"] for run in runs):
         seen = [run["outage"] for run in runs if run["system"] == store]
@@ -119,40 +152,52 @@ def _losses(name: str, document: Document) -> tuple[list[str], list[Plot]]:
 
 
 def _grown(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    lines = [*_origin(name, document, "What more nodes cost"), *_drawn(growth.tables(document))]
+    lines = [
+        *_origin(name, document, "Cost of larger clusters"),
+        *_markdown_tables(growth.tables(document)),
+    ]
     return lines, [Plot(_stem(name), "growth", (document["medians"], document["idle"]))]
 
 
 def _scaled(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    lines = [*_origin(name, document, "More keys than memory, and after a start")]
+    most = max(row["keys"] for row in document["medians"])
+    lines = [*_origin(name, document, f"Reads with up to {most:,} keys, and after a restart")]
     if not document["is_disk_cold"]:
-        lines.append("The page cache was not emptied before starts: that is for root.\n")
+        lines.append(
+            "The page cache was not dropped before the restarts, because that needs root.\n"
+        )
     starts = [scale.after_starts(document["starts"], is_warm=is_warm) for is_warm in (True, False)]
-    lines += _drawn(scale.tables(document))
+    lines += _markdown_tables(scale.tables(document))
     return lines, [Plot(_stem(name), "scale", (document["medians"], *starts))]
 
 
 def _started(name: str, document: Document) -> tuple[list[str], list[Plot]]:
-    lines = [*_origin(name, document, "How soon a new cluster answers")]
-    return [*lines, *_drawn([starting.table(document)])], []
+    lines = [*_origin(name, document, "Startup time of a new cluster")]
+    return [*lines, *_markdown_tables([starting.table(document)])], []
 
 
-def _drawn(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
-    """Yield tables of figures, each with its head first."""
+def _markdown_tables(tables: Sequence[Sequence[Sequence[str]]]) -> Iterator[str]:
+    """Yield the Markdown lines of tables whose first row is the header."""
     for head, *rows in tables:
         for cells in (head, ["---:"] * len(head), *rows):
             yield "| " + " | ".join(cells) + " |"
         yield ""
 
 
-_TOLD = {"run": _runs, "failover": _losses, "growth": _grown, "scale": _scaled, "start": _started}
+_SECTIONS = {
+    "run": _runs,
+    "failover": _losses,
+    "growth": _grown,
+    "scale": _scaled,
+    "start": _started,
+}
 
 
-# ---- words -----------------------------------------------------------------------------------
+# ---- Text ----
 
 
 def _stem(name: str) -> str:
-    """Return what a file of results is called, without .json or .json.gz."""
+    """Return the name of a result file without .json or .json.gz."""
     return name.partition(".")[0]
 
 
@@ -161,30 +206,36 @@ def _origin(name: str, document: Document, title: str) -> Iterator[str]:
     packages = ", ".join(
         f"{package} {version}" for package, version in machine["packages"].items() if version
     )
-    durability = settings.get("durability", "synced")
-    told = "synced before the answer" if durability == "synced" else "each store as it comes"
-    seed = f"Seed {settings['seed']}. " if "seed" in settings else ""
-    yield f"## {title}: {told}\n"
+    commit = f"commit `{machine['commit'].removesuffix('+')}`"
+    if machine["commit"].endswith("+"):
+        commit += " **with uncommitted changes**"
+    if settings.get("durability", "synced") == "synced":
+        durability = "Writes are synced to disk before they are acknowledged."
+    else:
+        durability = "Each store uses its default durability settings."
+    seed = f" Seed {settings['seed']}." if "seed" in settings else ""
+    yield f"## {title}\n"
+    yield f"Measured on {machine['when'][:10]} at {commit}. {durability} Data: `{name}`.\n"
     yield (
-        f"{machine['when']}, commit `{machine['commit']}`; {machine['processors']} processors "
-        f"({machine['processor']}), {machine['system']}, Python {machine['python']}, {packages}; "
-        f"an fdatasync took {machine['sync_p50_ms']:.2f} ms (p50), the load before was "
-        f"{machine['load_average']:.1f}. {seed}All of it: `{name}`.\n"
+        f"<details><summary>Machine and versions</summary>\n\n{machine['processors']} processors "
+        f"({machine['processor']}), {machine['system']}, Python {machine['python']}, {packages}. "
+        f"The median fdatasync took {machine['sync_p50_ms']:.2f} ms, and the load average before "
+        f"the run was {machine['load_average']:.1f}.{seed}\n\n</details>\n"
     )
 
 
 def _notes(notes: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    told = {store: lines for store, lines in notes.items() if lines}
-    for store, lines in told.items():
+    listing = {store: lines for store, lines in notes.items() if lines}
+    for store, lines in listing.items():
         yield f"- {store}: {'; '.join(lines)}."
-    if told:
+    if listing:
         yield ""
 
 
 def _table(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     is_rated = any(row["rate"] is not None for row in rows)
     heads = ["workload", "bytes", "rate" if is_rated else "in flight", "store", "ops/s"]
-    heads += [f"{OURS} to it", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/op", "others' CPUs"]
+    heads += [f"{OURS} / store", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/op", "other CPU"]
     yield "| " + " | ".join(heads) + " |"
     yield "|---|---:|---:|---|" + "---:|" * (len(heads) - 4)
     for row in rows:
@@ -199,12 +250,12 @@ def _table(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
 
 
 def _ms(value: float | None) -> str:
-    """Return a latency; a dash where nothing was answered."""
+    """Format a latency, or return a dash if no operation succeeded."""
     return "-" if value is None else f"{value:,.2f}"
 
 
 def _ratio(row: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> str:
-    """Return by how much ours is faster than this row's store, round by round."""
+    """Return the median per-round ratio of kvnode's throughput to that of this row's store."""
     if row["system"] == OURS:
         return ""
     ours = [one for one in rows if one["system"] == OURS and _kind(one) == _kind(row)]
@@ -222,16 +273,16 @@ def _kind(row: Mapping[str, Any]) -> tuple[Any, ...]:
 def _failures(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     for row in rows:
         if row["faults"]:
-            told = ", ".join(f"{count:,} {why}" for why, count in row["faults"].items())
+            listing = ", ".join(f"{count:,} {why}" for why, count in row["faults"].items())
             where = f"{row['workload']}, {row['value_bytes']:,} B, {row['in_flight']:,} in flight"
-            yield f"- **Failed**, {row['system']}, {where}: {told}."
+            yield f"- **Failed**, {row['system']}, {where}: {listing}."
 
 
-# ---- what plots are made of --------------------------------------------------------------------
+# ---- Data for plots ----
 
 
 def _tails(document: Document, value_bytes: int) -> dict[str, dict[str, Histogram]]:
-    """Return all latencies of each workload and pace, by store, all rounds together."""
+    """Merge the latencies of all rounds into one histogram per workload, load level and store."""
     made: dict[str, dict[str, Histogram]] = {}
     for run in document["runs"]:
         job = run["job"]

@@ -1,9 +1,10 @@
-"""Plots of results, drawn by matplotlib.
+"""Draws the plots of the results page with matplotlib.
 
-Decides how figures look. Laws: a store has the same colour on every plot; each round is shown
-beside the median, so that the spread can be seen; scales that span decades are logarithmic and say
-so by their ticks; the same results give the same bytes. Held by tests/unit/bench/test_page.py.
-Leaves out what is plotted: bench/page.py.
+Invariants:
+- A store has the same colour in every plot.
+- Throughput plots show each round as well as the median, so that the spread is visible.
+- Axes that span several orders of magnitude are logarithmic.
+- The same results produce identical files.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ _COLUMNS_MAX = 5
 
 
 def save(figure: Figure, path: Path) -> None:
-    """Write a figure; its form is that of the name's end."""
+    """Save a figure in the format that the file's extension names."""
     with mpl.rc_context(_STYLE):
-        # No date: the same results give the same bytes.
+        # Omit the date, so that the same results produce identical files.
         figure.savefig(path, dpi=130, metadata={"Date": None} if path.suffix == ".svg" else None)
 
 
 def overview(rows: Sequence[Row], value_bytes: int) -> Figure:
-    """Return ops/s, p50 with p99, and CPU an operation: a line of plots for each workload."""
+    """Plot throughput, latency and CPU time per operation, with one row for each workload."""
     workloads = list(dict.fromkeys(row["workload"] for row in rows))
     with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(10.5, 0.7 + 2.25 * len(workloads)), layout="constrained")
@@ -69,12 +70,12 @@ def overview(rows: Sequence[Row], value_bytes: int) -> Figure:
             _latencies(latencies, mine)
             _costs(costs, mine)
         _legend(figure, [row["system"] for row in rows])
-        figure.suptitle(f"values of {value_bytes:,} B", x=0.01, ha="left", fontsize=10)
+        figure.suptitle(f"{value_bytes:,}-byte values", x=0.01, ha="left", fontsize=10)
     return figure
 
 
 def tails(latencies: Mapping[str, Mapping[str, Histogram]]) -> Figure:
-    """Return how latencies are distributed: a plot for each workload and pace, a line a store."""
+    """Plot latency by percentile: one plot per workload and load level, one line per store."""
     columns = min(_COLUMNS_MAX, len({title.partition(",")[2] for title in latencies}))
     lines = -(-len(latencies) // columns)
     with mpl.rc_context(_STYLE):
@@ -96,21 +97,21 @@ def tails(latencies: Mapping[str, Mapping[str, Histogram]]) -> Figure:
 
 
 def losses(runs: Sequence[Row]) -> Figure:
-    """Return what became of operations around the loss of a node: two plots for each store."""
+    """Plot throughput, failures and worst latency around a node failure, one row per store."""
     with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(10.5, 0.5 + 1.5 * len(runs)), layout="constrained")
         grid = figure.subplots(len(runs), 2, squeeze=False, sharex=True, sharey="col")
         for run, (counts, worst) in zip(runs, grid, strict=True):
             _course(run, counts, worst)
-        grid[0][0].set_title("a second: answered, and in black failed", loc="left")
-        grid[0][1].set_title("the longest that any operation took, ms", loc="left")
+        grid[0][0].set_title("ops/s (failed operations in black)", loc="left")
+        grid[0][1].set_title("worst latency, ms", loc="left")
         for axes in grid[-1]:
-            axes.set_xlabel("seconds; the node is killed at the line")
+            axes.set_xlabel("seconds (a node is killed at the dotted line)")
     return figure
 
 
 def growth(rows: Sequence[Row], idles: Sequence[Row]) -> Figure:
-    """Return what an operation, and an idle node, cost in clusters of several sizes."""
+    """Plot throughput, CPU time per operation and idle CPU time against cluster size."""
     with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(10.5, 2.9), layout="constrained")
         rates, costs, rests = figure.subplots(1, 3)
@@ -124,9 +125,9 @@ def growth(rows: Sequence[Row], idles: Sequence[Row]) -> Figure:
         rests.plot([one["nodes"] for one in idles], [one["cpu_ms"] for one in idles], "o")
         rates.legend(title="in flight")
         for axes, title in (
-            (rates, "operations a second, all on one machine"),
-            (costs, "CPU an operation, us: nodes and client"),
-            (rests, "idle: CPU a node and second, ms"),
+            (rates, "ops/s, all nodes on one machine"),
+            (costs, "CPU per operation (nodes and client), us"),
+            (rests, "idle CPU per node, ms/s"),
         ):
             axes.set_title(title, loc="left")
             axes.set_xlabel("nodes")
@@ -137,7 +138,7 @@ def growth(rows: Sequence[Row], idles: Sequence[Row]) -> Figure:
 
 
 def scale(rows: Sequence[Row], warm: Sequence[float], cold: Sequence[float]) -> Figure:
-    """Return how long reads take with more and more keys, and second by second after a start."""
+    """Plot read latency against the number of keys, and for each second after a restart."""
     with mpl.rc_context(_STYLE):
         figure = Figure(figsize=(10.5, 2.9), layout="constrained")
         reads, starts = figure.subplots(1, 2)
@@ -146,12 +147,12 @@ def scale(rows: Sequence[Row], warm: Sequence[float], cold: Sequence[float]) -> 
             ratios = [row["x_p50"] for row in mine]
             reads.plot([row["keys"] for row in mine], ratios, "o-", label=f"{in_flight:,}")
         reads.set_xscale("log")
-        reads.set_title("a read's p50, to that with the fewest keys", loc="left")
+        reads.set_title("read p50, relative to the smallest data set", loc="left")
         reads.set_xlabel("keys")
         reads.legend(title="in flight")
-        for label, p99s in (("told what was hot", warm), ("not told", cold)):
+        for label, p99s in (("with cache warm-up", warm), ("without", cold)):
             starts.plot(range(1, len(p99s) + 1), p99s, "o-", label=label)
-        starts.set_title("p99 after a start, ms", loc="left")
+        starts.set_title("p99 after a restart, ms", loc="left")
         starts.set_xlabel("second")
         starts.legend()
         for axes in (reads, starts):
@@ -159,7 +160,7 @@ def scale(rows: Sequence[Row], warm: Sequence[float], cold: Sequence[float]) -> 
     return figure
 
 
-# ---- parts -------------------------------------------------------------------------------------
+# ---- Parts of plots ----
 
 
 def _rates(axes: Axes, rows: Sequence[Row], workload: str) -> None:
@@ -169,14 +170,14 @@ def _rates(axes: Axes, rows: Sequence[Row], workload: str) -> None:
         axes.plot([x] * len(runs), runs, ".", color="black", markersize=2.5)
     axes.set_ylim(bottom=0)
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    axes.set_title(f"{workload}: operations a second, each round a dot", loc="left")
+    axes.set_title(f"{workload}: ops/s (one dot per round)", loc="left")
 
 
 def _latencies(axes: Axes, rows: Sequence[Row]) -> None:
-    """Draw a stroke from p50 to p99, with p99.9 as a tick above."""
+    """Draw a line from p50 to p99, and a tick at p99.9."""
     for store, x, row, width in _bars(axes, rows):
         latency, colour = row["latency_ms"], COLOURS[store]
-        if latency["p50"] is None:  # nothing was answered
+        if latency["p50"] is None:  # No operation succeeded.
             continue
         axes.plot([x, x], [latency["p50"], latency["p99"]], color=colour, linewidth=3)
         axes.plot(x, latency["p50"], "o", color=colour, markersize=5)
@@ -185,11 +186,13 @@ def _latencies(axes: Axes, rows: Sequence[Row]) -> None:
         )
     axes.set_yscale("log")
     _plain_numbers(axes)
-    axes.set_title("latency, ms: p50, to p99, p99.9", loc="left")
+    axes.set_title("latency, ms (dot p50, bar to p99, tick p99.9)", loc="left")
 
 
 def _costs(axes: Axes, rows: Sequence[Row]) -> None:
-    """Draw what the nodes spent on an operation, and above it, paler, the client."""
+    """Draw the nodes' CPU time per operation, with the client's stacked on top in a paler
+    colour.
+    """
     for store, x, row, width in _bars(axes, rows):
         spent = row["cpu_us_per_op"]
         client = spent[_CLIENT]
@@ -197,17 +200,21 @@ def _costs(axes: Axes, rows: Sequence[Row]) -> None:
         axes.bar(x, nodes, width, color=COLOURS[store])
         axes.bar(x, client, width, bottom=nodes, color=COLOURS[store], alpha=0.4)
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.0f}"))
-    axes.set_title("CPU an operation, us: nodes, paler the client", loc="left")
+    axes.set_title("CPU per operation, us (client in pale)", loc="left")
 
 
 def _bars(axes: Axes, rows: Sequence[Row]) -> list[tuple[str, float, Row, float]]:
-    """Return store, place, row and width of each bar: a group for each pace, a bar a store."""
+    """Return the store, x position, row and width of each bar, grouped by load level."""
     is_rated = any(row["rate"] is not None for row in rows)
     paces = list(dict.fromkeys(row["in_flight"] for row in rows))
     stores = list(dict.fromkeys(row["system"] for row in rows))
     width = 0.8 / len(stores)
     axes.set_xticks(range(len(paces)), [f"{pace:,}" for pace in paces])
-    axes.set_xlabel(f"at most in flight, {rows[0]['rate']:,.0f}/s" if is_rated else "in flight")
+    axes.set_xlabel(
+        f"limit on operations in flight, at {rows[0]['rate']:,.0f} ops/s"
+        if is_rated
+        else "in flight"
+    )
     axes.grid(visible=False, axis="x")
     shift = (len(stores) - 1) / 2
     return [
@@ -224,7 +231,7 @@ def _bars(axes: Axes, rows: Sequence[Row]) -> list[tuple[str, float, Row, float]
 def _tail(axes: Axes, store: str, histogram: Histogram) -> None:
     if not histogram.total:
         return
-    # Beyond one in so many there is only the worst of them.
+    # Skip the percentiles for which there are too few samples.
     shares = [share for share in _PROBABILITIES if 1 - share >= 1 / histogram.total]
     values = [histogram.quantile(share) / 1e6 for share in shares]
     axes.plot([1 / (1 - share) for share in shares], values, color=COLOURS[store], linewidth=1.4)
@@ -261,7 +268,7 @@ def _course(run: Row, counts: Axes, worst: Axes) -> None:
     counts.fill_between(times, failed, step="post", color="black", linewidth=0)
     counts.set_ylabel(run["system"], rotation=0, ha="right", fontweight="bold")
     counts.set_ylim(0, 2 * run["job"]["rate"])
-    # Where nothing ended there is no line.
+    # Leave a gap for windows in which no operation finished.
     longest = [window[2] / 1e6 if window[0] or window[1] else math.nan for window in windows]
     worst.plot(times, longest, ".-", markersize=1.5, color=colour, linewidth=1)
     worst.set_yscale("log")

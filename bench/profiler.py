@@ -1,10 +1,12 @@
-"""Where the time goes: py-spy beside running processes, and the functions that cost most.
+"""Records profiles of running processes with py-spy, and finds the most expensive functions.
 
-Decides how a process is sampled and how its samples are read. Laws: recording never outlives the
-run; a function counts once a sample in its share with what it calls, also when it calls itself.
-Held by tests/unit/bench/test_profiler.py. Source: py-spy's raw format, a line
-"outermost;...;innermost count" for each stack. Leaves out threads that do not hold the interpreter:
-py-spy cannot tell their work from their waiting; `--cpu` shows what they cost with the rest.
+py-spy's raw format has one line "outermost;...;innermost count" per stack. Only the thread that
+holds the GIL is sampled, because py-spy cannot tell whether other threads are working or waiting.
+`--cpu` includes their CPU time.
+
+Invariants:
+- A recording never outlives its run.
+- A recursive function counts only once per sample in its total share.
 """
 
 from __future__ import annotations
@@ -24,22 +26,22 @@ from bench.target import BenchError
 Format: TypeAlias = Literal["raw", "flamegraph", "speedscope"]
 SUFFIX: dict[Format, str] = {"raw": ".raw", "flamegraph": ".svg", "speedscope": ".json"}
 RATE_HZ = 100
-"""Each sample halts the process; on a busy machine for as long as py-spy waits for a processor."""
+"""Samples per second. Each sample pauses the process, for longer if py-spy must wait for a CPU."""
 _END_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """What one function costs, as shares of all samples."""
+    """The cost of one function, as shares of all samples."""
 
     function: str
     own: float
     total: float
-    """With what it calls."""
+    """The share including the functions that it calls."""
 
 
 def spy() -> str:
-    """Return the path of py-spy. Raises: BenchError, saying how to get it."""
+    """Return the path of py-spy. If it is missing, raise BenchError saying how to install it."""
     beside = Path(sys.executable).with_name("py-spy")
     found = str(beside) if beside.exists() else shutil.which("py-spy")
     if found is None:
@@ -51,9 +53,10 @@ def spy() -> str:
 def recording(
     pids: Mapping[str, int], *, folder: Path, name: str, seconds: float, form: Format
 ) -> Iterator[None]:
-    """Sample these processes for `seconds`, each into a file of `folder`, while the body runs.
+    """Profile the processes for `seconds` while the block runs, writing one file for each.
 
-    Raises: BenchError, if a process could not be sampled.
+    Raises:
+        BenchError: A process could not be profiled.
     """
     folder.mkdir(parents=True, exist_ok=True)
     program = spy()
@@ -76,17 +79,17 @@ def recording(
 
 
 def _ended(one: subprocess.Popen[str]) -> str:
-    """Wait until a recording is written; return the last line that was said."""
+    """Wait for py-spy to exit, and return the last line of its stderr."""
     try:
         said = one.communicate(timeout=_END_TIMEOUT_S)[1]
     except subprocess.TimeoutExpired:
         one.kill()
         said = one.communicate()[1]
-    return (said.strip().splitlines() or ["it said nothing"])[-1]
+    return (said.strip().splitlines() or ["no output"])[-1]
 
 
 def top(stacks: Iterable[str]) -> list[Line]:
-    """Return the functions of a raw recording, those with the greatest own share first."""
+    """Return the functions in a raw profile, in descending order of self time."""
     own: Counter[str] = Counter()
     total: Counter[str] = Counter()
     samples = 0

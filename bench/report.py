@@ -1,9 +1,8 @@
-"""What is printed and kept of a benchmark: one row for each workload and store, medians over
-rounds.
+"""Summarizes benchmark runs in one row per workload and store.
 
-Decides which figures stand for several runs. Laws: a row's figure is the median of that figure over
-the rounds, never a mean; runs with failed operations say so in their row. Held by
-tests/unit/bench/test_report.py. Leaves out pictures.
+Invariants:
+- Each figure in a row is the median over the rounds, never the mean.
+- Failed operations are always reported with their row.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from kvnode.bench import summary
 from kvnode.bench.workload import Job
 
 SHOWN = ("p50", "p99", "p99.9")
-SENT_AGAIN_WORTH_TELLING = 0.001
+RETRY_WARNING_SHARE = 0.001
 FORMAT = 2
 """The version of the JSON results."""
 
@@ -60,7 +59,7 @@ def _row(system: str, job: Job, runs: Sequence[Result]) -> dict[str, Any]:
 
 
 def _of_kind(kind: str, runs: Sequence[Result]) -> dict[str, float]:
-    """Return the medians of the latencies of one kind of operation, in milliseconds."""
+    """Return the median latency figures for one kind of operation, in milliseconds."""
     told = [
         summary.latency_ms(histogram)
         for run in runs
@@ -89,15 +88,15 @@ def _client_per_op(run: Result) -> dict[str, float]:
 
 
 def table(rows: Sequence[dict[str, Any]], *, cpu: bool) -> str:
-    """Return the rows as text; with what each process spent on an operation, if asked for."""
+    """Format the rows as a text table. With `cpu`, include the CPU time per operation."""
     head = ["store", "workload", "in flight", "bytes", "ops/s", *(f"{name} ms" for name in SHOWN)]
-    head += ["nodes us/op", "client us/op", "all us/op", "ops/frame", "others' CPUs"] if cpu else []
+    head += ["nodes us/op", "client us/op", "total us/op", "ops/frame", "other CPU"] if cpu else []
     text = aligned([head, *(_cells(row, cpu=cpu) for row in rows)])
-    return "\n".join([text, *_complaints(rows)])
+    return "\n".join([text, *_warnings(rows)])
 
 
 def aligned(lines: Sequence[Sequence[str]]) -> str:
-    """Return lines of cells as text in columns."""
+    """Format rows of cells as right-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return "\n".join(
         "  ".join(c.rjust(w) for c, w in zip(line, widths, strict=True)) for line in lines
@@ -117,27 +116,27 @@ def _cells(row: dict[str, Any], *, cpu: bool) -> list[str]:
     return cells
 
 
-def _complaints(rows: Iterable[dict[str, Any]]) -> Iterator[str]:
-    """Yield what spoils a row: operations that failed, or that had to be sent again."""
+def _warnings(rows: Iterable[dict[str, Any]]) -> Iterator[str]:
+    """Yield a warning for each row in which operations failed or were retried."""
     for row in rows:
         where = f"{row['system']}, {row['workload']} at {row['in_flight']} in flight, "
         where += f"{row['value_bytes']} bytes"
         if row["faults"]:
             told = ", ".join(f"{count} {reason}" for reason, count in row["faults"].items())
             yield f"FAILED in {where}: {told}"
-        again = _sent_again(row["client_per_op"])
-        if again > SENT_AGAIN_WORTH_TELLING:
-            yield f"DISTURBED in {where}: {again:.1%} of operations were sent again"
+        again = _retry_share(row["client_per_op"])
+        if again > RETRY_WARNING_SHARE:
+            yield f"DISTURBED in {where}: {again:.1%} of operations were retried"
 
 
-def _sent_again(client: Mapping[str, float]) -> float:
-    """Return the share of our client's operations (a modify is two, a call for many, many)."""
+def _retry_share(client: Mapping[str, float]) -> float:
+    """Return the number of retries per kvclient operation. A batch call counts once per key."""
     asked = client.get("operations", 0.0)
     return client["attempts"] / asked - 1 if asked else 0.0
 
 
 def progress(result: Result) -> str:
-    """Return one line on a run that has just ended."""
+    """Return a progress line for a finished run."""
     job, latency = result.job, _latency_ms(result)
     name = f"{result.system} {job.workload}-{job.in_flight}-{job.value_bytes}B"
     return (
@@ -147,7 +146,7 @@ def progress(result: Result) -> str:
 
 
 def top_table(lines: Sequence[Line], limit: int) -> str:
-    """Return the costliest functions of a profile as text."""
+    """Format the most expensive functions of a profile as a text table."""
     rows = (f"{one.own:>6.1%}  {one.total:>6.1%}  {one.function}" for one in lines[:limit])
     return "\n".join(["   own   total  function", *rows])
 
@@ -159,7 +158,7 @@ def document(
     notes: Mapping[str, Sequence[str]],
     results: Sequence[Result],
 ) -> dict[str, Any]:
-    """Return everything about a benchmark, to be kept as JSON. `notes` are by store."""
+    """Return the JSON document for a benchmark. `notes` maps each store to its caveats."""
     return {
         "format": FORMAT,
         "kind": "run",

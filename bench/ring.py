@@ -1,8 +1,7 @@
-"""What a large ring costs where no cluster is needed to see it: changes of owners, and look-ups.
+"""Times the computations on a large ring that need no cluster: assignment and routing.
 
-Decides what is timed. Laws: times are CPU time of this process, so that other work on the machine
-does not count; each is the median of several. Held by tests/unit/bench/test_ring.py. Leaves out
-the moving of data.
+Each figure is the median of several repetitions. It is the CPU time of this process, so other load
+on the machine does not count. The cost of moving data is not included.
 """
 
 from __future__ import annotations
@@ -23,20 +22,21 @@ REPEATS = 5
 _COLUMNS = {
     "nodes": "nodes",
     "partitions": "partitions",
-    "join_s": "a node joins s",
-    "leave_s": "a node leaves s",
-    "follow_ms": "a client follows ms",
-    "partition_us": "key to partition us",
-    "owner_us": "key to owner us",
+    "join_s": "reassign on join, s",
+    "leave_s": "reassign on leave, s",
+    "follow_ms": "client topology update, ms",
+    "partition_us": "key to partition, us",
+    "owner_us": "key to replica, us",
 }
 
 
 def measured(nodes: int, partitions: int, *, keys: int = KEYS) -> dict[str, float]:
-    """Return what a ring of this size costs.
+    """Time the operations on a ring of the given size.
 
-    join_s, leave_s: to compute the owners when one node comes or goes. follow_ms: for a client to
-    take over a new topology. partition_us: to find the partition of a key, over many keys;
-    owner_us: the same, and the owner who is asked.
+    Returns:
+        The ring's size and these times. `join_s` and `leave_s`: reassigning the partitions when one
+        node joins or leaves. `follow_ms`: installing a new topology in a client. `partition_us`:
+        finding a key's partition. `owner_us`: finding the partition and choosing a replica.
     """
     members = [_member(number) for number in range(1, nodes + 1)]
     owners = _assigned((), members, partitions)
@@ -83,7 +83,7 @@ def _following(members: Sequence[Member], owners: Owners) -> tuple[Router, float
 
 
 def _asking(router: Router, count: int) -> tuple[float, float]:
-    """Return the seconds to find the partitions of so many keys, and to find whom to ask."""
+    """Return the seconds to find the partitions of `count` keys, and to also choose replicas."""
     keys = [b"user:%d" % number for number in range(count)]
     operation = Operation("default", b"", is_put=False)
 
@@ -109,7 +109,7 @@ def _median_s(do: Callable[[], Any]) -> float:
 
 
 def cells(rings: Sequence[dict[str, float]]) -> list[list[str]]:
-    """Return the figures as a table: its head, and a line for each ring."""
+    """Return a table with a header row and one row per ring."""
     return [
         list(_COLUMNS.values()),
         *(

@@ -1,12 +1,11 @@
-"""Reads where there is more than fits into memory, and just after a start.
+"""Measures reads from data sets that exceed the cache, and reads right after a restart.
 
-Decides how clusters that hold more and more keys are compared, and what a start is worth that knows
-what was hot beside one that does not. Laws: the clusters take turns, and all run at the same time;
-what is compared differs in one thing. Held by tests/unit/bench/test_scale.py. Leaves out how the
-keys get there (bench/filled.py).
+Clusters that differ only in their number of keys run at the same time and are measured in turn. The
+largest is then restarted with and without its saved list of hot keys, to measure the benefit of
+cache warm-up.
 
-What a machine has read once it keeps in memory for all processes, which hides the disk. So before a
-start its page cache is emptied, which root alone may; the result says whether it was.
+The operating system's page cache would hide the disk, so it is dropped before each restart. That
+needs root, and the results record whether it was possible.
 """
 
 from __future__ import annotations
@@ -35,32 +34,32 @@ FORMAT = 2
 NODES = 3
 IN_FLIGHT = (1, 128)
 HOT_FILE = "hot-keys"
-"""In a node's folder: what the next start reads first."""
+"""The file in a node's data directory that lists the keys to preload at startup."""
 _DROP_CACHES = Path("/proc/sys/vm/drop_caches")
-Tell = Callable[[str], None]
+Report = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What is compared."""
+    """The parameters of the benchmark."""
 
     keys: Sequence[int]
-    """Of each cluster, from few to many."""
+    """The number of keys in each cluster, in ascending order."""
     workload: str = "get"
     value_bytes: int = 100
     seconds: float = 3.0
     rounds: int = 5
     starts: int = 3
-    """Of the largest cluster, in each of the two ways."""
+    """The number of restarts of the largest cluster, both with and without cache warm-up."""
     after_start_s: int = 5
     rate: float = 300.0
-    """Reads a second after a start."""
+    """Reads per second after a restart."""
     seed: int = 1
     parent: Path | None = None
 
 
-def measure(plan: Plan, tell: Tell) -> dict[str, Any]:
-    """Return what was read how fast: from each cluster, and after starts of the largest."""
+def measure(plan: Plan, tell: Report) -> dict[str, Any]:
+    """Measure reads from each cluster, and from the largest one after restarts."""
     with ExitStack() as stack:
         clusters = {}
         for keys in plan.keys:
@@ -74,18 +73,18 @@ def measure(plan: Plan, tell: Tell) -> dict[str, Any]:
 
 @contextmanager
 def _filled(plan: Plan, keys: int) -> Iterator[LocalCluster]:
-    """Serve so many keys."""
+    """Run a cluster that is filled with the given number of keys."""
     with (
         tempfile.TemporaryDirectory(prefix="kvnode-bench-", dir=plan.parent) as folder,
         closing(Ports(NODES)) as ports,
     ):
         settings = configured(NODES, ports.numbers[0], Durability.FSYNC)
-        # A scrub rests while its own node is busy, but not while another cluster is measured.
+        # Disable scrubbing, which would use the CPU while another cluster is being measured.
         limits = dataclasses.replace(settings.limits, scrub_bytes_per_s=0)
         settings = dataclasses.replace(settings, limits=limits)
         cluster = LocalCluster.create(Path(folder) / "cluster", settings)
         try:
-            serving("kvnode", cluster)  # so that each knows who it is
+            serving("kvnode", cluster)  # The first start initializes the data directories.
             cluster.stop()
             thread = WORKLOADS[plan.workload].thread
             fill(cluster, keys, plan.value_bytes, plan.seed, thread=thread)
@@ -96,11 +95,11 @@ def _filled(plan: Plan, keys: int) -> Iterator[LocalCluster]:
             cluster.stop()
 
 
-# ---- by the number of keys -------------------------------------------------------------------
+# ---- Reads by number of keys ----
 
 
-def _compare(plan: Plan, clusters: dict[int, LocalCluster], tell: Tell) -> list[dict[str, Any]]:
-    """Return the runs: each round asks each cluster."""
+def _compare(plan: Plan, clusters: dict[int, LocalCluster], tell: Report) -> list[dict[str, Any]]:
+    """Measure every cluster in every round, and return the runs."""
     runs = []
     with ExitStack() as stack:
         loads = {keys: stack.enter_context(_load(one)) for keys, one in clusters.items()}
@@ -129,16 +128,15 @@ def _run(load: Workers, cluster: LocalCluster, job: Job) -> dict[str, Any]:
     }
 
 
-# ---- after a start ---------------------------------------------------------------------------
+# ---- Reads after a restart ----
 
 
-def _restart(plan: Plan, cluster: LocalCluster, keys: int, tell: Tell) -> list[dict[str, Any]]:
-    """Return how popular keys are read second by second after starts, with and without a memory
-    of which they are."""
+def _restart(plan: Plan, cluster: LocalCluster, keys: int, tell: Report) -> list[dict[str, Any]]:
+    """Measure reads of hot keys in each second after restarts, with and without cache warm-up."""
     runs = []
     for number in range(plan.starts):
         for is_warm in (True, False) if number % 2 else (False, True):
-            with _load(cluster) as load:  # makes them popular
+            with _load(cluster) as load:  # These reads determine the hot keys.
                 load.run(_reads(plan, keys, in_flight=128, draw="zipfian", seed=number))
             cluster.stop()
             if not is_warm:
@@ -162,13 +160,13 @@ def _can_empty_caches() -> bool:
 
 
 def _empty_caches() -> None:
-    """Have the kernel forget what it has read; only root may."""
+    """Drop the kernel's page cache. Only root may do this."""
     os.sync()
     with suppress(PermissionError, FileNotFoundError):
         _DROP_CACHES.write_text("3")
 
 
-# ---- both ------------------------------------------------------------------------------------
+# ---- Helpers and reporting ----
 
 
 @contextmanager
@@ -203,15 +201,15 @@ def _line(run: dict[str, Any]) -> str:
 def document(
     *, machine: Mapping[str, Any], settings: Mapping[str, Any], measured: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return everything, to be kept as JSON."""
+    """Return the JSON document with all results."""
     head = {"format": FORMAT, "kind": "scale", "machine": machine, "settings": settings}
     return {**head, "medians": medians(measured["reads"]), **measured}
 
 
 def medians(reads: Sequence[Mapping[str, Any]]) -> list[dict[str, float]]:
-    """Return a row for each number of keys and of reads in flight.
+    """Return one row for each number of keys and of reads in flight.
 
-    `x_p50` and `x_cpu` are medians of the rounds' ratios, each to the cluster with the fewest keys.
+    `x_p50` and `x_cpu` are the medians of the per-round ratios to the cluster with the fewest keys.
     """
     pairs = sorted({(run["in_flight"], run["keys"]) for run in reads})
     return [_median(reads, in_flight, keys) for in_flight, keys in pairs]
@@ -239,7 +237,7 @@ def _median(reads: Sequence[Mapping[str, Any]], in_flight: int, keys: int) -> di
 
 
 def after_starts(starts: Sequence[Mapping[str, Any]], *, is_warm: bool) -> list[float]:
-    """Return the median p99 of each second after starts of one kind, ms."""
+    """Return the median p99, in ms, for each second after warm or cold restarts."""
     mine = [run for run in starts if run["is_warm"] is is_warm]
     return [
         statistics.median(run["latency_ms"]["p99"] for run in mine if run["second"] == second)
@@ -248,7 +246,7 @@ def after_starts(starts: Sequence[Mapping[str, Any]], *, is_warm: bool) -> list[
 
 
 def tables(kept: Mapping[str, Any]) -> list[list[list[str]]]:
-    """Return what was kept as tables, each with its head first."""
+    """Return the tables for a result document, each starting with its header row."""
     reads = [list(_READS), *map(_cells, kept["medians"])]
     if not kept["starts"]:
         return [reads]
@@ -262,9 +260,9 @@ def tables(kept: Mapping[str, Any]) -> list[list[list[str]]]:
 
 _READS = (
     *("keys", "in flight", "ops/s", "p50 ms", "p99 ms"),
-    *("p50 to the fewest", "CPU to the fewest", "MiB a node"),
+    *("p50 vs. smallest", "CPU vs. smallest", "MiB per node"),
 )
-_STARTS = ("second after a start", "p99 ms, told what was hot", "p99 ms, not told")
+_STARTS = ("second after restart", "p99 ms with cache warm-up", "p99 ms without")
 
 
 def _cells(row: Mapping[str, float]) -> list[str]:

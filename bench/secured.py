@@ -1,10 +1,9 @@
-"""What TLS costs: the same load on two clusters in turn, one of which speaks it.
+"""Measures the cost of TLS by running the same load on a plaintext and a secured cluster.
 
     python -m bench.secured [--rounds 5] [--seconds 3]
 
-Laws: both clusters are up all the while, and each round asks both, the other one first each time;
-what is told is the median over rounds. Held by tests/cluster/test_secured.py, which has a secured
-cluster measured. Leaves out new connections: one costs some 1 ms of a node's processor.
+Both clusters stay up. Each round measures both, in alternating order, and the medians are reported.
+Connection setup, about 1 ms of a node's CPU time, is not included.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ from pathlib import Path
 from kvclient.testing import Cluster
 
 _LOADS = (("put", 512), ("get", 512), ("get", 1))
-"""Workloads, and how many operations are in flight."""
+"""Pairs of a workload and the number of operations in flight."""
 
 
 def ops_per_s(cluster: Cluster, workload: str, in_flight: int, seconds: float) -> float:
-    """Return what one cluster does."""
+    """Return the throughput of one cluster."""
     with tempfile.TemporaryDirectory() as made:
         told = Path(made) / "told"
         asked = ("--workload", workload, "--in-flight", str(in_flight), "--seconds", str(seconds))
@@ -41,7 +40,7 @@ def bench(cluster: Cluster, *words: str) -> None:
 
 
 def main() -> None:
-    """Print a row for each load."""
+    """Print one line of results for each workload."""
     parser = argparse.ArgumentParser(prog="python -m bench.secured", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3.0)
@@ -49,7 +48,7 @@ def main() -> None:
     with Cluster(3, links=False) as plain, Cluster(3, links=False, is_secured=True) as secured:
         for cluster in (plain, secured):
             bench(cluster, "--workload", "put", "--in-flight", "512", "--only", "load")
-        print("load, in flight: ops/s in clear, by TLS (medians), TLS of clear in each round")
+        print("workload, in flight: median ops/s in plaintext, with TLS; TLS/plaintext per round")
         for workload, in_flight in _LOADS:
             found: dict[Cluster, list[float]] = {plain: [], secured: []}
             for number in range(asked.rounds):

@@ -1,10 +1,8 @@
-"""How soon a cluster that is started answers, and how much memory its nodes have then.
+"""Measures the startup time of a new cluster, and the memory of its idle nodes.
 
-Decides what counts as a start: everything from the command `kvnode up` until a client that knows
-one address of it has a put answered. Laws: each start is of a new cluster, in a folder that goes
-away; the client is there before the nodes are, as a program that waits for its store would be.
-Held by tests/unit/bench/test_starting.py. Leaves out starts of clusters that hold data:
-bench/scale.py.
+The startup time runs from the `kvnode up` command until a put succeeds from a client that knows one
+address. The client starts trying before the nodes are up, like an application that waits for its
+store. Each run uses a new, empty cluster; bench/scale.py measures restarts with data.
 """
 
 from __future__ import annotations
@@ -29,24 +27,28 @@ from kvnode.cli.cluster.local import LocalCluster
 FORMAT = 2
 _TIMEOUT_S = 60.0
 _REST_S = 2.0
-"""After its start a cluster has this long to come to rest."""
-_HEAD = ("nodes", "first put after s", "`up` ended after s", "idle: MiB a node")
+"""How long a new cluster is left to become idle before its memory is measured."""
+_HEAD = ("nodes", "time to first put, s", "duration of `up`, s", "idle memory per node, MiB")
 _FIGURES = ("first_put_s", "up_s", "idle_mib")
 
 
 def _with_bytecode() -> dict[str, str]:
-    """Return our environment, but let Python keep what it has compiled, as it does for most: else
-    each node would compile itself, which is half of what a start costs."""
+    """Return the environment with bytecode caching enabled, as it is for most users.
+
+    Without the cache, compiling the source is half of a node's startup time.
+    """
     return {name: it for name, it in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
 
 def once(nodes: int, parent: Path | None) -> dict[str, float]:
-    """Start a cluster as people do, and stop it.
+    """Start a cluster with `kvnode up`, measure it, and stop it.
 
     Returns:
-        nodes; first_put_s: from the command until a put was answered; up_s: until the command had
-        ended; idle_mib: memory of the largest node at rest.
-    Raises: BenchError, if it does not start.
+        `nodes`; `first_put_s`, the time until a put succeeded; `up_s`, the time until the command
+        exited; and `idle_mib`, the memory of the largest idle node.
+
+    Raises:
+        BenchError: The cluster did not start.
     """
     with (
         tempfile.TemporaryDirectory(prefix="kvnode-bench-", dir=parent) as made,
@@ -65,7 +67,7 @@ def once(nodes: int, parent: Path | None) -> dict[str, float]:
                 status = command.wait(_TIMEOUT_S)
                 up_s = time.monotonic() - began_s
                 if status:
-                    raise BenchError(f"`kvnode up` ended with {status}")
+                    raise BenchError(f"`kvnode up` exited with status {status}")
                 time.sleep(_REST_S)
                 return {
                     "nodes": nodes,
@@ -83,7 +85,7 @@ _UP = (sys.executable, "-m", "kvnode.cli.main", "up", "--detach")
 
 
 def _put(port: int) -> float:
-    """Return when a put was answered."""
+    """Retry a put until it succeeds, and return the monotonic time of the success."""
     deadline = time.monotonic() + _TIMEOUT_S
     while True:
         try:
@@ -92,7 +94,7 @@ def _put(port: int) -> float:
                 return time.monotonic()
         except kvclient.KVError as error:
             if time.monotonic() > deadline:
-                raise BenchError(f"no put was answered: {error}") from error
+                raise BenchError(f"no put succeeded: {error}") from error
 
 
 def _largest_mib(folder: Path) -> float:
@@ -105,25 +107,25 @@ def _stop(folder: Path) -> None:
         LocalCluster.open(folder).stop()
 
 
-# ---- what is told --------------------------------------------------------------------------------
+# ---- Reporting ----
 
 
 def document(
     *, machine: Mapping[str, Any], settings: Mapping[str, Any], results: Sequence[dict[str, float]]
 ) -> dict[str, Any]:
-    """Return everything, to be kept as JSON."""
+    """Return the JSON document with all results."""
     head = {"format": FORMAT, "kind": "start", "machine": machine, "settings": settings}
     medians = {name: statistics.median(one[name] for one in results) for name in _FIGURES}
     return {**head, "medians": {"nodes": results[0]["nodes"], **medians}, "runs": [*results]}
 
 
 def line(result: Mapping[str, float]) -> str:
-    """Return one line on a start."""
+    """Return a progress line for one start."""
     first_s, up_s, idle_mib = (result[name] for name in _FIGURES)
-    return f"first put after {first_s:.2f} s, `up` took {up_s:.2f} s, {idle_mib:.0f} MiB a node"
+    return f"first put after {first_s:.2f} s, `up` took {up_s:.2f} s, {idle_mib:.0f} MiB per node"
 
 
 def table(kept: Mapping[str, Any]) -> list[list[str]]:
-    """Return what was kept as a table, its head first."""
+    """Return the table for a result document, starting with its header row."""
     nodes, first_s, up_s, idle_mib = (kept["medians"][name] for name in ("nodes", *_FIGURES))
     return [list(_HEAD), [str(nodes), f"{first_s:.2f}", f"{up_s:.2f}", f"{idle_mib:.0f}"]]

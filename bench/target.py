@@ -1,7 +1,6 @@
-"""A store under test: where it is, how it is asked, which processes serve it.
+"""Describes a store under test: its address, its client adapter and its processes.
 
-Decides what the rest of the benchmark knows of a store. Held by tests/unit/bench/test_target.py.
-Leaves out how each is started: bench/cluster.py for ours, bench/peers for others.
+bench/cluster.py starts kvnode, and bench/peers starts the other stores.
 """
 
 from __future__ import annotations
@@ -17,44 +16,44 @@ from kvnode.bench.store import OURS, Options
 
 
 class BenchError(Exception):
-    """The benchmark cannot go on; the text says why, in one line."""
+    """The benchmark cannot continue. The message gives the reason in one line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """A store that runs."""
+    """A running store."""
 
     name: str
     where: str
-    """Its address, as its adapter reads it."""
+    """The store's address, in the format that its adapter expects."""
     pids: Mapping[str, int]
-    """Its processes; empty for a cluster that is not ours: then its cost is unknown."""
+    """The store's processes. Empty for an external cluster, whose CPU time is then unknown."""
     adapter: str = OURS
     options: Options = field(default_factory=dict)
     generator: str | None = None
-    """The load generator that comes with it, as "module:class": see bench/own.py."""
+    """The store's native benchmark tool, as "module:class". See bench/own.py."""
     victim: Callable[[], Sequence[int]] | None = None
-    """Returns the processes of the one node whose loss should hurt most; None: any one will do."""
+    """Returns the processes of the node whose loss should hurt most. None if any node will do."""
     settle_s: float = 0.0
-    """For so long it is asked before anything is measured: what runs on a JVM is slow at first."""
+    """The duration of the initial warm-up. Stores that run on a JVM are slow at first."""
     notes: Sequence[str] = ()
-    """What a reader of its figures must know."""
+    """Caveats to show with the store's results."""
 
     def victims(self) -> Sequence[int]:
-        """Return the processes to kill for the loss of one node."""
+        """Return the processes to kill to simulate the failure of one node."""
         return self.victim() if self.victim is not None else [next(iter(self.pids.values()))]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """How a store is to be started."""
+    """The options for starting a store."""
 
     parent: Path | None = None
-    """Its data is below this, for as long as it runs; None: where temporary files go."""
+    """The parent of the store's temporary data directory, or None for the system's default."""
     nodes: int = 3
-    """Of our own; the others always have three."""
+    """The number of kvnode nodes. Other stores always have three."""
     is_synced: bool = True
-    """Whatever is answered has been synced; False: as the store comes."""
+    """Whether writes are synced before they are acknowledged. False uses the store's defaults."""
 
 
 Starter: TypeAlias = Callable[[Wanted], AbstractContextManager[Target]]
@@ -71,7 +70,7 @@ SYSTEMS: dict[str, str] = {
 
 
 def starter(system: str) -> Starter:
-    """Return what starts this store. Raises: BenchError, if a package that it needs is missing."""
+    """Return the function that starts a store. Raise BenchError if its client is not installed."""
     module, _, function = SYSTEMS[system].partition(":")
     try:
         found: Starter = getattr(importlib.import_module(module), function)

@@ -1,1 +1,1 @@
-"""Other stores, each as three nodes on this machine, and how our load generator asks them."""
+"""Starts other stores as three local nodes, and adapts their clients to the load generator."""

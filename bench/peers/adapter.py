@@ -1,7 +1,7 @@
-"""What the adapters of other stores share.
+"""The base class of the adapters for other stores.
 
-Decides how a store without a call for many keys is asked for many: each by itself, all at once.
-Held by tests/unit/bench/test_peers.py.
+It implements batch operations and collections with concurrent single-key calls, for stores that
+lack them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 
 class Peer(ABC):
-    """A connected client of another store: see kvnode/bench/store.py."""
+    """A connected client of another store. It implements the protocol in kvnode/bench/store.py."""
 
     failures: tuple[type[Exception], ...]
 
@@ -26,29 +26,29 @@ class Peer(ABC):
 
     @abstractmethod
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read a key, then write in place of what was read; return whether there was a value."""
+        """Read a key and then overwrite it. Return whether the key had a value."""
 
     @abstractmethod
     async def close(self) -> None:
         """Disconnect."""
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read them all at once."""
+        """Read the keys with concurrent gets."""
         return await asyncio.gather(*map(self.get, keys))
 
     async def put_many(self, items: Sequence[tuple[bytes, bytes]]) -> object:
-        """Write them all at once."""
+        """Write the items with concurrent puts."""
         return await asyncio.gather(*(self.put(key, value) for key, value in items))
 
     async def insert(self, collection: bytes, key: bytes, value: bytes) -> object:
-        """Write it under both names: a store without order has no collections."""
+        """Emulate a collection by prefixing the key with the collection's name."""
         await self.put(collection + b"/" + key, value)
         return None
 
     async def scan(self, collection: bytes, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read them by their names."""
+        """Emulate a range scan by reading each key."""
         return await self.get_many([collection + b"/" + key for key in keys])
 
     def counters(self) -> Mapping[str, int]:
-        """Return nothing: these clients do not count."""
+        """Return no counters, because these clients keep none."""
         return {}

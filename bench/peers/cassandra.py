@@ -1,13 +1,16 @@
-"""Apache Cassandra 5, three nodes, from the jars of Maven Central.
+"""Runs Apache Cassandra 5 with three nodes, and adapts its Python driver.
 
-Decides how it runs and how it is asked. Maven fetches cassandra-all with what it depends on, once,
-into a cache of the user's; Debian's JDK 17 runs it with the switches that Cassandra's own scripts
-give, each node at an address of its own on the loopback. The table has one blob by one blob,
-replicated three times, read and written at QUORUM by prepared statements that go to an owner of the
-key; another has collections as partitions with a clustering column. Synced: commitlog_sync batch;
-at its defaults: periodic, so that a write is answered up to 10 s before it is synced. A modify is a
-read and a write (what others wrote in between is overwritten unseen; Cassandra's way to notice them
-is a round of Paxos). Held by tests/unit/bench/test_peers.py and tests/cluster/test_bench_peers.py.
+Maven downloads cassandra-all and its dependencies into the user's cache on first use. Debian's JDK
+17 runs the nodes, each on its own loopback address, with the JVM options of Cassandra's own
+scripts.
+
+One table maps a blob to a blob, and another stores collections as partitions with a clustering
+column. Both have three replicas, and are read and written at QUORUM with token-aware prepared
+statements. The synced setting uses `commitlog_sync: batch`. The default is `periodic`, which
+acknowledges a write up to 10 s before it is synced.
+
+A read-modify-write is a plain read and a write, so it silently overwrites concurrent writes.
+Detecting those would take a Paxos round.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ PORT, PEER_PORT = 19042, 17000
 HEAP = "1G"
 _TOKENS = 16
 _SETTLE_S = 30.0
-"""Until the JVM has compiled what is asked often."""
+"""The warm-up time, for the JVM to compile the hot code paths."""
 _MAIN = "org.apache.cassandra.service.CassandraDaemon"
 _POM = """<project xmlns="http://maven.apache.org/POM/4.0.0"><modelVersion>4.0.0</modelVersion>
 <groupId>bench</groupId><artifactId>peers</artifactId><version>1</version><dependencies><dependency>
@@ -100,13 +103,13 @@ _SCHEMA = (
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Serve with three nodes. Raises: BenchError."""
+    """Run a three-node cluster, or raise BenchError."""
     java = program("java", "openjdk-17-jre-headless")
     jars = fetched()
     with processes("cassandra", wanted.parent) as running:
         for number in range(len(HOSTS)):
             _start(running, java, jars, number, wanted)
-        running.wait("cassandra listens", lambda: all(is_listening(at, PORT) for at in HOSTS))
+        running.wait("cassandra to listen", lambda: all(is_listening(at, PORT) for at in HOSTS))
         _create(running)
         yield Target(
             name="cassandra",
@@ -115,16 +118,21 @@ def started(wanted: Wanted) -> Iterator[Target]:
             adapter="bench.peers.cassandra:connect",
             settle_s=_SETTLE_S,
             notes=(
-                f"heap {HEAP} a node; reads and writes at QUORUM; commitlog_sync "
-                + ("batch" if wanted.is_synced else "periodic: answers up to 10 s before syncing"),
+                f"{HEAP} of heap per node; reads and writes at QUORUM; commitlog_sync "
+                + (
+                    "batch"
+                    if wanted.is_synced
+                    else "periodic, so writes are acknowledged up to 10 s before they are synced"
+                ),
             ),
         )
 
 
 def fetched() -> Path:
-    """Return the folder of the jars, from Maven Central unless they are there already.
+    """Return the directory of the jars, downloading them from Maven Central if necessary.
 
-    Raises: BenchError.
+    Raises:
+        BenchError: Maven is not installed, or the download failed.
     """
     folder = cache(f"cassandra-{VERSION}")
     if (folder / "complete").exists():
@@ -135,7 +143,7 @@ def fetched() -> Path:
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
         lines = (done.stdout + done.stderr).strip().splitlines()
-        raise BenchError(f"mvn cannot fetch Cassandra: {lines[0] if lines else 'it said nothing'}")
+        raise BenchError(f"mvn cannot fetch Cassandra: {lines[0] if lines else 'no output'}")
     (folder / "complete").touch()
     return folder
 
@@ -161,7 +169,9 @@ def _start(running: Processes, java: str, jars: Path, number: int, wanted: Wante
 
 
 def _tokens(number: int) -> list[int]:
-    """Return a node's tokens: nodes take turns around the ring, so that each has a third of it."""
+    """Return a node's tokens, interleaved with the others' so that each owns a third of the
+    ring.
+    """
     step = (1 << 64) // (_TOKENS * len(HOSTS))
     return [-(1 << 63) + step * (turn * len(HOSTS) + number) for turn in range(_TOKENS)]
 
@@ -175,7 +185,7 @@ def _switches(folder: Path, jars: Path) -> list[str]:
         *(f"-Dcassandra.config=file://{folder}/cassandra.yaml", f"-Dcassandra.storagedir={folder}"),
         *(f"-Dlogback.configurationFile={folder}/logback.xml", f"-Djava.io.tmpdir={folder}"),
         *("-Dcassandra.superuser_setup_delay_ms=0", "-Dcassandra.ring_delay_ms=1000"),
-        # Nothing is to be waited for: all nodes are new, and start together.
+        # There is no need to wait for gossip: all nodes are new and start together.
         *("-Dcassandra.skip_wait_for_gossip_to_settle=0", "-Dcassandra.jmx.local.port=0"),
         *("-Dio.netty.tryReflectionSetAccessible=true", "-Djava.awt.headless=true"),
         *(word for name in _EXPORTS for word in ("--add-exports", f"{name}=ALL-UNNAMED")),
@@ -184,17 +194,17 @@ def _switches(folder: Path, jars: Path) -> list[str]:
 
 
 def _create(running: Processes) -> None:
-    """Make the table once all nodes see each other: else one may never hear of it."""
+    """Create the schema once all nodes see each other. Otherwise a node might never receive it."""
     with _cluster(HOSTS) as cluster:
         session = cluster.connect()
-        running.wait("cassandra nodes see each other", lambda: _is_whole(session))
+        running.wait("the cassandra nodes to see each other", lambda: _is_whole(session))
         for statement in _SCHEMA:
             session.execute(statement, timeout=TIMEOUT_S)
-        running.wait("all cassandra nodes have the table", lambda: _takes_writes(session))
+        running.wait("all cassandra nodes to have the table", lambda: _takes_writes(session))
 
 
 def _is_whole(session: Session) -> bool:
-    """Say whether each node knows all others."""
+    """Return whether every node knows all the others."""
     hosts = session.cluster.metadata.all_hosts()
     try:
         known = [len([*session.execute("SELECT peer FROM system.peers", host=h)]) for h in hosts]
@@ -204,7 +214,7 @@ def _is_whole(session: Session) -> bool:
 
 
 def _takes_writes(session: Session) -> bool:
-    """Say whether all three replicas of a key acknowledge a write."""
+    """Return whether all three replicas of a key acknowledge a write."""
     write = SimpleStatement(
         "INSERT INTO bench.kv (k, v) VALUES (0x00, 0x00)", consistency_level=ConsistencyLevel.ALL
     )
@@ -225,7 +235,7 @@ def _cluster(hosts: Sequence[str]) -> Cluster:
 
 
 class Cassandra(Peer):
-    """Cassandra by cassandra-driver, whose own thread answers into our event loop."""
+    """The adapter for cassandra-driver, which passes results from its thread to the event loop."""
 
     failures: tuple[type[Exception], ...] = (
         DriverException,
@@ -253,7 +263,7 @@ class Cassandra(Peer):
         return rows[0].v if rows else None
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read, then write."""
+        """Read a key and then overwrite it unconditionally."""
         found = await self.get(key)
         await self.put(key, value)
         return found is not None

@@ -1,11 +1,9 @@
-"""Two bare hops over gRPC: what a question to a second process costs that does nothing else.
+"""A baseline for single-request latency: two gRPC hops with no store behind them.
 
-Decides what a single operation is to be compared with: nothing that is written in Python and needs
-a second machine's word can be faster by much. The client's bytes go on a bidirectional stream to
-one process, on another stream to a second one, which sends them back the same way
-(bench/peers/hop.py); nobody looks at the bytes, nothing is stored. One question is under way at a
-time, so it says nothing of more than one in flight. Held by tests/unit/bench/test_chain.py. Leaves
-out everything that a store is for.
+The client sends bytes on a bidirectional stream to one process, which forwards them to a second
+process, which echoes them (see bench/peers/hop.py). Nothing is parsed or stored. A Python store
+that must consult a second node cannot be much faster. Only one request is in flight at a time, so
+the baseline says nothing about concurrent load.
 """
 
 from __future__ import annotations
@@ -24,48 +22,51 @@ from bench.peers.processes import free_ports, is_listening, processes
 from bench.target import Target, Wanted
 from kvnode.bench.store import Options
 
-# By its path: it runs in another folder, and should load nothing of ours.
+# Run the script by its path: it runs in another directory and should not import this project.
 _HOP = (sys.executable, "-P", str(Path(hop.__file__).resolve()))
 
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Have two processes, the first of which asks the second. Raises: BenchError."""
+    """Run two processes, the first of which forwards to the second, or raise BenchError."""
     first, second = free_ports(2)
     with processes("chain", wanted.parent) as running:
         running.start_each("chain", [[*_HOP, str(first), str(second)], [*_HOP, str(second)]])
-        running.wait("both listen", lambda: all(is_listening(hop.HOST, p) for p in (first, second)))
+        running.wait(
+            "both processes to listen",
+            lambda: all(is_listening(hop.HOST, p) for p in (first, second)),
+        )
         yield Target(
             name="chain",
             where=f"{hop.HOST}:{first}",
             pids=running.pids,
             adapter="bench.peers.chain:connect",
-            notes=("no store: two bare gRPC streams in a row, which one question at a time uses",),
+            notes=("a baseline without a store: two chained gRPC streams, one request at a time",),
         )
 
 
 class Chain(Peer):
-    """Asks the first process."""
+    """An adapter that sends each value through the chain."""
 
     failures: tuple[type[Exception], ...] = (grpc.RpcError,)
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
-        """Ask on a stream of this channel."""
+        """Open a stream on the channel."""
         self._channel = channel
         self._stream = hop.stream_on(channel)
         self._free = asyncio.Lock()
         self._latest = b""
 
     async def put(self, _key: bytes, value: bytes, /) -> None:
-        """Have a value brought to the second process and back."""
+        """Send a value to the second process and back."""
         self._latest = await self._pass(value)
 
     async def get(self, _key: bytes, /) -> bytes | None:
-        """Have as many bytes go there and back as were put."""
+        """Send the most recently written value to the second process and back."""
         return await self._pass(self._latest)
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Do both."""
+        """Do a get and then a put."""
         found = await self.get(key)
         await self.put(key, value)
         return found is not None
@@ -83,5 +84,5 @@ class Chain(Peer):
 
 
 async def connect(where: str, _options: Options) -> Chain:
-    """Return somebody who asks the process at "host:port"."""
+    """Return a client of the chain whose first process is at "host:port"."""
     return Chain(grpc.aio.insecure_channel(where))

@@ -1,10 +1,9 @@
-"""etcd, three members, as Debian packages it.
+"""Runs Debian's etcd with three members, and adapts the asyncio client aetcd.
 
-Decides how it runs and how it is asked: by aetcd, the client for asyncio that is still released, on
-one gRPC channel that knows all three members and takes turns among them. Reads are linearizable
-(the default), writes are synced by a majority before the answer (the only way it has), a modify is
-a transaction on the revision that was read, repeated until it succeeds. Held by
-tests/unit/bench/test_peers.py and tests/cluster/test_bench_peers.py. Leaves out TLS and users.
+The client uses one gRPC channel that balances over all three members, without TLS or
+authentication. Reads are linearizable, which is the default. etcd always syncs a write on a
+majority before acknowledging it. A read-modify-write is a transaction conditional on the revision
+that was read, retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ _QUOTA_BYTES = 8 << 30
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Serve with three members; `is_synced` changes nothing. Raises: BenchError."""
+    """Run a three-member cluster, or raise BenchError. `wanted.is_synced` has no effect."""
     server = program("etcd", "etcd-server")
     ports = free_ports(2 * MEMBERS)
     clients, peers = ports[:MEMBERS], ports[MEMBERS:]
     with processes("etcd", wanted.parent) as running:
         commands = ([server, *_flags(number, clients, peers)] for number in range(MEMBERS))
         running.start_each("etcd", commands)
-        running.wait("etcd answers", lambda: _leader(clients) is not None)
+        running.wait("etcd to elect a leader", lambda: _leader(clients) is not None)
         yield Target(
             name="etcd",
             where=",".join(f"127.0.0.1:{port}" for port in clients),
@@ -55,19 +54,19 @@ def _flags(number: int, clients: Sequence[int], peers: Sequence[int]) -> list[st
         *("--listen-client-urls", client, "--advertise-client-urls", client),
         *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
         *("--initial-cluster", ",".join(members), "--initial-cluster-state", "new"),
-        # Keeps every version until told otherwise: room for those of a run.
+        # etcd keeps every revision until it is compacted, so leave room for a whole run.
         *("--quota-backend-bytes", str(_QUOTA_BYTES), "--log-level", "error"),
     ]
 
 
 def _leader(clients: Sequence[int]) -> int | None:
-    """Return which member leads; None while there is none."""
+    """Return the index of the leader, or None if there is no leader."""
     for number, port in enumerate(clients):
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=1.0) as told:
                 if b"\netcd_server_is_leader 1\n" in told.read():
                     return number
-        except OSError:  # not up yet
+        except OSError:  # The member is not up yet.
             continue
     return None
 
@@ -78,12 +77,12 @@ def _leaders_pid(running: Processes, clients: Sequence[int]) -> list[int]:
 
 
 class Etcd(Peer):
-    """etcd by aetcd."""
+    """The adapter for etcd, using aetcd."""
 
     failures: tuple[type[Exception], ...] = (aetcd.ClientError, grpc.RpcError, TimeoutError)
 
     def __init__(self, db: aetcd.Client) -> None:
-        """Ask by `db`."""
+        """Wrap a connected client."""
         self._db = db
 
     async def put(self, key: bytes, value: bytes, /) -> None:
@@ -96,7 +95,7 @@ class Etcd(Peer):
         return None if found is None else found.value
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read, then put if nobody has put meanwhile; again until that is so."""
+        """Read a key and write it if its revision is unchanged. Retry until that succeeds."""
         has = self._db.transactions
         while (found := await self._db.get(key)) is not None:
             done, _ = await self._db.transaction(
@@ -109,7 +108,7 @@ class Etcd(Peer):
         return False
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read them in one transaction; up to 128 by etcd's default."""
+        """Read the keys in one transaction. By default etcd allows up to 128."""
         has = self._db.transactions
         _, found = await self._db.transaction(
             compare=[], success=[has.get(key) for key in keys], failure=[]
@@ -123,7 +122,7 @@ class Etcd(Peer):
 
 async def connect(where: str, _options: Options) -> Etcd:
     """Return a client of the etcd cluster whose members are at "host:port,..."."""
-    # aetcd joins one host and one port with a colon, where gRPC takes several addresses as well.
+    # aetcd builds its target as "host:port", which can be made to form a gRPC address list.
     others, _, port = where.rpartition(":")
     balanced = {"grpc.lb_policy_name": "round_robin"}
     db = aetcd.Client(f"ipv4:{others}", int(port), timeout=int(TIMEOUT_S), options=balanced)

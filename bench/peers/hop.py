@@ -1,7 +1,7 @@
-"""One process of the chain that lone operations are compared with: passes on what comes.
+"""One process of the baseline chain in bench/peers/chain.py.
 
-Decides nothing: bytes that come on a stream go on to the next process if there is one, and its
-answer goes back; the last one sends back what comes. Held by tests/unit/bench/test_chain.py.
+It forwards each message to the next process and relays the reply. The last process echoes the
+message.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def stream_on(channel: grpc.aio.Channel) -> Any:
 
 
 class _Hop(grpc.GenericRpcHandler):
-    """One process: passes on what comes, or sends it back if there is no next one."""
+    """Forwards each message to the next process, or echoes it if there is none."""
 
     def __init__(self, following: int | None) -> None:
         self._following = following
@@ -44,7 +44,7 @@ class _Hop(grpc.GenericRpcHandler):
 
 
 async def serve(port: int, following: int | None) -> None:
-    """Be one process of the chain until it is ended."""
+    """Serve as one process of the chain until terminated."""
     server = grpc.aio.server()
     server.add_generic_rpc_handlers((_Hop(following),))
     server.add_insecure_port(f"{HOST}:{port}")
@@ -53,7 +53,7 @@ async def serve(port: int, following: int | None) -> None:
 
 
 def main(words: Sequence[str]) -> None:
-    """PORT [PORT OF THE NEXT]."""
+    """Run with the arguments PORT [NEXT_PORT]."""
     port, *following = map(int, words)
     uvloop.run(serve(port, following[0] if following else None))
 

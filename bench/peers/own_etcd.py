@@ -1,9 +1,9 @@
-"""etcd's tools/benchmark: written in Go, on as many gRPC clients as it has callers.
+"""Runs etcd's tools/benchmark, a Go program that uses one gRPC client per concurrent operation.
 
-Decides where it comes from and what it is asked. No package has it: the go command builds it, once,
-into a cache of the user's, from the module proxy. It is of a newer etcd than Debian's server, which
-speaks the same protocol; that one's own is no module that can be fetched. Writes go round the keys,
-reads all ask for one key, linearizably: it can do no other. Held by tests/unit/bench/test_own.py.
+No Debian package contains it, so `go` builds it into the user's cache on first use. It comes from a
+newer etcd than Debian's server, with the same protocol, because the older tool cannot be fetched as
+a module. Writes cycle through the keys. All reads are linearizable and ask for the same key, which
+is all that the tool supports.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.own import Point, Told, number
+from bench.own import Point, ToolOutput, number
 from bench.peers.processes import cache, program
 from bench.target import BenchError
 from kvnode.bench.store import TIMEOUT_S
@@ -32,27 +32,27 @@ _KEY = "read"
 
 
 class EtcdBenchmark:
-    """How it is called, and read."""
+    """Builds the command line of etcd's benchmark tool and parses its output."""
 
     notes = (
-        f"asked by etcd's own benchmark {VERSION}, whose reads all ask for one key",
+        f"measured with etcd's benchmark tool {VERSION}, which always reads the same key",
         "reads are linearizable; every write is synced by a majority",
     )
 
     def __init__(self, where: str) -> None:
-        """Ask the members at "host:port,..."."""
+        """Target the members at "host:port,..."."""
         self._members = where
         self._program = str(built())
 
     def load(self, job: Job) -> None:
-        """Put the one key that is read."""
+        """Write the single key that the tool reads."""
         key, value = (base64.b64encode(x).decode() for x in (_KEY.encode(), b"x" * job.value_bytes))
         url = f"http://{self._members.partition(',')[0]}/v3/kv/put"
         request = urllib.request.Request(url, json.dumps({"key": key, "value": value}).encode())
         urllib.request.urlopen(request, timeout=TIMEOUT_S).close()
 
     def command(self, job: Job, operations: int) -> Sequence[str]:
-        """Return what starts it."""
+        """Return the tool's command line."""
         what = ["range", _KEY]
         if job.workload == "put":
             what = ["put", "--sequential-keys", "--key-space-size", str(job.keys)]
@@ -64,8 +64,8 @@ class EtcdBenchmark:
             *("--conns", str(connections)),
         ]
 
-    def read(self, said: str, operations: int) -> Told:
-        """Return what its output means. Raises: ValueError."""
+    def read(self, said: str, operations: int) -> ToolOutput:
+        """Parse the tool's output, or raise ValueError."""
         if "Error distribution" in said:
             raise ValueError(said.partition("Error distribution:")[2].strip())
         points = [
@@ -73,20 +73,23 @@ class EtcdBenchmark:
             for percent, seconds in _POINT.findall(said)
         ]
         slowest_s = number(r"Slowest:\s*([\d.e+-]+) secs", said)
-        return Told(
+        return ToolOutput(
             ops_per_s=number(r"Requests/sec:\s*([\d.e+-]+)", said),
             points=[*points, Point(operations, slowest_s * 1e3)],
         )
 
 
 def built() -> Path:
-    """Return the program, built now unless it is there already. Raises: BenchError."""
+    """Return the path of the tool, building it if necessary. Raise BenchError if the build
+    fails.
+    """
     folder = cache(f"etcd-benchmark-{VERSION}")
     found = folder / "benchmark"
     if not found.exists():
         go = program("go", "golang")
         (folder / "go.mod").write_text(_MODULE)
-        # `go install PACKAGE@VERSION` refuses modules that replace others, as this one does.
+        # `go install PACKAGE@VERSION` rejects modules with replace directives, and this one has
+        # them.
         for command in (["get", f"{_PACKAGE}@{VERSION}"], ["build", "-o", found.name, _PACKAGE]):
             done = subprocess.run(
                 [go, *command], cwd=folder, capture_output=True, text=True, check=False

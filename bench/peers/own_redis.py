@@ -1,7 +1,7 @@
-"""redis-benchmark, which comes with Redis: written in C, one connection for each caller.
+"""Runs redis-benchmark, a C program that uses one connection per concurrent operation.
 
-Decides what it is asked. In its cluster mode it has a thread for each master, and keys that are
-drawn uniformly. It sends one command at a time and no WAIT. Held by tests/unit/bench/test_own.py.
+In cluster mode it has one thread per master and picks keys uniformly. It does not pipeline, and
+does not send WAIT.
 """
 
 from __future__ import annotations
@@ -9,43 +9,45 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from bench.own import Point, Told, number, output
+from bench.own import Point, ToolOutput, number, output
 from bench.peers.processes import program
 from kvnode.bench.workload import Job
 
 _POINT = re.compile(r"% <= ([\d.]+) milliseconds \(cumulative count (\d+)\)")
 _PUTS_A_KEY = 5
-"""Keys are drawn: after so many puts for each, one in e**5 (0.7 %) is not there yet."""
+"""Puts per key in the load phase. Keys are picked at random, so e**-5 (0.7%) are never written."""
 _LOAD_TIMEOUT_S = 120.0
 
 
 class RedisBenchmark:
-    """How it is called, and read."""
+    """Builds the command line of redis-benchmark and parses its output."""
 
     notes = (
-        "asked by redis-benchmark, which sends no WAIT: only the master need have what is answered",
-        "reads are the master's alone",
+        "measured with redis-benchmark, which sends no WAIT, so only the master must have a write",
+        "reads go only to the master",
     )
 
     def __init__(self, where: str) -> None:
-        """Ask the cluster that has these masters."""
+        """Target the cluster with these masters."""
         self._host, _, self._port = where.partition(",")[0].partition(":")
 
     def load(self, job: Job) -> None:
-        """Put nearly every key that may be asked for."""
+        """Write nearly every key that the tool may read."""
         output(self._command("set", job, _PUTS_A_KEY * job.keys), _LOAD_TIMEOUT_S)
 
     def command(self, job: Job, operations: int) -> Sequence[str]:
-        """Return what starts it."""
+        """Return the tool's command line."""
         return self._command({"put": "set", "get": "get"}[job.workload], job, operations)
 
-    def read(self, said: str, operations: int) -> Told:
-        """Return what its output means. Raises: ValueError."""
+    def read(self, said: str, operations: int) -> ToolOutput:
+        """Parse the tool's output, or raise ValueError."""
         points = {Point(int(count), float(ms)) for ms, count in _POINT.findall(said)}
         if not points or max(points).operations != operations:
-            raise ValueError(f"latencies of {operations} operations are not in it")
+            raise ValueError(
+                f"the output does not contain the latencies of {operations} operations"
+            )
         rate = number(r"throughput summary: ([\d.]+) requests per second", said)
-        return Told(ops_per_s=rate, points=sorted(points))
+        return ToolOutput(ops_per_s=rate, points=sorted(points))
 
     def _command(self, test: str, job: Job, operations: int) -> Sequence[str]:
         return [

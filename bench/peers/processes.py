@@ -1,8 +1,8 @@
-"""Processes of another store: started in a folder that goes away, and gone at the end.
+"""Starts, waits for and stops the processes of another store, in a temporary directory.
 
-Decides how they are started, awaited and stopped. Laws: nothing is left behind, unless this process
-is killed outright; one that does not come up is told with the end of its log. Held by
-tests/unit/bench/test_processes.py. Leaves out what they are.
+Invariants:
+- No process or directory is left behind, unless this process is killed with SIGKILL.
+- If a process exits during startup, the error includes the end of its log.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class Processes:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for us, who then stop them
+                # Ctrl-C reaches only this process, which then stops the children.
+                start_new_session=True,
             )
         self._running[name] = process
         self.pids[name] = process.pid
@@ -57,18 +58,18 @@ class Processes:
             self.start(f"{store}{number}", command)
 
     def wait(self, what: str, is_so: Callable[[], bool]) -> None:
-        """Wait until something is so. Raises: BenchError, with what a process said that ended."""
+        """Poll until a condition holds. Raise BenchError on a timeout, or if a process exits."""
         deadline = time.monotonic() + READY_TIMEOUT_S
         while not is_so():
             for name, process in self._running.items():
                 if process.poll() is not None:
-                    raise BenchError(f"{name} ended by itself: {self._last_words(name)}")
+                    raise BenchError(f"{name} exited unexpectedly: {self._log_tail(name)}")
             if time.monotonic() > deadline:
-                raise BenchError(f"not within {READY_TIMEOUT_S:.0f} s: {what}")
+                raise BenchError(f"timed out after {READY_TIMEOUT_S:.0f} s waiting for {what}")
             time.sleep(_POLL_S)
 
     def stop(self) -> None:
-        """End all of them; those that do not go when asked are killed."""
+        """Send SIGTERM to all processes, and kill those that do not exit in time."""
         for process in self._running.values():
             process.terminate()
         deadline = time.monotonic() + _STOP_TIMEOUT_S
@@ -82,14 +83,14 @@ class Processes:
     def _log(self, name: str) -> Path:
         return self.folder / f"{name}.log"
 
-    def _last_words(self, name: str) -> str:
+    def _log_tail(self, name: str) -> str:
         lines = self._log(name).read_text(errors="replace").strip().splitlines()
-        return " | ".join(lines[-_LOG_LINES:]) or "it said nothing"
+        return " | ".join(lines[-_LOG_LINES:]) or "no output"
 
 
 @contextmanager
 def processes(store: str, parent: Path | None) -> Iterator[Processes]:
-    """Have a folder and its processes for a while; both are gone afterwards."""
+    """Provide a temporary directory and a process group, and clean up both on exit."""
     with ExitStack() as stack:
         made = tempfile.TemporaryDirectory(prefix=f"bench-{store}-", dir=parent)
         started = Processes(Path(stack.enter_context(made)))
@@ -98,7 +99,7 @@ def processes(store: str, parent: Path | None) -> Iterator[Processes]:
 
 
 def program(name: str, package: str) -> str:
-    """Return the path of a program. Raises: BenchError, naming the package that has it."""
+    """Return the path of a program. If it is missing, raise BenchError naming its package."""
     found = shutil.which(name)
     if found is None:
         raise BenchError(f"{name} is not installed: apt-get install {package}")
@@ -106,7 +107,7 @@ def program(name: str, package: str) -> str:
 
 
 def cache(name: str) -> Path:
-    """Return a folder of the user's that stays, for what takes long to fetch or build."""
+    """Return a persistent directory in the user's cache, for slow downloads and builds."""
     caches = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"))
     folder = caches / "kvnode-bench" / name
     folder.mkdir(parents=True, exist_ok=True)
@@ -114,14 +115,14 @@ def cache(name: str) -> Path:
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Return ports that nobody listens on right now."""
+    """Return ports that are currently free."""
     with ExitStack() as stack:
         probes = [stack.enter_context(socket.create_server((host, 0))) for _ in range(count)]
         return [probe.getsockname()[1] for probe in probes]
 
 
 def is_listening(host: str, port: int) -> bool:
-    """Return whether somebody accepts connections there."""
+    """Return whether the address accepts TCP connections."""
     try:
         with socket.create_connection((host, port), timeout=1.0):
             return True

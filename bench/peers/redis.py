@@ -1,13 +1,15 @@
-"""Redis Cluster, three machines' worth, as Debian packages it.
+"""Runs Debian's Redis Cluster in the layout of three machines, and adapts redis-py.
 
-Decides how it runs and how it is asked. Three masters share the keys, each with two replicas, as
-three machines would have them: machine i runs master i and a replica of each of the others, so nine
-processes. Synced: appendfsync always, and after each write WAIT 1 on the same connection, so that a
-master has synced it and a replica has taken it. WAIT is no quorum: a replica answers before it
-syncs (WAITAOF came with Redis 7.2), one that was not waited for may become master, and then the
-write is lost; reads are the master's alone. At its defaults: no append-only file, no WAIT. A modify
-is a get and a set: what others wrote in between is overwritten unseen. Held by
-tests/unit/bench/test_peers.py and tests/cluster/test_bench_peers.py.
+Three masters share the keys, each with two replicas. Machine i runs master i and one replica of
+each other master, so there are nine processes.
+
+The synced setting uses `appendfsync always`, and sends `WAIT 1` on the same connection after each
+write. The master has then synced the write and one replica has received it. This is weaker than a
+quorum: the replica acknowledges before it syncs (WAITAOF needs Redis 7.2), and the write is lost if
+the other replica becomes master. The default setting has no append-only file and no WAIT.
+
+Reads go only to the master. A read-modify-write is a GET and a SET, so it silently overwrites
+concurrent writes.
 """
 
 from __future__ import annotations
@@ -29,20 +31,19 @@ MACHINES = 3
 _SLOTS = 16384
 _BUS_OFFSET = 10_000
 _NODE_TIMEOUT_MS = 5000
-"""As Redis' own tutorial of clusters has it. With the default of 15 s a master's slots were without
-one for 23 s."""
+"""The value from the Redis Cluster tutorial. With the default of 15 s, a failover took 23 s."""
 _CONNECTIONS = 4096
-"""To a node: whoever waits for WAIT has a connection for itself."""
+"""The connection limit per node. Each write that is blocked in WAIT needs its own connection."""
 _WAIT_MS = int(TIMEOUT_S * 1000)
 
 
 class NotReplicated(Exception):
-    """WAIT ended without a replica that has the write."""
+    """WAIT timed out before a replica received the write."""
 
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Serve with three masters of two replicas each. Raises: BenchError."""
+    """Run three masters with two replicas each, or raise BenchError."""
     server = program("redis-server", "redis-server")
     ports = _ports(MACHINES * MACHINES)
     masters = ports[:MACHINES]
@@ -50,7 +51,7 @@ def started(wanted: Wanted) -> Iterator[Target]:
     with processes("redis", wanted.parent) as running:
         for place, port in enumerate(ports):
             _start(running, server, place, port, durable)
-        running.wait("redis listens", lambda: all(is_listening("127.0.0.1", p) for p in ports))
+        running.wait("redis to listen", lambda: all(is_listening("127.0.0.1", p) for p in ports))
         _join(running, ports)
         yield Target(
             name="redis",
@@ -61,17 +62,20 @@ def started(wanted: Wanted) -> Iterator[Target]:
             generator="bench.peers.own_redis:RedisBenchmark",
             victim=lambda: _machine(running, 0),
             notes=(
-                "WAIT 1: the master has synced, a replica has taken it but not synced; a failover "
-                "may still lose it. Reads are the master's alone"
+                "with WAIT 1 the master has synced a write and one replica has received it, "
+                "but a failover can still lose it; reads go only to the master"
                 if wanted.is_synced
-                else "answers before anything is synced or replicated",
-                f"cluster-node-timeout {_NODE_TIMEOUT_MS / 1000:.0f} s, not the default of 15 s",
+                else "writes are acknowledged before they are synced or replicated",
+                (
+                    f"cluster-node-timeout is {_NODE_TIMEOUT_MS / 1000:.0f} s instead of the "
+                    "default 15 s"
+                ),
             ),
         )
 
 
 def _ports(count: int) -> list[int]:
-    """Return free ports that have room above them for the cluster's own."""
+    """Return free ports that are low enough for the cluster bus port, which is 10,000 higher."""
     found: list[int] = []
     while len(found) < count:
         found += [p for p in free_ports(count) if p + _BUS_OFFSET < 65_536 and p not in found]
@@ -92,7 +96,7 @@ def _start(running: Processes, server: str, place: int, port: int, more: Sequenc
 
 
 def _name(place: int) -> str:
-    """Name the processes: redis1 to redis3 are masters, redis2-of-1 a replica on machine 2."""
+    """Name a process: redis1 to redis3 are masters, redis2-of-1 replicates redis1 on machine 2."""
     if place < MACHINES:
         return f"redis{place + 1}"
     master, machine = _replica(place)
@@ -100,7 +104,7 @@ def _name(place: int) -> str:
 
 
 def _replica(place: int) -> tuple[int, int]:
-    """Return of which master a replica is, and on which machine."""
+    """Return the indexes of a replica's master and of its machine."""
     master, which = divmod(place - MACHINES, MACHINES - 1)
     return master, (master + 1 + which) % MACHINES
 
@@ -116,11 +120,13 @@ def _join(running: Processes, ports: Sequence[int]) -> None:
     for number, port in enumerate(ports[:MACHINES]):
         first, last = number * _SLOTS // MACHINES, (number + 1) * _SLOTS // MACHINES - 1
         _cli(port, "CLUSTER", "ADDSLOTSRANGE", str(first), str(last))
-    running.wait("redis nodes know each other", lambda: all(_knows_all(port) for port in ports))
+    running.wait(
+        "the redis nodes to see each other", lambda: all(_knows_all(port) for port in ports)
+    )
     for place in range(MACHINES, len(ports)):
         master = _cli(ports[_replica(place)[0]], "CLUSTER", "MYID")
         _cli(ports[place], "CLUSTER", "REPLICATE", master)
-    running.wait("redis replicates", lambda: all(_is_whole(port) for port in ports))
+    running.wait("redis replication to start", lambda: all(_is_whole(port) for port in ports))
 
 
 def _knows_all(port: int) -> bool:
@@ -133,7 +139,7 @@ def _is_whole(port: int) -> bool:
     mine = _info(_cli(port, "INFO", "replication"))
     joined = mine.get("connected_slaves") == str(MACHINES - 1)
     joined |= mine.get("master_link_status") == "up"
-    # Who replicates whom spreads by gossip: until then a node takes some replicas for masters.
+    # Roles spread by gossip. Until they have, a node considers some replicas to be masters.
     replicas = _cli(port, "CLUSTER", "NODES").count("slave ")
     return info.get("cluster_state") == "ok" and joined and replicas == MACHINES * (MACHINES - 1)
 
@@ -151,20 +157,21 @@ def _cli(port: int, *words: str) -> str:
 
 
 class Redis(Peer):
-    """Redis Cluster by redis-py, with hiredis where that is installed."""
+    """The adapter for Redis Cluster, using redis-py, and hiredis if it is installed."""
 
     failures: tuple[type[Exception], ...] = (RedisError, NotReplicated, OSError, TimeoutError)
 
     def __init__(self, db: RedisCluster, replicas: int) -> None:
-        """Have `replicas` take a write before it counts as done."""
+        """Wrap a client. A write succeeds once `replicas` replicas have received it."""
         self._db, self._replicas = db, replicas
 
     async def put(self, key: bytes, value: bytes, /) -> None:
-        """Set a key, and wait for as many replicas as were asked for."""
+        """Set a key and wait for the configured number of replicas."""
         if not self._replicas:
             await self._db.set(key, value)
             return
-        # WAIT is about what its own connection wrote: a pipeline to one node is one connection.
+        # WAIT covers only the writes of its own connection, and a pipeline uses one connection per
+        # node.
         pipeline = self._db.pipeline()
         pipeline.execute_command("SET", key, value)
         node = self._db.get_node_from_key(key.decode())
@@ -179,13 +186,15 @@ class Redis(Peer):
         return found
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Get, then set: Redis would need WATCH and a connection of its own to notice others."""
+        """Get a key and then set it. Detecting conflicts would need WATCH and a dedicated
+        connection.
+        """
         found = await self.get(key)
         await self.put(key, value)
         return found is not None
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read them with one message to each master."""
+        """Read the keys with one pipeline per master."""
         pipeline = self._db.pipeline()
         for key in keys:
             pipeline.get(key)

@@ -1,10 +1,8 @@
-"""ZooKeeper, three servers, as Debian packages it.
+"""Runs Debian's ZooKeeper with three servers, without authentication, and adapts kazoo.
 
-Decides how it runs and how it is asked: by kazoo, whose answers come from threads of its own. Each
-write is synced by a majority before its answer (the only way it has). Reads are of one server and
-may be old: so that they are not, each is preceded by a `sync` in the same session. A modify writes
-on condition of the version that was read, and is repeated until it succeeds. Held by
-tests/unit/bench/test_peers.py and tests/cluster/test_bench_peers.py. Leaves out users.
+ZooKeeper always syncs a write on a majority before acknowledging it. A read goes to one server and
+can be stale, so each is preceded by a `sync` in the same session. A read-modify-write is
+conditional on the version that was read, and is retried until it succeeds.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ _JAR = Path("/usr/share/java/zookeeper.jar")
 _MAIN = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 _HEAP = "1g"
 _SETTLE_S = 10.0
-"""Until the JVM has compiled what is asked often."""
+"""The warm-up time, for the JVM to compile the hot code paths."""
 _ROOT = "/bench"
 _SETTINGS = """\
 tickTime=2000
@@ -45,7 +43,7 @@ admin.enableServer=false
 
 @contextmanager
 def started(wanted: Wanted) -> Iterator[Target]:
-    """Serve with three servers; `is_synced` changes nothing. Raises: BenchError."""
+    """Run a three-server ensemble, or raise BenchError. `wanted.is_synced` has no effect."""
     java = program("java", "default-jre-headless")
     if not _JAR.exists():
         raise BenchError("zookeeper is not installed: apt-get install zookeeper")
@@ -55,7 +53,7 @@ def started(wanted: Wanted) -> Iterator[Target]:
         settings = (str(_configure(running.folder, number, ports)) for number in range(SERVERS))
         server = [java, f"-Xmx{_HEAP}", "-cp", str(_JAR), _MAIN]
         running.start_each("zookeeper", ([*server, each] for each in settings))
-        running.wait("zookeeper serves", lambda: all(map(_mode, clients)))
+        running.wait("zookeeper to serve requests", lambda: all(map(_mode, clients)))
         yield Target(
             name="zookeeper",
             where=",".join(f"127.0.0.1:{port}" for port in clients),
@@ -65,7 +63,7 @@ def started(wanted: Wanted) -> Iterator[Target]:
             settle_s=_SETTLE_S,
             notes=(
                 "each read is preceded by a sync; every write is synced by a majority",
-                f"all of it is in memory: {_HEAP} of heap a server",
+                f"all data is in memory, with {_HEAP} of heap per server",
             ),
         )
 
@@ -83,7 +81,7 @@ def _configure(folder: Path, number: int, ports: Sequence[int]) -> Path:
 
 
 def _mode(port: int) -> str:
-    """Return what a server is, leader or follower; empty while it does not serve."""
+    """Return a server's role, "leader" or "follower", or "" if it is not serving yet."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=1.0) as connection:
             connection.sendall(b"srvr")
@@ -99,33 +97,33 @@ def _leaders_pid(running: Processes, clients: Sequence[int]) -> list[int]:
 
 
 class ZooKeeper(Peer):
-    """ZooKeeper by kazoo."""
+    """The adapter for ZooKeeper, using kazoo."""
 
     failures: tuple[type[Exception], ...] = (KazooException, KazooTimeoutError, TimeoutError)
 
     def __init__(self, db: KazooClient) -> None:
-        """Ask by `db`, for this event loop."""
+        """Wrap a client, and deliver its results to the running event loop."""
         self._db = db
         self._loop = asyncio.get_running_loop()
 
     async def put(self, key: bytes, value: bytes, /) -> None:
-        """Set a key, which is made where it is missing."""
+        """Set a key, creating its znode if necessary."""
         path = _path(key)
         try:
             await self._answer(self._db.set_async(path, value))
         except NoNodeError:
             try:
                 await self._answer(self._db.create_async(path, value))
-            except NodeExistsError:  # somebody else has made it meanwhile
+            except NodeExistsError:  # A concurrent put has just created it.
                 await self._answer(self._db.set_async(path, value))
 
     async def get(self, key: bytes, /) -> bytes | None:
-        """Return a key's value, as of now."""
+        """Return the current value of a key."""
         found = await self._read(_path(key))
         return None if found is None else found[0]
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read, then set if nobody has set meanwhile; again until that is so."""
+        """Read a key and write it if its version is unchanged. Retry until that succeeds."""
         path = _path(key)
         while (found := await self._read(path)) is not None:
             try:
@@ -141,7 +139,7 @@ class ZooKeeper(Peer):
         await asyncio.to_thread(self._db.close)
 
     async def _read(self, path: str) -> tuple[bytes, Any] | None:
-        self._db.sync_async(path)  # a session is answered in order: this before the next
+        self._db.sync_async(path)  # A session's requests run in order, so there is no need to wait.
         try:
             found: tuple[bytes, Any] = await self._answer(self._db.get_async(path))
         except NoNodeError:
@@ -149,13 +147,13 @@ class ZooKeeper(Peer):
         return found
 
     async def _answer(self, asked: Any) -> Any:
-        """Return what a call of kazoo comes to."""
+        """Wait for the result of an asynchronous kazoo call."""
         future = self._loop.create_future()
-        asked.rawlink(lambda done: self._loop.call_soon_threadsafe(_hand_on, done, future))
+        asked.rawlink(lambda done: self._loop.call_soon_threadsafe(_copy_result, done, future))
         return await future
 
 
-def _hand_on(done: Any, future: asyncio.Future[Any]) -> None:
+def _copy_result(done: Any, future: asyncio.Future[Any]) -> None:
     if future.done():
         return
     if done.exception is not None:
@@ -170,7 +168,8 @@ def _path(key: bytes) -> str:
 
 async def connect(where: str, _options: Options) -> ZooKeeper:
     """Return a client of the servers at "host:port,..."."""
-    logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # lost connections are counted by us
+    # The load generator already counts connection failures.
+    logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     db = KazooClient(hosts=where)
     await asyncio.to_thread(db.start, TIMEOUT_S)
     await asyncio.to_thread(db.ensure_path, _ROOT)

@@ -1,10 +1,10 @@
-"""The load generator: which operations, on which keys, when, and what is counted.
+"""The load generator: chooses operations and keys, schedules them, and records the results.
 
-`kvnode bench` runs it against any cluster; bench/ in the repository runs it against several stores
-in turn. It knows the client and no node: a store is what `store.Store` says, in a process of its
-own. It costs 2 to 3 us an operation.
+`kvnode bench` runs it against any cluster, and bench/ in the repository runs it against several
+stores. It runs in its own processes and uses only a store's client, through `store.StoreDriver`.
+Its overhead is 2 to 3 µs per operation.
 
-Why not YCSB itself: a JVM and a binding in Java would measure another client than the one people
-use. Why no Poisson arrivals: they are closer to many independent users, but evenly spaced ones, as
-wrk2 has them, show a stall more plainly.
+YCSB itself is not used, because a Java binding would measure a different client from the one that
+applications use. Arrivals are evenly spaced, as in wrk2. Poisson arrivals would model independent
+users better, but even spacing shows a stall more clearly.
 """

@@ -1,12 +1,12 @@
-"""Which keys are asked: uniformly, by Zipf's law, or mostly the latest ones.
+"""Key distributions: uniform, Zipfian, and skewed towards the latest inserts.
 
-Decides how numbers of keys are drawn. Laws: a draw is a whole number from 0 to below `count`; the
-same generator of chance gives the same numbers. The shares follow the law of their name. Held by
-tests/unit/bench/test_keys.py.
-Source: YCSB (Cooper et al., SoCC 2010): ZipfianGenerator, after Gray et al., "Quickly generating
-billion-record synthetic databases" (SIGMOD 1994), and ScrambledZipfianGenerator, with its
-constants. Leaves out YCSB's growth of the law with each insert: the law is over the keys that were
-loaded.
+Each distribution returns key numbers from 0 to `count` - 1, and is deterministic for a given random
+generator.
+
+The algorithms and constants are those of ZipfianGenerator and ScrambledZipfianGenerator in YCSB
+(Cooper et al., SoCC 2010), after Gray et al., "Quickly generating billion-record synthetic
+databases" (SIGMOD 1994). Unlike in YCSB, the distribution does not grow with inserts: it covers the
+keys that were loaded.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ DISTRIBUTIONS: tuple[Distribution, ...] = get_args(Distribution)
 Draw: TypeAlias = Callable[[], int]
 
 THETA = 0.99
-"""YCSB's skew: the most popular of a million keys gets 7 % of all operations."""
+"""YCSB's skew. The most popular of a million keys gets 7% of all operations."""
 SCRAMBLED_ITEMS = 10_000_000_000
-"""Ranks are drawn among so many, then strewn over the keys: popular keys do not lie together, and
-which keys are popular hardly depends on how many there are."""
+"""The number of ranks that are drawn from before hashing them to keys.
+
+Hashing keeps popular keys apart, and makes their popularity nearly independent of the number of
+keys.
+"""
 
 _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 1099511628211
@@ -32,17 +35,17 @@ _OCTETS = 8
 _PRIMES = tuple(pow(_FNV_PRIME, power, 1 << 64) for power in range(_OCTETS + 1))
 _ZETA_EXACT = 1000
 _POPULAR = 4096
-"""A third of all ranks that are drawn are below this: their hashes are kept."""
+"""The hashes of ranks below this are precomputed. They cover a third of all draws."""
 
 
 def uniform(count: int, rng: Random) -> Draw:
-    """Return a draw in which all numbers are equally likely."""
+    """Return a function that draws every key number with equal probability."""
     chance = rng.random
     return lambda: int(chance() * count)
 
 
 def zipfian(count: int, rng: Random) -> Draw:
-    """Return a draw in which number i is as likely as 1 / (i + 1) ** THETA."""
+    """Return a function that draws i with a probability proportional to 1 / (i + 1) ** THETA."""
     zeta_n = zeta(count)
     alpha = 1.0 / (1.0 - THETA)
     eta = (1.0 - (2.0 / count) ** (1.0 - THETA)) / (1.0 - zeta(2) / zeta_n) if count > 2 else 0.0
@@ -62,7 +65,7 @@ def zipfian(count: int, rng: Random) -> Draw:
 
 
 def scrambled(count: int, rng: Random) -> Draw:
-    """Return YCSB's `zipfian`: ranks by Zipf's law, each strewn to a number by a hash."""
+    """Return YCSB's `zipfian` distribution: Zipfian ranks that are hashed to key numbers."""
     rank = zipfian(SCRAMBLED_ITEMS, rng)
     popular = [fnv64(number) % count for number in range(_POPULAR)]
 
@@ -76,7 +79,8 @@ def scrambled(count: int, rng: Random) -> Draw:
 def zeta(count: int) -> float:
     """Return the sum of 1 / i ** THETA for i from 1 to `count`, to 12 digits.
 
-    Cost: at most a thousand terms; the rest by the formula of Euler and Maclaurin.
+    The first thousand terms are added up, and the rest is approximated with the Euler-Maclaurin
+    formula.
     """
     head = min(count, _ZETA_EXACT)
     total = sum(i**-THETA for i in range(1, head + 1))
@@ -89,13 +93,13 @@ def zeta(count: int) -> float:
 
 
 def fnv64(number: int) -> int:
-    """Return YCSB's hash of a number that is not negative: FNV of its octets, as it folds it."""
+    """Return YCSB's hash of a non-negative number: the absolute value of its signed 64-bit FNV."""
     hashed = _FNV_OFFSET
     left = _OCTETS
     while number:
         hashed = (hashed ^ (number & 0xFF)) * _FNV_PRIME & _MASK
         number >>= 8
         left -= 1
-    # What remains are zeros, and each of those only multiplies.
+    # The remaining bytes are zero, and each zero byte only multiplies the hash by the prime.
     hashed = hashed * _PRIMES[left] & _MASK
     return hashed if hashed < 1 << 63 else (1 << 64) - hashed

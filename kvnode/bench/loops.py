@@ -1,15 +1,17 @@
-"""When operations begin, and what counts as their latency.
+"""Schedules the operations of a run and measures their latency.
 
-Decides the two ways of asking. In a closed loop each caller asks again as soon as it is answered,
-so a slow answer delays the next question too, and the tail is that of callers who wait. At a fixed
-rate each operation has its instant, whatever became of those before it; its latency counts from
-there, also where all callers were busy then, so a store that stalls is charged for everybody who
-would have come meanwhile (no coordinated omission). A timer may let it begin early, by a
-millisecond or so: then it counts from when it began. Laws: an operation that fails, or that reads
-what was not written, is counted by its reason and never timed; a run is over when its last
-operation is answered; at a fixed rate every instant of the run is asked for, or counted as "not
-sent". Held by tests/unit/bench/test_loops.py. Source: Gil Tene, wrk2 ("latency from the intended
-start"). Leaves out what is asked: workload.py.
+In a closed loop, each caller sends its next request as soon as it has a response, so a slow
+response also delays the next request.
+
+At a fixed rate, each operation has a scheduled start that does not depend on earlier operations.
+Latency counts from that time even if all callers were busy, so a stall is charged to every
+operation that was due during it. This avoids coordinated omission, as Gil Tene's wrk2 does. If a
+timer fires early, by a millisecond or so, latency counts from the actual start.
+
+Invariants:
+- An operation that fails, or reads a wrong value, is counted by reason and has no latency.
+- A run ends when its last operation has finished.
+- At a fixed rate, every scheduled operation is either sent or counted as "not sent".
 """
 
 from __future__ import annotations
@@ -25,12 +27,12 @@ from kvnode.bench.workload import Job, Step, Work
 
 NOT_SENT = "not sent"
 LATE_MAX_S = 10.0
-"""At a rate that the store cannot keep up with, a run goes on for so long at most."""
+"""If the store cannot keep up with the rate, a run continues at most this long past its end."""
 _NS = 1_000_000_000
 
 
 class Run:
-    """One process's part of one run."""
+    """The part of a run that one process executes."""
 
     def __init__(
         self,
@@ -40,7 +42,7 @@ class Run:
         clock: Callable[[], int],
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
-        """Time with `clock`, in nanoseconds; wait with `sleep`, for seconds."""
+        """Prepare a run. `clock` returns nanoseconds, and `sleep` takes seconds."""
         self.tally = RunResults()
         self._store, self._job = store, job
         self._clock, self._sleep = clock, sleep
@@ -53,9 +55,10 @@ class Run:
         self._is_stopped = False
 
     async def run(self) -> float:
-        """Ask until the time, or the load, is over and all is answered; return how long it took.
+        """Send requests until the time is up or all keys are loaded, then wait for the responses.
 
-        In seconds; what was counted is in `tally`.
+        Returns:
+            The elapsed seconds. The results are in `tally`.
         """
         job = self._job
         self._began_ns = self._clock()
@@ -69,14 +72,16 @@ class Run:
         return (self._clock() - self._began_ns) / _NS
 
     def stop(self) -> None:
-        """Begin nothing more: `run` returns once what is under way is answered."""
+        """Start no more operations. `run` returns once those in flight have finished."""
         self._is_stopped = True
         self._end_ns = 0
         for caller in self._asleep:
             caller.cancel()
 
     async def _call_closed(self) -> None:
-        """One caller. The end of one operation is the start of its next: one look at the clock."""
+        """Run one closed-loop caller. One clock reading both ends an operation and starts the
+        next.
+        """
         began_ns = self._clock()
         while began_ns < self._end_ns:
             step = next(self._steps, None)
@@ -88,7 +93,7 @@ class Run:
             began_ns = ended_ns
 
     async def _call_at_rate(self) -> None:
-        """One caller, who takes the next instant, waits for it if it is to come, and asks."""
+        """Run one fixed-rate caller, which claims the next start time, waits for it, and sends."""
         while (intended_ns := self._next_instant()) is not None:
             now_ns = self._clock()
             if now_ns < intended_ns:
@@ -104,14 +109,14 @@ class Run:
             self.tally.record(step.kind, since_ns, ended_ns - min(intended_ns, now_ns), fault)
 
     def _next_instant(self) -> int | None:
-        """Return when the next operation should begin; None if no more should."""
+        """Return the scheduled start of the next operation, or None if the run is over."""
         if self._clock() > self._end_ns + LATE_MAX_S * _NS:
             return None
         intended_ns = self._instant(next(self._instants))
         return intended_ns if intended_ns < self._end_ns else None
 
     def _instant(self, number: int) -> int:
-        """Return when our operation with this number should begin: processes take turns."""
+        """Return the scheduled start of an operation. The schedules of the processes interleave."""
         job = self._job
         assert job.rate is not None
         turn = number + job.process / job.processes
@@ -133,7 +138,7 @@ class Run:
             del self._asleep[me]
 
     async def _fault_of(self, step: Step) -> str | None:
-        """Carry it out; return why it failed, or None."""
+        """Execute one operation. Return the reason for its failure, or None if it succeeded."""
         store, kind = self._store, step.kind
         try:
             if kind == "read":

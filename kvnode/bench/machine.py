@@ -1,7 +1,7 @@
-"""Where a result comes from: machine, versions, commit.
+"""Describes the machine, package versions and commit that produced a result.
 
-Decides what is written beside every figure, so that two results can be compared or not. Held by
-tests/unit/bench/test_machine.py. Leaves out the settings of the run.
+The description is saved with every result, so that readers can tell whether two results are
+comparable.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def describe(*more_packages: str) -> dict[str, Any]:
-    """Return what this machine is, and which versions are installed; `more_packages` likewise."""
+    """Describe this machine and the installed versions of PACKAGES and `more_packages`."""
     return {
         "when": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "processor": _processor(),
@@ -41,7 +41,7 @@ def _version(package: str) -> str | None:
 
 
 def _processors() -> int:
-    """Return how many processors we may use; where the system does not say, how many there are."""
+    """Return the number of CPUs that this process may use, or the total if that is unknown."""
     affinity = getattr(os, "sched_getaffinity", None)
     return len(affinity(0)) if affinity else os.cpu_count() or 1
 
@@ -56,9 +56,9 @@ def _processor() -> str:
 
 
 def _commit() -> str:
-    """Return the commit of the checkout, with a plus sign if files differ from it.
+    """Return the checkout's commit, followed by "+" if tracked files have uncommitted changes.
 
-    "unknown" for an installed package: its version says it.
+    An installed package returns "unknown", and is identified by its version instead.
     """
     if not (ROOT / ".git").exists():
         return "unknown"

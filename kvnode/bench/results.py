@@ -1,9 +1,10 @@
-"""What is counted while operations run, and what several processes counted together.
+"""Collects the latencies and failures of a run, and merges those of several processes.
 
-Decides what a run remembers of its operations. Laws: an operation that failed is counted by its
-reason and never among the latencies; every operation is in the window in which it ended; adding
-tallies equals counting everything in one; its JSON form comes back equal. Held by
-tests/unit/bench/test_results.py. Leaves out what the figures mean: kvnode/bench/summary.py.
+Invariants:
+- A failed operation is counted by its reason and never enters the latency histograms.
+- Every operation is counted in the time window in which it finished.
+- Merging two results equals recording all their operations in one.
+- Results survive a round trip through JSON.
 """
 
 from __future__ import annotations
@@ -18,21 +19,21 @@ from kvnode.bench.histogram import Histogram
 from kvnode.bench.workload import Kind
 
 WINDOW_MS = 100
-"""What happened is kept for each such stretch of a run: for outages, and to show its course."""
+"""The length of the time windows that are used to detect outages and to plot a run over time."""
 _WINDOW_NS = WINDOW_MS * 1_000_000
 
 
 @dataclass(slots=True)
 class Window:
-    """What ended in one stretch of a run."""
+    """The operations that finished in one time window."""
 
     done: int = 0
     failed: int = 0
     worst_ns: int = 0
-    """The longest that any of them took, failed ones included."""
+    """The highest latency in the window, including failed operations."""
 
     def add(self, other: Window) -> None:
-        """Add what another process saw in the same stretch."""
+        """Add another process's counts for the same window."""
         self.done += other.done
         self.failed += other.failed
         self.worst_ns = max(self.worst_ns, other.worst_ns)
@@ -40,17 +41,17 @@ class Window:
 
 @dataclass(slots=True)
 class RunResults:
-    """Everything that was counted in one run."""
+    """The latencies and failures of one run."""
 
     latency: dict[Kind, Histogram] = field(default_factory=dict)
-    """In nanoseconds, by kind of operation: from when it should have begun until its answer."""
+    """Nanoseconds from the scheduled start to the response, by kind of operation."""
     late: Histogram = field(default_factory=Histogram)
-    """At a fixed rate: how much later than they should have operations began, in nanoseconds."""
+    """How many nanoseconds after their scheduled time operations started, in a fixed-rate run."""
     faults: Counter[str] = field(default_factory=Counter)
     windows: list[Window] = field(default_factory=list)
 
     def record(self, kind: Kind, since_ns: int, took_ns: int, fault: str | None) -> None:
-        """Count an operation that ended so long after the run began, after so long."""
+        """Record an operation that took `took_ns` and finished `since_ns` after the run began."""
         windows = self.windows
         while len(windows) * _WINDOW_NS <= since_ns:
             windows.append(Window())
@@ -69,18 +70,18 @@ class RunResults:
 
     @property
     def operations(self) -> int:
-        """How many were answered."""
+        """The number of successful operations."""
         return sum(one.total for one in self.latency.values())
 
     def all_latencies(self) -> Histogram:
-        """Return the latencies of all kinds together."""
+        """Return one histogram with the latencies of all kinds of operation."""
         made = Histogram()
         for one in self.latency.values():
             made.merge(one)
         return made
 
     def add(self, other: RunResults) -> None:
-        """Add what another process counted in the same run."""
+        """Add another process's results for the same run."""
         for kind, histogram in other.latency.items():
             self.latency.setdefault(kind, Histogram()).merge(histogram)
         self.late.merge(other.late)
@@ -96,7 +97,7 @@ class RunResults:
         self.windows = merged
 
     def to_json(self) -> dict[str, Any]:
-        """Return all of it; windows as [done, failed, worst_ns]."""
+        """Return the results as a JSON object. Each window is a list [done, failed, worst_ns]."""
         return {
             "latency_ns": {kind: one.to_json() for kind, one in self.latency.items()},
             "late_ns": self.late.to_json(),
@@ -107,7 +108,7 @@ class RunResults:
 
     @classmethod
     def from_json(cls, told: Mapping[str, Any]) -> RunResults:
-        """Return the tally that `to_json` described."""
+        """Rebuild the results from the output of `to_json`."""
         latencies = told["latency_ns"].items()
         return cls(
             latency={kind: Histogram.from_json(counts) for kind, counts in latencies},

@@ -1,8 +1,10 @@
-"""What a store must be able to do to be measured, and how ours does it.
+"""The interface that the load generator needs from a store, and its implementation for kvnode.
 
-Decides what each kind of operation is in terms of a store's client. Laws: a put and a get are the
-client's own methods, with nothing between; a modify writes in place of exactly what it has read.
-Held by tests/unit/bench/test_store.py. Leaves out other stores: bench/peers.
+The adapters for other stores are in bench/peers.
+
+Invariants:
+- `put` and `get` are the client's own methods, so no wrapper adds to their cost.
+- A read-modify-write replaces exactly the versions that it read.
 """
 
 from __future__ import annotations
@@ -16,42 +18,42 @@ from typing import Any, Protocol, TypeAlias
 import kvclient
 
 TIMEOUT_S = 30.0
-"""Longer than any answer should take: a slow one is to be measured, not cut."""
+"""The request timeout. It is long, so that slow responses are measured rather than cut off."""
 OURS = "kvnode.bench.store:connect"
 
 
 class StoreDriver(Protocol):
-    """A connected client of some store."""
+    """A connected client of any store."""
 
     @property
     def failures(self) -> tuple[type[Exception], ...]:
-        """What its calls raise when an operation fails; anything else is a bug, and ends a run."""
+        """The exceptions that mean a failed operation. Any other exception aborts the run."""
 
     @property
     def put(self) -> Callable[[bytes, bytes], Awaitable[object]]:
-        """Set a key, as durably as was asked for."""
+        """Set a key, with the configured durability."""
 
     @property
     def get(self) -> Callable[[bytes], Awaitable[bytes | None]]:
         """Return the value of a key."""
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read a key, then write in place of what was read; return whether there was a value."""
+        """Read a key and then overwrite it. Return whether the key had a value."""
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the values of many keys."""
 
     async def put_many(self, items: Sequence[tuple[bytes, bytes]]) -> object:
-        """Set many keys, each for itself."""
+        """Set many keys. The writes need not be atomic as a group."""
 
     async def insert(self, collection: bytes, key: bytes, value: bytes) -> object:
         """Set a key in a collection."""
 
     async def scan(self, collection: bytes, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Return the values of keys that follow each other in a collection: one range of it."""
+        """Return the values of a range of consecutive keys in a collection."""
 
     def counters(self) -> Mapping[str, int]:
-        """Return what its client counts, if anything: by how much it rises is told of a run."""
+        """Return the client's own counters, if any. A run reports how much each has grown."""
 
     async def close(self) -> None:
         """Disconnect."""
@@ -59,23 +61,23 @@ class StoreDriver(Protocol):
 
 Options: TypeAlias = Mapping[str, Any]
 Connect: TypeAlias = Callable[[str, Options], Awaitable[StoreDriver]]
-"""Given where the store is and what its adapter understands besides."""
+"""A function that connects to a store, given its address and the adapter's options."""
 
 
 def named(name: str) -> Connect:
-    """Return the adapter that is named "module:function". Raises: ImportError, AttributeError."""
+    """Import the adapter named "module:function", or raise ImportError or AttributeError."""
     module, _, function = name.partition(":")
     found: Connect = getattr(importlib.import_module(module), function)
     return found
 
 
 class KvnodeDriver:
-    """Our own store, by its client for event loops."""
+    """The adapter for kvnode, using `kvclient.AsyncClient`."""
 
     failures: tuple[type[Exception], ...] = (kvclient.KVError,)
 
     def __init__(self, db: kvclient.AsyncClient, options: Options) -> None:
-        """Ask the keyspace and the quorums that `options` names, if any."""
+        """Use the keyspace, r and w from `options`, where they are given."""
         keyspace = db.keyspace(options.get("keyspace", "default"))
         r, w = options.get("r"), options.get("w")
         self.put = keyspace.put if w is None else functools.partial(keyspace.put, w=w)
@@ -83,17 +85,19 @@ class KvnodeDriver:
         self._db, self._keyspace, self._r, self._w = db, keyspace, r, w
 
     async def modify(self, key: bytes, value: bytes) -> bool:
-        """Read with the context that the write then names: it replaces just what was seen."""
+        """Read a key and write with its context, which replaces only the versions that were
+        read.
+        """
         record = await self._keyspace.get_record(key, r=self._r)
         await self.put(key, value, context=record.context if record is not None else None)
         return record is not None and record.value is not None
 
     async def get_many(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read them in one call."""
+        """Read the keys in one call."""
         return await self._keyspace.get_many(keys, r=self._r)
 
     async def put_many(self, items: Sequence[tuple[bytes, bytes]]) -> object:
-        """Write them in one call."""
+        """Write the items in one call."""
         return await self._keyspace.put_many(items, w=self._w)
 
     async def insert(self, collection: bytes, key: bytes, value: bytes) -> object:
@@ -101,12 +105,12 @@ class KvnodeDriver:
         return await self._keyspace.collection(collection).put(key, value, w=self._w)
 
     async def scan(self, collection: bytes, keys: Sequence[bytes]) -> Sequence[bytes | None]:
-        """Read from the first key on, as many as there are names."""
+        """Read a range of `len(keys)` entries, starting at the first key."""
         room = self._keyspace.collection(collection)
         return [value async for _, value in room.range(keys[0], limit=len(keys), r=self._r)]
 
     def counters(self) -> Mapping[str, int]:
-        """Return attempts, reroutes, frames and the like."""
+        """Return the client's metrics, such as attempts, reroutes and frames."""
         return dataclasses.asdict(self._db.metrics)
 
     async def close(self) -> None:
@@ -115,11 +119,12 @@ class KvnodeDriver:
 
 
 async def connect(where: str, options: Options) -> StoreDriver:
-    """Return a client of the kvnode cluster that has these seeds.
+    """Connect to a kvnode cluster.
 
     Args:
-        where: "host:port", or several with commas.
-        options: keyspace, r, w; silence_ms, after which the client asks another node.
+        where: The seeds, as "host:port" separated by commas.
+        options: Any of `keyspace`, `r`, `w` and `silence_ms`, the time after which the client tries
+            another node.
     """
     bounds = kvclient.Bounds()
     if "silence_ms" in options:

@@ -1,8 +1,7 @@
-"""What the figures of a run mean: rates, latencies, outages; as rows for people and programs.
+"""Derives throughput, latency quantiles and outage figures from the results of a run.
 
-Decides which figures stand for a run. Laws: a latency is a quantile of everything that was
-answered, of each kind and of all; what failed is told beside it, never left out. Held by
-tests/unit/bench/test_results.py. Leaves out how rows are drawn.
+Latency quantiles cover all successful operations, by kind and in total. Failures are always
+reported with them.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _PER_S = 1000 // WINDOW_MS
 
 
 def latency_ms(histogram: Histogram) -> dict[str, float]:
-    """Return mean, quantiles and the worst, in milliseconds; not a number where nothing was."""
+    """Return the mean, quantiles and maximum in milliseconds, or NaNs for an empty histogram."""
     if not histogram.total:
         return dict.fromkeys(("mean", *QUANTILES, "max"), math.nan)
     quantiles = {name: histogram.quantile(share) / 1e6 for name, share in QUANTILES.items()}
@@ -29,7 +28,7 @@ def latency_ms(histogram: Histogram) -> dict[str, float]:
 
 
 def rows(figures: RunMetrics) -> list[dict[str, Any]]:
-    """Return a row for each kind of operation, and if there are several, one for all."""
+    """Return a row for each kind of operation, plus a total unless there is exactly one kind."""
     kinds = {str(kind): one for kind, one in sorted(figures.tally.latency.items())}
     if len(kinds) != 1:
         kinds[ALL] = figures.tally.all_latencies()
@@ -46,12 +45,12 @@ def _row(kind: str, histogram: Histogram, figures: RunMetrics) -> dict[str, Any]
 
 
 def outage(windows: list[Window]) -> dict[str, float]:
-    """Return what an outage was like for those who asked: for runs at a fixed rate.
+    """Summarize an outage as clients saw it, in a fixed-rate run.
 
     Returns:
-        failed: operations; error_s: seconds of the run in which any failed; silent_s: the longest
-        stretch in which nothing was answered (to a tenth of a second); worst_ms: the longest that
-        any operation took.
+        `failed`, the number of failed operations; `error_s`, the number of seconds with a failure;
+        `silent_s`, the longest time without a successful operation, to 0.1 s; and `worst_ms`, the
+        highest latency.
     """
     seconds = [windows[at : at + _PER_S] for at in range(0, len(windows), _PER_S)]
     silent = longest = 0
@@ -67,7 +66,7 @@ def outage(windows: list[Window]) -> dict[str, float]:
 
 
 def text(document: Any) -> str:
-    """Return a document as JSON; what is no number because nothing was answered is null there."""
+    """Serialize a document as JSON, with null for NaN and infinite values."""
     return json.dumps(_with_nulls(document), default=str, indent=1, allow_nan=False) + "\n"
 
 
@@ -80,7 +79,7 @@ def _with_nulls(value: Any) -> Any:
 
 
 def to_json(figures: RunMetrics) -> dict[str, Any]:
-    """Return everything about a run, to be kept."""
+    """Return the full results of a run as a JSON object."""
     return {
         "job": figures.job.to_json(),
         "elapsed_s": figures.elapsed_s,

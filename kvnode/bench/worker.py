@@ -1,12 +1,12 @@
-"""A process of the load generator: asks a store and counts the answers.
+"""A load generator process, which sends requests to a store and records the results.
 
     python -m kvnode.bench.worker MODULE:FUNCTION WHERE [--options JSON] [--loop uvloop|asyncio]
 
-Decides how it is told what to do: one JSON object a line on stdin, `{"run": job}` or `{"stop":
-...}`; on stdout `{"ready": ...}` once it is connected, in a run `{"so_far": ...}` every second, and
-at its end `{"done": ...}`. It ends with its input. Laws: a run that is stopped tells what it
-counted; CPU time is the process's own account of the run. Held by tests/unit/bench/test_workers.py.
-Leaves out who starts it: kvnode/bench/workers.py.
+The parent (kvnode/bench/workers.py) sends one JSON object per line on stdin: `{"run": job}` or
+`{"stop": ...}`. The worker writes `{"ready": ...}` once it is connected, `{"so_far": ...}` every
+second during a run, and `{"done": ...}` at the end of a run. It exits when stdin is closed.
+
+A run that is stopped early still reports its results. The worker measures its own CPU time.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from kvnode.bench.loops import Run
 from kvnode.bench.store import Options, StoreDriver, named
 from kvnode.bench.workload import Job
 
-TELL_EVERY_S = 1.0
+PROGRESS_INTERVAL_S = 1.0
 _LINE_MAX = 1 << 20
-Tell: TypeAlias = Callable[[dict[str, Any]], None]
+Report: TypeAlias = Callable[[dict[str, Any]], None]
 Commands: TypeAlias = "asyncio.Queue[Mapping[str, Any] | None]"
-"""None is their end."""
+"""The queue of commands from the parent. None marks the end of the input."""
 
 
-async def carry_out(store: StoreDriver, job: Job, commands: Commands, tell: Tell) -> None:
-    """Do one run, and tell its figures; a command meanwhile, or the end of them, stops it."""
+async def carry_out(store: StoreDriver, job: Job, commands: Commands, tell: Report) -> None:
+    """Run one job and report its results. Any command, or the end of input, stops it early."""
     run = Run(store, job, clock=time.perf_counter_ns)
     before = store.counters()
     cpu_s = time.process_time()
-    telling = asyncio.create_task(_tell_so_far(run, tell))
-    listening = asyncio.create_task(_stop_when_told(run, commands))
+    telling = asyncio.create_task(_report_progress(run, tell))
+    listening = asyncio.create_task(_stop_on_command(run, commands))
     elapsed_s = await run.run()
     cpu_s = time.process_time() - cpu_s
     for task in (telling, listening):
@@ -47,30 +47,30 @@ async def carry_out(store: StoreDriver, job: Job, commands: Commands, tell: Tell
     tell({"done": figures | {"tally": run.tally.to_json()}})
 
 
-async def _tell_so_far(run: Run, tell: Tell) -> None:
-    """Say every second what has been done and has failed since the run began."""
+async def _report_progress(run: Run, tell: Report) -> None:
+    """Report the totals of successful and failed operations every second."""
     while True:
-        await asyncio.sleep(TELL_EVERY_S)
+        await asyncio.sleep(PROGRESS_INTERVAL_S)
         failed = sum(run.tally.faults.values())
         tell({"so_far": {"done": run.tally.operations, "failed": failed}})
 
 
-async def _stop_when_told(run: Run, commands: Commands) -> None:
+async def _stop_on_command(run: Run, commands: Commands) -> None:
     if await commands.get() is None:
-        commands.put_nowait(None)  # whoever comes next is to see the end too
+        commands.put_nowait(None)  # The main loop must see the end of the input too.
     run.stop()
 
 
 async def serve(adapter: str, where: str, options: Options) -> None:
-    """Connect, and carry out the commands on stdin until it ends."""
+    """Connect to the store, and execute the commands on stdin until it is closed."""
     store = await named(adapter)(where, options)
     commands: Commands = asyncio.Queue()
     reading = asyncio.create_task(_read_into(commands))
     try:
-        _tell_stdout({"ready": {}})
+        _write_message({"ready": {}})
         while (command := await commands.get()) is not None:
             if "run" in command:
-                await carry_out(store, Job(**command["run"]), commands, _tell_stdout)
+                await carry_out(store, Job(**command["run"]), commands, _write_message)
         await reading
     finally:
         await store.close()
@@ -85,13 +85,13 @@ async def _read_into(commands: Commands) -> None:
     commands.put_nowait(None)
 
 
-def _tell_stdout(what: dict[str, Any]) -> None:
+def _write_message(what: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
 
 
 def main() -> None:
-    """Be a process of the load generator."""
+    """Parse the arguments and run the worker."""
     parser = argparse.ArgumentParser(prog="kvnode.bench.worker")
     parser.add_argument("adapter")
     parser.add_argument("where")
@@ -102,7 +102,7 @@ def main() -> None:
     if arguments.loop == "asyncio":
         asyncio.run(serving)
         return
-    import uvloop  # noqa: PLC0415 (a client does not need it)
+    import uvloop  # noqa: PLC0415 (not needed with --loop asyncio)
 
     uvloop.run(serving)
 

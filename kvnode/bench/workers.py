@@ -1,8 +1,9 @@
-"""The processes of the load generator, and what they are told: the parent's side.
+"""Starts the load generator's processes, divides a run among them, and merges their results.
 
-Decides how a run is divided among processes and their figures put together. Laws: all processes
-are connected before any begins; a run that is stopped still gives what was counted; none of them
-outlives us. Held by tests/unit/bench/test_workers.py. Leaves out what a process does: worker.py.
+Invariants:
+- All processes are connected before any of them starts a run.
+- A run that is stopped early still returns its results.
+- No worker process outlives its parent.
 """
 
 from __future__ import annotations
@@ -31,57 +32,57 @@ _END_TIMEOUT_S = 10.0
 
 
 class WorkerDied(Exception):
-    """A process of the load generator ended by itself; its last words are on stderr."""
+    """A load generator process exited unexpectedly. Its error output is on stderr."""
 
     def __init__(self) -> None:
-        super().__init__("the load generator died; its last words are above")
+        super().__init__("the load generator exited unexpectedly; see its output above")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Generator:
-    """Which processes make the load."""
+    """The configuration of the load generator's processes."""
 
     where: str
-    """The store's address, as its adapter reads it."""
+    """The store's address, in the format that its adapter expects."""
     adapter: str = OURS
     options: Options = field(default_factory=dict)
     processes: int = 1
     loop: Loop = "uvloop"
     python: str = sys.executable
     environment: Mapping[str, str] | None = None
-    """Of the processes; None: ours, and they import what we do."""
+    """The processes' environment. With None they inherit it and import the same packages."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunMetrics:
-    """What one run showed, all processes together."""
+    """The measurements of one run, merged over all processes."""
 
     job: Job
     elapsed_s: float
-    """Of the process that took longest."""
+    """The elapsed time of the slowest process."""
     tally: RunResults
     cpu_s: float
-    """Of the load generator."""
+    """The CPU time of the load generator."""
     client: dict[str, int]
-    """By how much the client's own counters rose: attempts, reroutes, frames, ..."""
+    """The growth of the client's own counters, such as attempts, reroutes and frames."""
     is_whole: bool = True
-    """Not stopped before its end."""
+    """False if the run was stopped early."""
 
     @property
     def rate(self) -> float:
-        """Answered operations per second."""
+        """Successful operations per second."""
         return self.tally.operations / max(self.elapsed_s, 1e-9)
 
 
 SoFar: TypeAlias = Callable[[int, int], None]
-"""Is told every second how many operations are done, and how many have failed."""
+"""A callback that receives the totals of successful and failed operations every second."""
 
 
 class Workers:
-    """The processes, connected and waiting for work."""
+    """A set of connected load generator processes."""
 
     def __init__(self, generator: Generator) -> None:
-        """Start them. Raises: WorkerDied, if one cannot connect."""
+        """Start the processes. Raise WorkerDied if one cannot connect."""
         command = [
             generator.python,
             "-m",
@@ -102,11 +103,13 @@ class Workers:
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """Their process ids."""
+        """The ids of the processes."""
         return tuple(one.pid for one in self._all)
 
     def run(self, job: Job, so_far: SoFar = lambda _done, _failed: None) -> RunMetrics:
-        """Carry out a run; return its figures, also if it was stopped. Raises: WorkerDied."""
+        """Run a job and return its metrics, even if it is stopped. Raise WorkerDied if a worker
+        exits.
+        """
         self._is_stopped = False
         count = min(len(self._all), job.in_flight)
         busy = self._all[:count]
@@ -115,18 +118,18 @@ class Workers:
         return self._together(job, [*_finished(busy, so_far)])
 
     def stop(self) -> None:
-        """Have the run that is going on end now. May be called by a signal's handler."""
+        """Stop the current run. This is safe to call from a signal handler."""
         self._is_stopped = True
         for one in self._all:
             one.tell({"stop": {}})
 
     def close(self) -> None:
-        """End the processes."""
+        """Let the processes exit, and kill any that do not exit in time."""
         for one in self._all:
             one.close()
 
     def kill(self) -> None:
-        """End the processes at once."""
+        """Kill the processes immediately."""
         for one in self._all:
             one.kill()
 
@@ -146,7 +149,7 @@ class Workers:
 
 
 def _finished(busy: list[_Worker], so_far: SoFar) -> Iterator[Mapping[str, Any]]:
-    """Yield what each says at its end; they tell the seconds until then in step."""
+    """Yield each worker's final results, and report their combined progress until then."""
     while busy:
         done = failed = 0
         for one in [*busy]:
@@ -163,7 +166,7 @@ def _finished(busy: list[_Worker], so_far: SoFar) -> Iterator[Mapping[str, Any]]
 
 @contextmanager
 def working(generator: Generator) -> Iterator[Workers]:
-    """Have the processes for a while; they are gone afterwards. Raises: WorkerDied."""
+    """Run the worker processes for the duration of the block. Raise WorkerDied if one exits."""
     workers = Workers(generator)
     try:
         yield workers
@@ -174,7 +177,7 @@ def working(generator: Generator) -> Iterator[Workers]:
 
 
 class _Worker:
-    """One process."""
+    """One worker process and its pipes."""
 
     def __init__(self, command: list[str], made_in: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
@@ -183,7 +186,7 @@ class _Worker:
             stdout=subprocess.PIPE,
             text=True,
             env=made_in,
-            start_new_session=True,  # Ctrl-C is for us, who then tell them
+            start_new_session=True,  # Ctrl-C reaches only the parent, which then stops the workers.
         )
         self.pid = self._process.pid
 
@@ -216,7 +219,9 @@ class _Worker:
 
 
 def environment() -> dict[str, str]:
-    """Return our environment, with what we import ourselves on the path: a checkout works too."""
+    """Return the environment with this project's packages on PYTHONPATH, so a checkout works
+    too.
+    """
     packages = (kvnode, kvclient, kvproto)
     roots = (str(Path(one.__path__[0]).resolve().parent) for one in packages)
     inherited = os.environ.get("PYTHONPATH")

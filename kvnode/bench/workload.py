@@ -1,11 +1,13 @@
-"""What is asked of a store: which operations, on which keys, with which values.
+"""Generates the sequence of operations, keys and values for one process in one run.
 
-Decides the sequence of operations of one process in one run. Laws: the same job gives the same
-operations in the same order, as long as inserts are acknowledged in the same order; whatever is
-read was loaded before, or inserted and acknowledged. Held by tests/unit/bench/test_workload.py.
-Source: YCSB's core workloads A to F (Cooper et al., SoCC 2010). They differ in that a record is one
-value here, which an update writes as a whole. E scans posts of one thread: its keys are in
-collections, and lie in order there. Leaves out when an operation is sent: kvnode/bench/loops.py.
+Workloads a to f are YCSB's core workloads (Cooper et al., SoCC 2010), except that a record is a
+single value, which an update replaces as a whole. Workload e scans the posts of a thread, which are
+stored in order in a collection.
+
+Invariants:
+- The same job yields the same operations in the same order, provided that inserts are acknowledged
+  in the same order.
+- Every key that is read was either loaded before, or inserted and acknowledged.
 """
 
 from __future__ import annotations
@@ -22,18 +24,21 @@ from kvnode.bench import keys
 from kvnode.bench.keys import Distribution, Draw
 
 Kind: TypeAlias = Literal["read", "update", "insert", "modify", "many", "update-many", "scan"]
-"""modify: read, then write in place of what was read. many: read keys by their names, in one call;
-update-many: write them so. scan: read keys of a collection that follow each other."""
+"""The kinds of operation.
+
+"modify" is a read-modify-write. "many" and "update-many" read and write a batch of keys in one
+call. "scan" reads consecutive keys of a collection.
+"""
 
 SCAN_MAX = 100
-"""YCSB's longest scan; lengths are uniform from 1."""
+"""The longest scan, as in YCSB. Lengths are distributed uniformly from 1 to this."""
 RANGE = 50
 THREAD = 1_000
-"""Keys of each collection of E."""
+"""The number of keys per collection in workload e."""
 ALL = 1 << 62
 DEFAULT_KEYS = 10_000
 DEFAULT_LOADED_BYTES = 64 << 20
-"""Large values get fewer keys unless a number is asked for, so that the load phase stays short."""
+"""The default limit on loaded data. Large values get fewer keys, to keep the load phase short."""
 _READS_KEPT = 1 << 16
 _POOL_BYTES = 4 << 20
 _POOL_LEAST, _POOL_MOST = 16, 1024
@@ -44,43 +49,52 @@ class Workload:
     """A mix of operations."""
 
     shares: Mapping[Kind, float]
-    """Of one kind of operation or two."""
+    """The share of each kind of operation. A workload has one or two kinds."""
     draw: Distribution
     about: str
     batch: int = 0
-    """Keys of each call for many; 0: as many as chance says."""
+    """The number of keys per batch or scan. With 0, scans have a random length."""
     thread: int = 0
-    """Keys of each collection; 0: they are in none."""
+    """The number of keys per collection, or 0 for plain keys."""
 
 
 BATCH = 500
 WORKLOADS: dict[str, Workload] = {
-    "a": Workload(shares={"read": 0.5, "update": 0.5}, draw="zipfian", about="half reads"),
-    "b": Workload(shares={"read": 0.95, "update": 0.05}, draw="zipfian", about="mostly reads"),
-    "c": Workload(shares={"read": 1.0}, draw="zipfian", about="reads alone"),
-    "d": Workload(shares={"read": 0.95, "insert": 0.05}, draw="latest", about="what is new"),
-    "e": Workload(
-        shares={"scan": 0.95, "insert": 0.05}, draw="zipfian", about="short ranges", thread=THREAD
+    "a": Workload(
+        shares={"read": 0.5, "update": 0.5}, draw="zipfian", about="50% reads, 50% updates"
     ),
-    "f": Workload(shares={"read": 0.5, "modify": 0.5}, draw="zipfian", about="read, then write"),
-    "put": Workload(shares={"update": 1.0}, draw="uniform", about="writes alone"),
-    "get": Workload(shares={"read": 1.0}, draw="uniform", about="reads alone"),
+    "b": Workload(
+        shares={"read": 0.95, "update": 0.05}, draw="zipfian", about="95% reads, 5% updates"
+    ),
+    "c": Workload(shares={"read": 1.0}, draw="zipfian", about="reads only"),
+    "d": Workload(
+        shares={"read": 0.95, "insert": 0.05}, draw="latest", about="reads of recent inserts"
+    ),
+    "e": Workload(
+        shares={"scan": 0.95, "insert": 0.05},
+        draw="zipfian",
+        about="short range scans",
+        thread=THREAD,
+    ),
+    "f": Workload(shares={"read": 0.5, "modify": 0.5}, draw="zipfian", about="read-modify-write"),
+    "put": Workload(shares={"update": 1.0}, draw="uniform", about="writes only"),
+    "get": Workload(shares={"read": 1.0}, draw="uniform", about="reads only"),
     "put-many": Workload(
-        shares={"update-many": 1.0}, draw="uniform", about="500 writes a call", batch=BATCH
+        shares={"update-many": 1.0}, draw="uniform", about="500 writes per call", batch=BATCH
     ),
     "get-many": Workload(
-        shares={"many": 1.0}, draw="uniform", about="500 reads a call", batch=BATCH
+        shares={"many": 1.0}, draw="uniform", about="500 reads per call", batch=BATCH
     ),
     "range": Workload(
-        shares={"scan": 1.0}, draw="uniform", about="50 in order, of all", batch=RANGE, thread=ALL
+        shares={"scan": 1.0}, draw="uniform", about="scans of 50 keys", batch=RANGE, thread=ALL
     ),
 }
-"""a to f are YCSB's; put and get are what most people ask first."""
+"""The workloads by name. a to f are YCSB's, and the others each measure one operation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Job:
-    """One run of one workload, or the load phase before it; or one process's part of either."""
+    """A run of one workload or its load phase, or one process's share of either."""
 
     workload: str
     draw: Distribution
@@ -88,23 +102,23 @@ class Job:
     keys: int
     seed: int
     in_flight: int
-    """Callers, each of whom has at most one operation under way."""
+    """The number of callers. Each has at most one operation in flight."""
     rate: float | None = None
-    """Operations a second that are to begin, in time with a clock; None: as fast as answered."""
+    """The fixed rate in operations per second, or None for a closed loop."""
     seconds: float = 0.0
     is_load: bool = False
-    """Put every key once, however long that takes."""
+    """Whether this is the load phase, which writes every key once and has no time limit."""
     tag: str = "0"
-    """Names the keys that this run inserts: no other run of the same cluster may have it."""
+    """Part of the keys that this run inserts. It must be unique among the runs on a cluster."""
     process: int = 0
     processes: int = 1
 
     def to_json(self) -> dict[str, Any]:
-        """Return its fields."""
+        """Return the job's fields as a JSON object."""
         return dataclasses.asdict(self)
 
     def part(self, process: int, processes: int) -> Job:
-        """Return what one of so many processes does of it."""
+        """Return one process's share of this job."""
         callers = self.in_flight // processes + (process < self.in_flight % processes)
         rate = None if self.rate is None else self.rate / processes
         return dataclasses.replace(
@@ -119,30 +133,30 @@ class Step(NamedTuple):
     key: bytes
     value: bytes = b""
     more: Sequence[bytes] = ()
-    """Of `many`, `update-many` and `scan`: all keys, the first included."""
+    """All keys of a batch or scan, including the first."""
     values: Sequence[bytes] = ()
-    """Of `update-many`: theirs."""
+    """The values of an `update-many` batch."""
     collection: bytes = b""
-    """That the keys are in; empty: they are in none."""
+    """The collection that contains the keys, or empty for plain keys."""
 
 
 def default_keys(value_bytes: int) -> int:
-    """Return how many keys to load where nobody says."""
+    """Return the default number of keys to load for a value size."""
     return max(1, min(DEFAULT_KEYS, DEFAULT_LOADED_BYTES // max(1, value_bytes)))
 
 
 def key_at(number: int, value_bytes: int) -> bytes:
-    """Return the loaded key with this number; each size of values has keys of its own."""
+    """Return the loaded key with this number. Each value size has its own set of keys."""
     return b"bench:%d:%010d" % (value_bytes, number)
 
 
 def thread_of(number: int, value_bytes: int, thread: int) -> bytes:
-    """Return the collection of a key, where each has so many; empty: it is in none."""
+    """Return a key's collection, given `thread` keys per collection. Empty if `thread` is 0."""
     return b"bench:%d:thread:%d" % (value_bytes, number // thread) if thread else b""
 
 
 def populations(jobs: Iterable[Job]) -> list[Job]:
-    """Return for each set of keys that jobs ask for the first job that does."""
+    """Return one job for each distinct set of keys that the jobs need loaded."""
     found: dict[tuple[int, int], Job] = {}
     for job in jobs:
         found.setdefault((job.value_bytes, WORKLOADS[job.workload].thread), job)
@@ -150,27 +164,27 @@ def populations(jobs: Iterable[Job]) -> list[Job]:
 
 
 def values(value_bytes: int, rng: Random) -> tuple[bytes, ...]:
-    """Return some values that do not compress, and are too many to be told apart by a window."""
+    """Return a pool of random values, large enough that compression finds no repeats nearby."""
     count = max(_POOL_LEAST, min(_POOL_MOST, _POOL_BYTES // max(1, value_bytes)))
     return tuple(rng.randbytes(value_bytes) for _ in range(count))
 
 
 class Work:
-    """The operations of one process, one after the other."""
+    """Generates the operations of one process."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
         self._rng = Random(f"{job.seed}/{job.process}/{job.processes}")
         self._pool = values(job.value_bytes, Random(job.seed))
         self._inserted = array("q")
-        """Numbers of our acknowledged inserts, in the order of their acknowledgement."""
+        """The numbers of this process's acknowledged inserts, in order of acknowledgement."""
 
     def steps(self) -> Iterator[Step]:
-        """Yield what to do: without end, or in the load phase each key once."""
+        """Yield operations endlessly, or one insert per key in the load phase."""
         return self._loading() if self._job.is_load else self._running()
 
     def acknowledged(self, step: Step) -> None:
-        """Remember an insert: from now on it may be read."""
+        """Record that an insert was acknowledged, so that its key may be read from now on."""
         self._inserted.append(int(step.key.rpartition(b":")[2]))
 
     def _loading(self) -> Iterator[Step]:
@@ -184,7 +198,7 @@ class Work:
         (usual, share), *others = workload.shares.items()
         batch = workload.batch
         other = others[0][0] if others else usual
-        reads, key = self._reads_at_hand(), self._key
+        reads, key = self._precomputed_reads(), self._key
         draw, chance = self._draw(), self._rng.random
         values = itertools.cycle(self._pool)
         inserts = itertools.count()
@@ -209,8 +223,8 @@ class Work:
                 drawn = draw()
                 yield Step(kind, reads[drawn].key if reads else key(drawn), next(values))
 
-    def _reads_at_hand(self) -> Sequence[Step]:
-        """Return a read of each key, if they do not change and are not too many to keep."""
+    def _precomputed_reads(self) -> Sequence[Step]:
+        """Precompute a read for each key, if the set of keys is fixed and small enough."""
         job = self._job
         if job.draw == "latest" or job.keys > _READS_KEPT:
             return ()
@@ -223,7 +237,9 @@ class Work:
         return (keys.scrambled if job.draw == "zipfian" else keys.zipfian)(job.keys, self._rng)
 
     def _key(self, number: int) -> bytes:
-        """Return the key that a draw names: of `latest`, counted back from the newest."""
+        """Return the key for a drawn number. The `latest` distribution counts back from the
+        newest.
+        """
         job = self._job
         if job.draw != "latest":
             return key_at(number, job.value_bytes)
@@ -232,7 +248,7 @@ class Work:
         return key_at(job.keys - 1 - (number - len(self._inserted)), job.value_bytes)
 
     def _inserted_key(self, number: int, *, is_last: bool = False) -> bytes:
-        """Return the key of an insert; in a collection it `is_last`, behind what was loaded."""
+        """Return the key for an insert. With `is_last` it sorts after all loaded keys."""
         job = self._job
         name = f"bench:{job.value_bytes}:{'~' * is_last}{job.tag}:{job.process}:{number}"
         return name.encode()
@@ -242,7 +258,7 @@ class Work:
         return thread_of(number, job.value_bytes, WORKLOADS[job.workload].thread)
 
     def _scan(self, first: int, length: int) -> Step:
-        """Return a scan of loaded keys: up to the end of their collection."""
+        """Return a scan of loaded keys that stops at the end of their collection."""
         job = self._job
         thread = WORKLOADS[job.workload].thread
         end = min(first + length, (first // thread + 1) * thread, job.keys)

@@ -1,4 +1,4 @@
-"""Jobs, figures and results for the tests of the benchmark."""
+"""Builders of jobs, metrics and results for the benchmark's tests."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def a_job(workload: str = "a", **changes: Any) -> Job:
 def some_figures(
     job: Job, *, operations: int = 1000, faults: dict[str, int] | None = None
 ) -> RunMetrics:
-    """A second in which each operation took 2 ms, half of them updates, 10 us of the generator."""
+    """Return a one-second run: half updates, each operation taking 2 ms and 10 µs of client CPU."""
     halves = {"update": operations // 2, "read": operations - operations // 2}
     return RunMetrics(
         job=job,
@@ -54,7 +54,7 @@ def a_result(
     operations: int = 1000,
     faults: dict[str, int] | None = None,
 ) -> Result:
-    """The same, with 30 us of a node for each operation."""
+    """Return the result of such a run, with 30 µs of node CPU time per operation."""
     return Result(
         system=system,
         round=number,

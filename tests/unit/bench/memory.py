@@ -1,4 +1,4 @@
-"""Stores in memory for the tests of the load generator: one for workers, one with its own clock."""
+"""In-memory stores for the load generator's tests. One of them runs on a simulated clock."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ANSWER_NS = 50_000_000
 
 
 class Memory:
-    """Answers at once."""
+    """A store that responds immediately."""
 
     failures: tuple[type[Exception], ...] = (kvclient.KVError,)
 
@@ -58,14 +58,16 @@ class Memory:
 
 
 async def connect(where: str, options: Options) -> StoreDriver:
-    """Return an empty store. Raises: ConnectionError, for the address "nowhere"."""
+    """Return an empty store. Raise ConnectionError if the address is "nowhere"."""
     if where == "nowhere":
         raise ConnectionError("nobody there")
     return Memory()
 
 
 class Slow(Memory):
-    """Answers after ANSWER_NS of a clock that moves when nothing else can happen."""
+    """A store that responds after ANSWER_NS on a simulated clock, which advances when tasks
+    block.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +75,7 @@ class Slow(Memory):
         self.most_waiting = 0
         self.fault: Exception | None = None
         self.frozen_ns = 0
-        """Nothing is answered before this instant."""
+        """The store stalls until this time."""
         self._alarms: list[tuple[int, int, asyncio.Future[None]]] = []
         self._is_ticking = False
         self._waiting = 0
@@ -103,7 +105,7 @@ class Slow(Memory):
         await waiter
 
     def _settle(self, turns: int) -> None:
-        """Let whoever can still do something do so; then move the clock to the next alarm."""
+        """Let all runnable tasks run, then advance the clock to the next timer."""
         if turns:
             asyncio.get_running_loop().call_soon(self._settle, turns - 1)
             return

@@ -1,4 +1,4 @@
-"""Claims about bench/peers/chain.py, with its two processes."""
+"""Tests of the gRPC baseline in bench/peers/chain.py, with its two real processes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.bench.builders import a_job
 pytestmark = pytest.mark.slow
 
 
-def test_two_processes_pass_on_what_is_put_and_asked_for_and_go(tmp_path: Path) -> None:
+def test_chain_echoes_values_and_its_processes_exit_afterwards(tmp_path: Path) -> None:
     with starter("chain")(Wanted(parent=tmp_path)) as target:
         assert list(target.pids) == ["chain1", "chain2"]
         with workers.working(Generator(where=target.where, adapter=target.adapter)) as load:

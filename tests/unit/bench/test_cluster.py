@@ -1,4 +1,4 @@
-"""Claims about bench/cluster.py."""
+"""Tests of starting and cleaning up the kvnode cluster under test."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvnode.core.ring.topology import Durability
 from tests.unit.cli.fakes import FAKE
 
 
-def test_the_configuration_has_the_durability_that_was_asked_for() -> None:
+def test_cluster_is_configured_with_the_requested_durability() -> None:
     made = cluster.configured(3, 7900, Durability.PERIODIC)
     assert [(k.n, k.r, k.w, k.durability) for k in made.keyspaces] == [
         (3, 2, 2, Durability.PERIODIC)
@@ -21,7 +21,7 @@ def test_the_configuration_has_the_durability_that_was_asked_for() -> None:
     assert len(made.nodes) == 3
 
 
-def test_nothing_is_left_behind_even_by_a_failure(
+def test_cluster_is_cleaned_up_after_an_exception(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(local, "SERVE", FAKE)

@@ -1,4 +1,4 @@
-"""Claims about bench/compare.py, with load generators that take more or less time."""
+"""Tests of comparing two checkouts, with fake load generators of different speeds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.bench.builders import some_figures
 
 
 class NotedLoad:
-    """Stands in for the generator's processes."""
+    """A fake load generator that records its runs."""
 
     def __init__(self, name: str, told: list[str], operations: int) -> None:
         self.pids = (os.getpid(),)
@@ -33,29 +33,30 @@ def sides(told: list[str]) -> list[Side]:
     return [Side(pids={"n1": os.getpid()}, load=load, beside=load) for load in loads]
 
 
-def test_both_take_turns_and_each_round_begins_with_the_other() -> None:
+def test_order_of_the_checkouts_alternates_between_rounds() -> None:
     told: list[str] = []
     compare.measure(sides(told), ["lone-get"], rounds=2, seconds=1.0, tell=lambda _: None)
-    assert told == ["old", "old", "new", "new", "new", "new", "old", "old"]  # warmed up first
+    # Each measurement follows a warm-up run.
+    assert told == ["old", "old", "new", "new", "new", "new", "old", "old"]
 
 
-def test_the_ratio_is_that_of_the_new_one_to_the_old_one() -> None:
+def test_ratio_is_new_divided_by_old() -> None:
     (row,) = compare.measure(sides([]), ["get-many"], rounds=3, seconds=1.0, tell=lambda _: None)
     assert row.ratio == pytest.approx(3.0)
     assert row.new == pytest.approx(3 * row.old)
 
 
-def test_each_figure_can_be_taken_and_told() -> None:
+def test_every_metric_can_be_measured_and_printed() -> None:
     rows = compare.measure(sides([]), [*FIGURES], rounds=1, seconds=1.0, tell=lambda _: None)
     assert [row.name for row in rows] == [*FIGURES]
     assert len(compare.table(rows).splitlines()) == 1 + len(FIGURES)
 
 
-def test_a_table_tells_what_is_wanted() -> None:
+def test_comparison_table_shows_the_target_of_each_metric() -> None:
     shown = compare.table([Row("put-1024", 200.0, 150.0, 0.75, (0.7, 0.8))])
     assert shown.splitlines()[1].split()[-4:] == ["0.750", "0.700-0.800", "<=", "0.75"]
 
 
-def test_what_is_no_checkout_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(BenchError, match="is no checkout"), compare.serving(tmp_path, None):
+def test_directory_that_is_not_a_checkout_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="is not a checkout"), compare.serving(tmp_path, None):
         pass

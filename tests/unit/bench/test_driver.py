@@ -1,4 +1,4 @@
-"""Claims about bench/driver.py, with load generators that only note what they are told."""
+"""Tests of the order of benchmark runs, with load generators that only record their jobs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Told = list[tuple[str, str, int, float]]
 
 
 class NotedLoad:
-    """Stands in for the generator's processes."""
+    """A fake load generator that records its jobs."""
 
     def __init__(self, system: str, told: Told, tags: list[str]) -> None:
         self.pids = (os.getpid(),)
@@ -56,7 +56,7 @@ def measured(settings: Settings, *systems: str) -> tuple[Told, list[str], list[R
     return told, tags, results
 
 
-def test_the_rounds_alternate_and_each_run_is_warmed_up_first() -> None:
+def test_each_round_runs_every_workload_after_a_warm_up() -> None:
     told, _, results = measured(SETTINGS, "x")
     kinds = [(workload, n) for workload in ("put", "get") for n in (1, 16)]
     runs = [("x", workload, n, seconds) for workload, n in kinds for seconds in (2.0, 5.0)]
@@ -66,7 +66,7 @@ def test_the_rounds_alternate_and_each_run_is_warmed_up_first() -> None:
     ]
 
 
-def test_stores_take_turns_at_each_run_in_another_order_each_round() -> None:
+def test_order_of_the_stores_rotates_between_rounds() -> None:
     settings = Settings(
         workloads=("a",), draw=None, in_flight=(4,), value_bytes=(100,), keys=50, seconds=5.0,
         warm_s=2.0, rounds=2, seed=1,
@@ -75,7 +75,7 @@ def test_stores_take_turns_at_each_run_in_another_order_each_round() -> None:
     assert [(one.round, one.system) for one in results] == [(0, "x"), (0, "y"), (1, "y"), (1, "x")]
 
 
-def test_a_store_that_is_slow_at_first_is_asked_everything_for_a_while_before() -> None:
+def test_store_that_starts_slowly_is_warmed_up_with_every_workload() -> None:
     told: Told = []
     target = Target(name="x", where="", pids={"n1": os.getpid()}, settle_s=20.0)
     side = Side(target=target, load=NotedLoad("x", told, []))
@@ -90,7 +90,7 @@ def test_no_two_runs_of_a_store_insert_the_same_keys() -> None:
     assert len(tags[1:]) == len(set(tags[1:])) == 16
 
 
-def test_a_result_knows_its_cost_and_its_json() -> None:
+def test_result_reports_cpu_time_and_converts_to_json() -> None:
     result = measured(SETTINGS, "x")[2][0]
     assert result.cpu_us(CLIENT) == pytest.approx(10.0)
     assert set(result.cpu_s) == {"n1", CLIENT}
@@ -100,6 +100,6 @@ def test_a_result_knows_its_cost_and_its_json() -> None:
     assert kept["tally"]["latency_ns"]["update"]
 
 
-def test_the_probe_of_a_sync_leaves_no_file_behind(tmp_path: Path) -> None:
+def test_fdatasync_probe_leaves_no_file_behind(tmp_path: Path) -> None:
     assert driver.sync_p50_ms(tmp_path) > 0
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""Claims about bench/failover.py, with a load that waits and a node that sleeps."""
+"""Tests of the failover benchmark, with a fake load and a sleeping process as the node."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PLAN = Plan(rate=100.0, seconds=30.0, kill_after_s=0.01, in_flight=64, keys=50, 
 
 
 class WaitsForTheEnd:
-    """A load whose run lasts until the node is gone."""
+    """A fake load generator whose run lasts until the node has been killed."""
 
     pids = (1,)
 
@@ -39,7 +39,7 @@ class WaitsForTheEnd:
         return some_figures(job)
 
 
-def test_the_node_is_killed_while_the_load_goes_on_at_its_rate() -> None:
+def test_node_is_killed_during_the_fixed_rate_run() -> None:
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]) as node:
         load = WaitsForTheEnd(node)
         target = Target(name="x", where="", pids={"n1": node.pid}, notes=("one",))
@@ -49,7 +49,7 @@ def test_the_node_is_killed_while_the_load_goes_on_at_its_rate() -> None:
     assert (loss.system, loss.round, loss.notes) == ("x", 2, ("one",))
 
 
-def test_a_run_in_which_no_node_was_killed_tells_of_no_loss() -> None:
+def test_failover_run_in_which_no_node_was_killed_is_an_error() -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as gone:
         gone.wait()
         target = Target(name="x", where="", pids={"n1": gone.pid})
@@ -69,13 +69,13 @@ def a_loss() -> Loss:
     )
 
 
-def test_failures_seconds_with_errors_and_the_worst_latency_are_told() -> None:
+def test_failover_reports_failures_seconds_with_errors_and_worst_latency() -> None:
     row = failover.table([a_loss()]).splitlines()[1].split()
     assert row == ["x", "1", "3", "1", "0.2", "1,234", "2.00", "2.0"]
     assert failover.progress(a_loss()) == "x: 3 failed (3 Timeout), worst 1,234 ms"
 
 
-def test_what_was_slow_before_the_kill_is_not_charged_to_it() -> None:
+def test_slow_operations_before_the_kill_are_not_part_of_the_outage() -> None:
     late = replace(a_loss(), plan=replace(PLAN, kill_after_s=0.3))
     assert late.outage()["worst_ms"] == 1234.0
     later = replace(a_loss(), plan=replace(PLAN, kill_after_s=0.4))
@@ -83,7 +83,7 @@ def test_what_was_slow_before_the_kill_is_not_charged_to_it() -> None:
     assert later.to_json()["outage"] == later.outage()
 
 
-def test_the_kept_form_is_json_and_says_when_the_node_was_killed() -> None:
+def test_failover_json_records_when_the_node_was_killed() -> None:
     made = failover.document(machine={}, settings={"seed": 1}, results=[a_loss()])
     (run,) = json.loads(json.dumps(made))["runs"]
     assert (run["system"], run["kill_after_s"], run["notes"]) == ("x", 0.01, ["one"])

@@ -1,4 +1,4 @@
-"""Claims about bench/growth.py, with clusters that are this very process."""
+"""Tests of the cluster size benchmark, in which the test process poses as every node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ SETTINGS = Settings(
 
 
 class Answers:
-    """A load that is over at once."""
+    """A fake load generator that returns immediately."""
 
     pids = ()
 
@@ -39,7 +39,7 @@ class Answers:
         return some_figures(job)
 
 
-def test_one_size_runs_at_a_time_and_each_round_begins_with_another(
+def test_one_cluster_runs_at_a_time_and_the_order_of_sizes_rotates(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(growth, "_REST_S", 0.0)
@@ -65,8 +65,8 @@ def test_one_size_runs_at_a_time_and_each_round_begins_with_another(
     assert [(one.round, one.nodes) for one in idles] == [(0, 3), (0, 5), (1, 5), (1, 3)]
 
 
-def test_growth_is_told_as_the_median_of_the_rounds_ratios() -> None:
-    # An operation costs 40 us; with 5 nodes two, three and nine times as much, in that order.
+def test_relative_cpu_time_is_the_median_of_the_per_round_ratios() -> None:
+    # An operation costs 40 µs. With 5 nodes it costs 2, 3 and 9 times that in the three rounds.
     results = [
         a_result(a_job("put", tag=str(number)), number, system=f"{nodes} nodes")
         for number in range(3)

@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/histogram.py."""
+"""Property tests of the latency histogram."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ VALUES = st.lists(st.integers(0, 10**12), min_size=1, max_size=60)
 
 
 @given(st.integers(0, 2**62))
-def test_a_bucket_holds_its_value_and_is_narrow(value: int) -> None:
+def test_bucket_contains_its_value_and_is_narrow(value: int) -> None:
     highest = highest_in(bucket_of(value))
     assert value <= highest <= value * 1.001
     assert bucket_of(highest) == bucket_of(value)
@@ -23,7 +23,9 @@ def test_a_bucket_holds_its_value_and_is_narrow(value: int) -> None:
 
 
 @given(VALUES, st.floats(0, 1))
-def test_a_quantile_is_the_exact_one_or_a_thousandth_above(values: list[int], share: float) -> None:
+def test_quantile_is_at_most_a_thousandth_above_the_exact_value(
+    values: list[int], share: float
+) -> None:
     exact = sorted(values)[max(1, math.ceil(share * len(values))) - 1]
     assert exact <= Histogram(values).quantile(share) <= exact * 1.001
 
@@ -45,7 +47,9 @@ def test_recording_one_by_one_equals_recording_all_at_once(values: list[int]) ->
 
 
 @given(VALUES)
-def test_mean_and_highest_are_exact_or_a_thousandth_above(values: list[int]) -> None:
+def test_mean_and_maximum_are_at_most_a_thousandth_above_the_exact_values(
+    values: list[int],
+) -> None:
     made = Histogram(values)
     assert max(values) <= made.highest <= max(values) * 1.001
     mean = sum(values) / len(values)
@@ -54,13 +58,13 @@ def test_mean_and_highest_are_exact_or_a_thousandth_above(values: list[int]) -> 
 
 
 @given(VALUES)
-def test_the_json_form_comes_back_equal(values: list[int]) -> None:
+def test_histogram_survives_a_json_round_trip(values: list[int]) -> None:
     made = Histogram(values)
     assert Histogram.from_json(json.loads(json.dumps(made.to_json()))) == made
 
 
-def test_there_is_no_quantile_of_nothing() -> None:
-    with pytest.raises(ValueError, match="no quantile of nothing"):
+def test_quantile_of_an_empty_histogram_is_an_error() -> None:
+    with pytest.raises(ValueError, match="empty histogram has no quantiles"):
         Histogram().quantile(0.5)
-    with pytest.raises(ValueError, match="a share is at most 1"):
+    with pytest.raises(ValueError, match="quantile must be at most 1"):
         Histogram([1]).quantile(1.5)

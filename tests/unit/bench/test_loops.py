@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/loops.py, against a store in memory and a clock of its own."""
+"""Tests of closed-loop and fixed-rate scheduling, with an in-memory store on a simulated clock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def loaded(store: Slow, **job: Any) -> Slow:
     return store
 
 
-def test_so_many_are_in_flight_and_each_answer_starts_the_next() -> None:
+def test_closed_loop_keeps_the_requested_number_of_operations_in_flight() -> None:
     store = Slow()
     run = run_over(store, workload="put", in_flight=4, seconds=1.0)
     assert asyncio.run(run.run()) == 1.0
@@ -33,14 +33,14 @@ def test_so_many_are_in_flight_and_each_answer_starts_the_next() -> None:
     assert not run.tally.faults
 
 
-def test_the_last_answer_is_waited_for() -> None:
+def test_run_waits_for_the_last_response() -> None:
     store = Slow()
     run = run_over(store, workload="put", in_flight=1, seconds=0.07)
     assert asyncio.run(run.run()) == 0.1
     assert run.tally.operations == 2
 
 
-def test_the_load_phase_puts_every_key_once_however_long_that_takes() -> None:
+def test_load_phase_writes_every_key_once_without_a_time_limit() -> None:
     store = Slow()
     run = run_over(store, is_load=True, in_flight=4, seconds=0.0)
     asyncio.run(run.run())
@@ -56,7 +56,7 @@ def test_failures_are_counted_by_reason_and_not_timed() -> None:
     assert not run.tally.operations
 
 
-def test_what_is_no_failure_of_the_store_ends_the_run() -> None:
+def test_unexpected_exception_aborts_the_run() -> None:
     store = Slow()
     store.fault = ZeroDivisionError()
     with pytest.raises(ExceptionGroup):
@@ -64,14 +64,14 @@ def test_what_is_no_failure_of_the_store_ends_the_run() -> None:
 
 
 @pytest.mark.parametrize("workload", ["get", "f", "e"])
-def test_what_reads_as_absent_is_a_failure(workload: str) -> None:
+def test_reading_a_missing_key_counts_as_a_failure(workload: str) -> None:
     run = run_over(Slow(), workload=workload, in_flight=1, seconds=0.1)
     asyncio.run(run.run())
     assert set(run.tally.faults) == {"absent"}
 
 
 @pytest.mark.parametrize("workload", ["get", "get-many"])
-def test_what_reads_as_something_else_is_a_failure(workload: str) -> None:
+def test_reading_a_wrong_value_counts_as_a_failure(workload: str) -> None:
     store = loaded(Slow())
     store.values = dict.fromkeys(store.values, b"short")
     run = run_over(store, workload=workload, in_flight=1, seconds=0.1)
@@ -80,7 +80,7 @@ def test_what_reads_as_something_else_is_a_failure(workload: str) -> None:
 
 
 @pytest.mark.parametrize("workload", ["a", "b", "c", "d", "e", "f", "put", "get"])
-def test_every_workload_finds_what_it_reads(workload: str) -> None:
+def test_every_workload_reads_only_keys_that_exist(workload: str) -> None:
     store = loaded(Slow(), workload=workload)
     run = run_over(store, workload=workload, in_flight=8, seconds=10.0)
     asyncio.run(run.run())
@@ -88,19 +88,19 @@ def test_every_workload_finds_what_it_reads(workload: str) -> None:
     assert run.tally.operations > 500
 
 
-# --- at a fixed rate ------------------------------------------------------------------------------
+# ---- Fixed-rate runs ----
 
 
-def test_operations_begin_in_time_with_the_clock() -> None:
+def test_fixed_rate_operations_start_on_schedule() -> None:
     store = Slow()
     run = run_over(store, workload="put", in_flight=100, rate=100.0, seconds=1.0)
     assert asyncio.run(run.run()) == pytest.approx(0.99 + ANSWER_NS / 1e9)
     assert run.tally.latency["update"] == Histogram([ANSWER_NS] * 100)
     assert run.tally.late == Histogram([0] * 100)
-    assert store.most_waiting == 6  # five, and one that is answered at this very instant
+    assert store.most_waiting == 6  # Five are waiting, and a sixth finishes at the same instant.
 
 
-def test_an_operation_that_a_timer_lets_begin_early_counts_from_its_beginning() -> None:
+def test_latency_counts_from_the_actual_start_if_the_timer_fires_early() -> None:
     store = Slow()
 
     async def sleep_short(seconds: float) -> None:
@@ -112,7 +112,7 @@ def test_an_operation_that_a_timer_lets_begin_early_counts_from_its_beginning() 
     assert run.tally.latency["update"] == Histogram([ANSWER_NS] * 100)
 
 
-def test_whoever_comes_while_the_store_stalls_is_charged_for_the_stall() -> None:
+def test_stall_is_charged_to_every_operation_that_was_due_during_it() -> None:
     store = Slow()
     store.frozen_ns = 500_000_000
     run = run_over(store, workload="put", in_flight=100, rate=100.0, seconds=1.0)
@@ -121,17 +121,17 @@ def test_whoever_comes_while_the_store_stalls_is_charged_for_the_stall() -> None
     assert run.tally.latency["update"] == Histogram([*stalled, *[ANSWER_NS] * 50])
 
 
-def test_latency_counts_from_the_instant_also_where_all_callers_were_busy() -> None:
+def test_latency_counts_from_the_scheduled_start_even_if_all_callers_are_busy() -> None:
     store = Slow()
     run = run_over(store, workload="put", in_flight=1, rate=40.0, seconds=0.2)
     asyncio.run(run.run())
-    # Every 25 ms one should begin, and the only caller takes 50 ms for each.
+    # An operation is due every 25 ms, but the only caller needs 50 ms for each.
     took = [ANSWER_NS + number * 25_000_000 for number in range(8)]
     assert run.tally.latency["update"] == Histogram(took)
     assert run.tally.late == Histogram(number * 25_000_000 for number in range(8))
 
 
-def test_what_a_hopeless_rate_leaves_undone_is_counted_as_not_sent() -> None:
+def test_operations_that_an_overloaded_run_never_starts_count_as_not_sent() -> None:
     store = Slow()
     run = run_over(store, workload="put", in_flight=1, rate=1000.0, seconds=1.0)
     assert asyncio.run(run.run()) == pytest.approx(1.0 + LATE_MAX_S, abs=0.2)
@@ -139,7 +139,7 @@ def test_what_a_hopeless_rate_leaves_undone_is_counted_as_not_sent() -> None:
     assert run.tally.operations == pytest.approx(11.0 * 20, abs=3)
 
 
-def test_processes_take_turns_at_the_instants() -> None:
+def test_schedules_of_several_processes_interleave() -> None:
     parts = [
         a_job(workload="put", in_flight=8, rate=100.0, seconds=0.1).part(number, 2)
         for number in (0, 1)
@@ -153,7 +153,7 @@ def test_processes_take_turns_at_the_instants() -> None:
 
 
 @pytest.mark.parametrize("rate", [None, 10.0])
-def test_a_run_that_is_stopped_gives_what_was_counted_and_begins_nothing_more(
+def test_stopped_run_keeps_its_results_and_starts_no_more_operations(
     rate: float | None,
 ) -> None:
     store = Slow()

@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/machine.py."""
+"""Tests of the description of the machine that is saved with results."""
 
 from __future__ import annotations
 

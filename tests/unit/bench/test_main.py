@@ -1,4 +1,4 @@
-"""Claims about `python -m bench`."""
+"""Tests of the `python -m bench` command."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from bench import starting
 from bench.__main__ import main
 
 
-def test_a_profile_is_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_top_prints_the_functions_of_a_profile(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     profile = tmp_path / "n1.raw"
     profile.write_text("main;work 3\nmain 1\n")
     assert main(["top", str(profile), "--limit", "1"]) == 0
@@ -22,7 +24,7 @@ def test_a_profile_is_read(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -
     ]
 
 
-def test_starts_are_measured_shown_and_kept(
+def test_start_command_prints_and_saves_its_results(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     figures = {"nodes": 3, "first_put_s": 1.5, "up_s": 1.25, "idle_mib": 60.0}
@@ -44,11 +46,11 @@ def test_starts_are_measured_shown_and_kept(
         ),
         (["--systems", "kvnod"], "one of kvnode, "),
         (["--value-bytes", "1GiB"], "expected a size from 1 to 16MiB"),
-        (["--in-flight", "16,0"], "a number from 1 up, not 0"),
+        (["--in-flight", "16,0"], "must be at least 1, not 0"),
         (["--durability", "never"], "never"),
     ],
 )
-def test_wrong_words_are_refused_before_anything_starts(
+def test_invalid_arguments_are_rejected_before_anything_starts(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit, match="2"):

@@ -1,4 +1,4 @@
-"""Claims about bench/moving.py: what was seen stands beside what was to be expected."""
+"""Tests of the report on adding a node, which compares measurements with the plan."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def tally(*took_ms: int, fault: str | None = None) -> RunResults:
     return made
 
 
-def test_latencies_are_told_as_a_ratio_of_the_same_run_and_failures_beside_them() -> None:
+def test_report_has_the_p99_ratio_during_rebalancing_and_the_failures() -> None:
     move = Move(PLAN, took_s=3.04, waiting_mib=60.0, peak_mib=90.2, cpu_s=1.26, stored=31_000_000)
     told = figures(move, tally(10, 20), tally(10, 30, fault="Unavailable"))
     assert (told["p99_ratio"], told["failed"]) == (1.5, 1)
@@ -31,5 +31,5 @@ def test_latencies_are_told_as_a_ratio_of_the_same_run_and_failures_beside_them(
     assert (told["newcomer_more_mib"], told["planned_more_mib"]) == (30, 160)
 
 
-def test_an_idle_cluster_has_no_latencies() -> None:
+def test_report_for_an_idle_cluster_has_no_latencies() -> None:
     assert "p99_ratio" not in figures(Move(PLAN), RunResults(), RunResults())

@@ -1,4 +1,4 @@
-"""Claims about bench/own.py, and about what the other stores' load generators are asked and say."""
+"""Tests of running other stores' native benchmark tools and parsing their output."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from bench import own
-from bench.own import OwnLoad, Point, Told
+from bench.own import OwnLoad, Point, ToolOutput
 from bench.peers import own_etcd
 from bench.peers.own_etcd import EtcdBenchmark
 from bench.peers.own_redis import RedisBenchmark
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 
 class Noted:
-    """A program that says what it is told to; it does 500 operations a second."""
+    """A fake benchmark tool with configurable output, which reports 500 operations per second."""
 
     notes = ("one",)
 
@@ -37,13 +37,13 @@ class Noted:
         self.asked.append(operations)
         return [sys.executable, "-c", self._code]
 
-    def read(self, said: str, operations: int) -> Told:
+    def read(self, said: str, operations: int) -> ToolOutput:
         if said != "well\n":
             raise ValueError(said)
-        return Told(ops_per_s=500.0, points=[Point(operations, 2.0)])
+        return ToolOutput(ops_per_s=500.0, points=[Point(operations, 2.0)])
 
 
-def test_a_run_is_as_many_operations_as_the_last_of_its_kind_did_in_that_time() -> None:
+def test_number_of_operations_is_derived_from_the_previous_runs_throughput() -> None:
     program = Noted()
     load = OwnLoad(program)
     load.run(a_job("put", is_load=True))
@@ -60,12 +60,12 @@ def test_a_run_is_as_many_operations_as_the_last_of_its_kind_did_in_that_time() 
 @pytest.mark.parametrize(
     ("code", "said"),
     [
-        ("print('ill')", "cannot read what the generator said: ill"),
+        ("print('ill')", "cannot parse the output of the benchmark tool: ill"),
         ("import sys; sys.exit('no cluster')", "no cluster"),
-        ("import time; time.sleep(600)", r"did not end within 1 s"),
+        ("import time; time.sleep(600)", r"did not exit within 1 s"),
     ],
 )
-def test_a_program_that_says_nothing_of_use_ends_the_benchmark(
+def test_tool_without_usable_output_fails_the_benchmark(
     code: str, said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(own, "_LATEST_S", 0.0 if "sleep" in code else 60.0)
@@ -73,21 +73,23 @@ def test_a_program_that_says_nothing_of_use_ends_the_benchmark(
         OwnLoad(Noted(code=code)).run(a_job("get"))
 
 
-def test_only_puts_and_gets_in_a_closed_loop_can_be_asked() -> None:
+def test_native_tools_support_only_closed_loop_puts_and_gets() -> None:
     for job in (a_job("a"), a_job("put", rate=10.0)):
-        with pytest.raises(BenchError, match="--generator own is for put and get without --rate"):
+        with pytest.raises(
+            BenchError, match="--generator own supports only put and get, without --rate"
+        ):
             OwnLoad(Noted()).run(job)
 
 
-def test_a_store_without_a_load_generator_says_so() -> None:
-    with pytest.raises(BenchError, match="zookeeper has no load generator of its own"):
+def test_store_without_a_native_tool_is_an_error() -> None:
+    with pytest.raises(BenchError, match="zookeeper has no supported native load generator"):
         own.load_of(Target(name="zookeeper", where="", pids={}))
     generator = f"{__name__}:Noted"
     load = own.load_of(Target(name="x", where="", pids={}, generator=generator))
     assert load.notes == ("one",)
 
 
-def test_the_histogram_has_the_percentiles_that_were_told() -> None:
+def test_histogram_reproduces_the_percentiles_that_the_tool_reported() -> None:
     told = own.histogram([Point(500, 1.0), Point(990, 4.0), Point(990, 5.0), Point(1000, 9.0)])
     assert told.total == 1000
     found = [told.quantile(share) / 1e6 for share in (0.5, 0.501, 0.99, 0.991, 1.0)]
@@ -113,7 +115,7 @@ Summary:
 """
 
 
-def test_what_redis_benchmark_says_of_latencies_is_put_together() -> None:
+def test_latencies_in_redis_benchmark_output_are_parsed() -> None:
     told = RedisBenchmark("127.0.0.1:1,127.0.0.1:2").read(REDIS_SAID, 3000)
     assert told.ops_per_s == 1627.78
     assert told.points == [
@@ -123,7 +125,7 @@ def test_what_redis_benchmark_says_of_latencies_is_put_together() -> None:
         RedisBenchmark("127.0.0.1:1").read(REDIS_SAID, 4000)
 
 
-def test_redis_benchmark_is_asked_for_our_keys_values_and_callers(
+def test_redis_benchmark_gets_the_jobs_keys_value_size_and_concurrency(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("bench.peers.own_redis.program", lambda name, _package: name)
@@ -152,7 +154,7 @@ def etcd(monkeypatch: pytest.MonkeyPatch) -> EtcdBenchmark:
     return EtcdBenchmark("127.0.0.1:1,127.0.0.1:2")
 
 
-def test_what_etcds_benchmark_says_is_read_and_errors_end_it(etcd: EtcdBenchmark) -> None:
+def test_etcd_benchmark_output_is_parsed_and_its_errors_are_raised(etcd: EtcdBenchmark) -> None:
     told = etcd.read(ETCD_SAID, 301)
     assert told.ops_per_s == pytest.approx(752.87, abs=0.01)
     assert [point.operations for point in told.points] == [151, 298, 301]
@@ -163,7 +165,7 @@ def test_what_etcds_benchmark_says_is_read_and_errors_end_it(etcd: EtcdBenchmark
         etcd.read(f"{ETCD_SAID}\nError distribution:\n  [3] no leader\n", 301)
 
 
-def test_etcds_benchmark_is_asked_for_our_keys_values_and_callers(etcd: EtcdBenchmark) -> None:
+def test_etcd_benchmark_gets_the_jobs_keys_value_size_and_concurrency(etcd: EtcdBenchmark) -> None:
     put, get = (" ".join(etcd.command(a_job(workload), 90)) for workload in ("put", "get"))
     assert "put --sequential-keys --key-space-size 50 --key-size 8 --val-size 100" in put
     assert get.startswith("benchmark range read ")

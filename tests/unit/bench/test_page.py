@@ -1,8 +1,9 @@
-"""Claims about bench/page.py and bench/plots.py, with results that were made up."""
+"""Tests of the results page and its plots, with synthetic results."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -32,7 +33,7 @@ MACHINE = {
 
 
 def results(*workloads: str, **faults: int) -> Mapping[str, Any]:
-    """Three rounds of two stores: ours does 1,000, 2,000 and 9,000, the other always 1,000."""
+    """Return three rounds in which kvnode does 1,000, 2,000 and 9,000 ops/s, and etcd 1,000."""
     runs = [
         a_result(a_job(workload, tag=str(number)), number, system=system, operations=operations)
         for number, ours in enumerate((1000, 2000, 9000))
@@ -57,8 +58,8 @@ def losses() -> Mapping[str, Any]:
     return kept
 
 
-def test_a_ratio_is_the_median_of_the_rounds_ratios() -> None:
-    text, _ = page.told([("one.json", results())])
+def test_ratio_is_the_median_of_the_per_round_ratios() -> None:
+    text, _ = page.render([("one.json", results())])
     rows = [line.split(" | ") for line in text.splitlines() if line.startswith("| put")]
     assert [(row[3], row[4], row[5].strip()) for row in rows] == [
         ("kvnode", "2,000", ""),
@@ -66,16 +67,41 @@ def test_a_ratio_is_the_median_of_the_rounds_ratios() -> None:
     ]
 
 
-def test_the_page_says_where_results_come_from_and_what_each_store_promises() -> None:
-    text, _ = page.told([("one.json", results())])
+def test_page_names_the_commit_the_machine_and_each_stores_caveats() -> None:
+    text, _ = page.render([("one.json", results())])
     for said in ("`c0ffee`", "2 processors", "Seed 5", "0.18 ms", "`one.json`", "grpcio 1.85.1"):
         assert said in text
     assert "- etcd: linearizable." in text
-    assert "synced before the answer" in text
+    assert "synced to disk before they are acknowledged" in text
     assert "kazoo" not in text
 
 
-def test_a_single_bar_is_no_plot() -> None:
+def test_page_says_if_the_measured_tree_had_uncommitted_changes() -> None:
+    assert "uncommitted" not in page.render([("one.json", results())])[0]
+    modified = {**results(), "machine": {**MACHINE, "commit": "c0ffee+"}}
+    assert "`c0ffee` **with uncommitted changes**" in page.render([("one.json", modified)])[0]
+
+
+def test_page_includes_only_the_selected_plots() -> None:
+    documents = [("one.json", results()), ("lost.json", losses())]
+    text, plots = page.render(documents, only=["lost"])
+    assert [plot.stem for plot in plots] == ["lost"]
+    assert [line for line in text.splitlines() if line.startswith("![")] == ["![lost](lost.svg)"]
+    with pytest.raises(BenchError, match="no plot named typo"):
+        page.render(documents, only=["typo"])
+
+
+def test_published_page_matches_its_result_files_and_plots() -> None:
+    directory = Path(page.__file__).parent / "results"
+    published = (directory / page.PAGE).read_text()
+    names = re.findall(r"Data: `(.+?)`", published)
+    assert sorted(names) == sorted(path.name for path in directory.glob("*.json.gz"))
+    documents = [(name, command._read(directory / name)) for name in names]
+    plots = [path.stem for path in directory.glob("*.svg")]
+    assert page.render(documents, only=plots)[0] == published
+
+
+def test_result_with_a_single_bar_gets_no_plot() -> None:
     def document(*systems: str) -> Mapping[str, Any]:
         made = report.document(
             machine=MACHINE,
@@ -86,20 +112,22 @@ def test_a_single_bar_is_no_plot() -> None:
         kept: Mapping[str, Any] = json.loads(json.dumps(made))
         return kept
 
-    text, plots = page.told([("one.json", document("kvnode"))])
+    text, plots = page.render([("one.json", document("kvnode"))])
     assert "| put" in text
     assert plots == []
-    assert len(page.told([("two.json", document("kvnode", "etcd"))])[1]) == 2
+    assert len(page.render([("two.json", document("kvnode", "etcd"))])[1]) == 2
 
 
-def test_the_page_says_who_asked() -> None:
-    assert "## How fast: synced" in page.told([("one.json", results())])[0]
+def test_section_title_says_if_native_benchmark_tools_were_used() -> None:
+    assert (
+        "## Workloads put and get on kvnode and etcd\n" in page.render([("one.json", results())])[0]
+    )
     own: Any = results()
     own["settings"]["generator"] = "own"
-    assert "## How fast, asked by each store's own load generator:" in page.told([("x", own)])[0]
+    assert "etcd, with native benchmark tools\n" in page.render([("x", own)])[0]
 
 
-def test_growth_is_told_in_tables_and_drawn(tmp_path: Path) -> None:
+def test_cluster_size_results_get_tables_and_a_plot(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     runs = [a_result(a_job("put"), system=f"{nodes} nodes") for nodes in (3, 9)]
     idles = [Idle(nodes=nodes, round=0, cpu_ms=8.0, wake_ups=300.0) for nodes in (3, 9)]
@@ -110,11 +138,11 @@ def test_growth_is_told_in_tables_and_drawn(tmp_path: Path) -> None:
     written = page.write([("growth.json", json.loads(json.dumps(made)))], tmp_path)
     assert [path.name for path in written] == ["README.md", "growth.svg"]
     lines = written[0].read_text().splitlines()
-    assert sum(line.startswith("| ---:") for line in lines) == 4
+    assert sum(line.startswith("| ---:") for line in lines) == 3
     assert "| 9 | put | 4 | 1,000 | 30 | 10 | 40 | 1.00x | 10 |" in lines
 
 
-def test_more_keys_and_starts_are_told_in_two_tables_and_drawn(tmp_path: Path) -> None:
+def test_data_size_and_restart_results_get_two_tables_and_a_plot(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     figures = {"latency_ms": {"p50": 2.0, "p99": 9.0}, "nodes_us_per_op": 5.0, "ops_per_s": 100.0}
     run = {**figures, "resident_mib": 80.0, "round": 0, "in_flight": 1, "second": 0, "faults": {}}
@@ -129,45 +157,45 @@ def test_more_keys_and_starts_are_told_in_two_tables_and_drawn(tmp_path: Path) -
     text = written[0].read_text()
     assert "| 1,000 | 1 | 100 | 2.00 | 9.00 | 1.00x | 1.00x | 80 |" in text
     assert "| 1 | 9.0 | 9.0 |" in text
-    assert "The page cache was not emptied" in text
+    assert "The page cache was not dropped" in text
 
 
-def test_runs_with_failures_say_so() -> None:
-    assert "Failed" not in page.told([("one.json", results())])[0]
-    text, _ = page.told([("one.json", results(Timeout=7))])
+def test_page_reports_failed_operations() -> None:
+    assert "Failed" not in page.render([("one.json", results())])[0]
+    text, _ = page.render([("one.json", results(Timeout=7))])
     assert "- **Failed**, kvnode, a, 100 B, 4 in flight: 7 Timeout." in text
 
 
-def test_a_store_that_answered_nothing_has_a_row() -> None:
+def test_store_without_a_successful_operation_still_has_a_row() -> None:
     nothing = a_result(a_job("put"), system="etcd", operations=0, faults={"Timeout": 9})
     made = report.document(
         machine=MACHINE, settings={"seed": 5}, notes={}, results=[a_result(a_job("put")), nothing]
     )
-    text, _ = page.told([("one.json", json.loads(summary.text(made)))])
+    text, _ = page.render([("one.json", json.loads(summary.text(made)))])
     (row,) = (line.split(" | ") for line in text.splitlines() if "| etcd |" in line)
     assert row[4:9] == ["0", "", "-", "-", "-"]
 
 
-def test_a_loss_is_told_as_its_users_saw_it() -> None:
-    text, plots = page.told([("lost.json", losses())])
+def test_failover_results_get_a_table_and_a_plot() -> None:
+    text, plots = page.render([("lost.json", losses())])
     assert "| x | 1 | 3 | 1 | 0.2 | 1,234 |" in text
     assert [(plot.stem, plot.kind) for plot in plots] == [("lost", "losses")]
 
 
-def test_latencies_of_all_rounds_are_one_distribution() -> None:
-    _, plots = page.told([("one.json", results())])
+def test_latencies_of_all_rounds_are_merged_into_one_distribution() -> None:
+    _, plots = page.render([("one.json", results())])
     (tails,) = (plot.what[0] for plot in plots if plot.kind == "tails")
     assert tails["put, 4 in flight"]["kvnode"].total == 12_000
     assert list(tails["get, 4 in flight"]) == ["kvnode", "etcd"]
 
 
 @pytest.mark.parametrize("document", [{}, {"format": 1}, {"format": 2}])
-def test_other_files_are_refused(document: Mapping[str, Any]) -> None:
+def test_file_that_is_not_a_result_file_is_rejected(document: Mapping[str, Any]) -> None:
     with pytest.raises(BenchError, match=r"one\.json: not a result"):
-        page.told([("one.json", document)])
+        page.render([("one.json", document)])
 
 
-def test_the_same_results_give_the_same_files(tmp_path: Path) -> None:
+def test_same_results_produce_identical_files(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     documents = [("one.json", results("put")), ("lost.json", losses_of("etcd"))]
     first, second = (page.write(documents, tmp_path / name) for name in "ab")
@@ -179,12 +207,12 @@ def test_the_same_results_give_the_same_files(tmp_path: Path) -> None:
 
 
 def losses_of(system: str) -> Mapping[str, Any]:
-    """The same loss, of a store that has a colour."""
+    """Return the failover results under the name of a store that has a plot colour."""
     kept = losses()
     return {**kept, "runs": [{**run, "system": system} for run in kept["runs"]]}
 
 
-def test_the_command_makes_a_page_of_files(
+def test_page_command_writes_the_page_and_its_plots(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("matplotlib")

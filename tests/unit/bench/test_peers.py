@@ -1,6 +1,6 @@
-"""Claims about the adapters in bench/peers, with clients that only note what they are asked.
+"""Tests of the adapters for other stores, with fake clients that record their calls.
 
-Each needs the client of its store (the extra `peers`), and is skipped aloud without.
+Each test needs its store's client library (the extra `peers`), and is skipped without it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ import pytest
 
 
 class NotedEtcd:
-    """Has one key, which somebody else writes between our first read and our first transaction."""
+    """A fake etcd with one key, which another client writes between the first read and
+    transaction.
+    """
 
     def __init__(self) -> None:
         self.revisions = [7, 8]
@@ -36,7 +38,7 @@ class NotedEtcd:
 
 
 class Revision:
-    """What aetcd's transactions compare."""
+    """The revision operand of an aetcd transaction."""
 
     def __eq__(self, other: object) -> bool:
         return ("mod", other)  # type: ignore[return-value]  # as aetcd does it
@@ -44,7 +46,7 @@ class Revision:
     __hash__ = None  # type: ignore[assignment]
 
 
-def test_an_etcd_modify_writes_only_in_place_of_what_it_has_read() -> None:
+def test_etcd_read_modify_write_retries_after_a_concurrent_write() -> None:
     pytest.importorskip("aetcd")
     from bench.peers.etcd import Etcd  # noqa: PLC0415
 
@@ -60,7 +62,7 @@ def test_an_etcd_modify_writes_only_in_place_of_what_it_has_read() -> None:
 
 
 class NotedPipeline:
-    """Says how many replicas WAIT has reached."""
+    """A fake Redis pipeline in which WAIT reports a given number of replicas."""
 
     def __init__(self, reached: int) -> None:
         self.reached = reached
@@ -74,7 +76,7 @@ class NotedPipeline:
 
 
 @pytest.mark.parametrize("reached", [0, 1])
-def test_a_redis_write_counts_once_as_many_replicas_have_it(reached: int) -> None:
+def test_redis_write_succeeds_only_if_enough_replicas_received_it(reached: int) -> None:
     pytest.importorskip("redis")
     from bench.peers.redis import NotReplicated, Redis  # noqa: PLC0415
 
@@ -86,11 +88,11 @@ def test_a_redis_write_counts_once_as_many_replicas_have_it(reached: int) -> Non
     else:
         with pytest.raises(NotReplicated):
             asyncio.run(put)
-    # Both to the same node, which for a pipeline is one connection: WAIT is about that one.
+    # Both commands go to the same node, and so use one connection, as WAIT requires.
     assert pipeline.commands == [("SET", b"k", b"v", None), ("WAIT", 1, 30_000, ["of k"])]
 
 
-def test_each_redis_machine_has_a_master_and_a_replica_of_each_other() -> None:
+def test_each_redis_machine_has_one_master_and_replicas_of_the_other_masters() -> None:
     pytest.importorskip("redis")
     from bench.peers import redis  # noqa: PLC0415
 
@@ -105,7 +107,9 @@ def test_each_redis_machine_has_a_master_and_a_replica_of_each_other() -> None:
 
 
 class NotedNodes:
-    """ZooKeeper's nodes; somebody else writes between our first read and our first write."""
+    """A fake ZooKeeper in which another client writes between the first read and the first
+    write.
+    """
 
     def __init__(self) -> None:
         self.asked: list[tuple[object, ...]] = []
@@ -127,7 +131,7 @@ class NotedNodes:
 
 
 class Answered:
-    """A result of kazoo's that is there already."""
+    """A kazoo result that is already complete."""
 
     def __init__(self, value: object) -> None:
         self.exception = value if isinstance(value, Exception) else None
@@ -137,7 +141,7 @@ class Answered:
         callback(self)
 
 
-def test_a_zookeeper_modify_reads_what_is_current_and_writes_in_place_of_that() -> None:
+def test_zookeeper_read_modify_write_syncs_first_and_retries_after_a_conflict() -> None:
     pytest.importorskip("kazoo")
     from bench.peers.zookeeper import ZooKeeper  # noqa: PLC0415
 
@@ -157,7 +161,7 @@ def test_a_zookeeper_modify_reads_what_is_current_and_writes_in_place_of_that() 
     ]
 
 
-def test_cassandras_nodes_take_turns_around_the_ring() -> None:
+def test_cassandra_tokens_are_interleaved_around_the_ring() -> None:
     pytest.importorskip("cassandra")
     from bench.peers import cassandra  # noqa: PLC0415
 

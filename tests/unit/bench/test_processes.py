@@ -1,4 +1,4 @@
-"""Claims about bench/peers/processes.py, with processes that only sleep."""
+"""Tests of managing another store's processes, with processes that only sleep."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ time.sleep(600)
 """
 
 
-def test_neither_processes_nor_folder_are_left_behind_even_by_a_failure(tmp_path: Path) -> None:
+def test_processes_and_directory_are_cleaned_up_after_an_exception(tmp_path: Path) -> None:
     pids: dict[str, int] = {}
 
     def fail() -> None:
@@ -42,7 +42,7 @@ def test_members_of_a_store_are_numbered_from_1(tmp_path: Path) -> None:
         assert [*running.pids] == ["x1", "x2"]
 
 
-def test_what_does_not_go_when_asked_is_killed(
+def test_process_that_ignores_sigterm_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processes, "_STOP_TIMEOUT_S", 0.2)
@@ -53,28 +53,30 @@ def test_what_does_not_go_when_asked_is_killed(
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_a_process_that_ends_by_itself_is_told_with_its_last_words(tmp_path: Path) -> None:
+def test_unexpected_exit_is_reported_with_the_end_of_the_log(tmp_path: Path) -> None:
     with processes.processes("x", tmp_path) as running:
         running.start("one", [sys.executable, "-c", "print('no such port'); raise SystemExit(3)"])
-        with pytest.raises(BenchError, match="one ended by itself: no such port"):
-            running.wait("it answers", lambda: False)
+        with pytest.raises(BenchError, match="one exited unexpectedly: no such port"):
+            running.wait("a response", lambda: False)
 
 
-def test_what_never_comes_up_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_timeout_names_the_condition(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processes, "READY_TIMEOUT_S", 0.2)
     with processes.processes("x", tmp_path) as running:
         running.start("one", SLEEP)
-        with pytest.raises(BenchError, match="not within 0 s: it answers"):
-            running.wait("it answers", lambda: False)
+        with pytest.raises(BenchError, match="timed out after 0 s waiting for a response"):
+            running.wait("a response", lambda: False)
 
 
-def test_a_missing_program_is_told_with_its_package() -> None:
+def test_error_for_a_missing_program_names_its_package() -> None:
     assert Path(program("sh", "dash")).exists()
     with pytest.raises(BenchError, match="nosuchd is not installed: apt-get install nosuch"):
         program("nosuchd", "nosuch")
 
 
-def test_free_ports_are_different_and_nobody_listens_there() -> None:
+def test_free_ports_are_distinct_and_unused() -> None:
     ports = free_ports(5)
     assert len(set(ports)) == 5
     assert not any(is_listening("127.0.0.1", port) for port in ports)

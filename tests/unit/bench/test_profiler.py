@@ -1,4 +1,4 @@
-"""Claims about bench/profiler.py."""
+"""Tests of recording and reading py-spy profiles."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from bench.target import BenchError
 STACKS = ["main;work;sum 6", "main;work 3", "main;walk;walk 1"]
 
 
-def test_own_shares_come_first_and_calling_itself_counts_once() -> None:
+def test_functions_are_sorted_by_self_time_and_recursion_counts_once() -> None:
     assert profiler.top(STACKS) == [
         Line(function="sum", own=0.6, total=0.6),
         Line(function="work", own=0.3, total=0.9),
@@ -29,7 +29,7 @@ def test_an_empty_profile_has_no_functions() -> None:
     assert profiler.top([]) == []
 
 
-def test_without_py_spy_it_says_how_to_get_it(
+def test_error_for_missing_py_spy_says_how_to_install_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
@@ -38,9 +38,7 @@ def test_without_py_spy_it_says_how_to_get_it(
         profiler.spy()
 
 
-def test_a_recorder_that_fails_is_not_passed_over(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failure_of_py_spy_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake = tmp_path / "py-spy"
     fake.write_text("#!/bin/sh\necho 'no such process' >&2\nexit 1\n")
     fake.chmod(0o755)

@@ -1,4 +1,4 @@
-"""Claims about bench/report.py."""
+"""Tests of the tables and JSON documents that summarize benchmark runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.profiler import Line
 from tests.unit.bench.builders import a_job, a_result
 
 
-def test_a_row_is_the_median_of_its_rounds_in_the_order_of_the_first() -> None:
+def test_rows_are_medians_over_rounds_in_the_order_of_the_first_round() -> None:
     put, get = a_job("put"), a_job("get")
     results = [
         a_result(job, number, operations=operations)
@@ -30,7 +30,7 @@ def test_a_row_is_the_median_of_its_rounds_in_the_order_of_the_first() -> None:
     assert rows[0]["cpu_us_per_op"] == pytest.approx({"n1": 30.0, CLIENT: 10.0})
 
 
-def test_the_table_shows_cost_only_when_asked() -> None:
+def test_table_shows_cpu_time_only_on_request() -> None:
     rows = report.medians([a_result(a_job("put"))])
     plain, full = report.table(rows, cpu=False), report.table(rows, cpu=True)
     assert "us/op" not in plain
@@ -40,7 +40,7 @@ def test_the_table_shows_cost_only_when_asked() -> None:
     assert full.splitlines()[1].split()[8:] == ["30.0", "10.0", "40.0", "10.0", "0.50"]
 
 
-def test_stores_stand_beside_each_other_whatever_their_turns() -> None:
+def test_rows_of_one_workload_are_adjacent_whatever_the_order_of_the_runs() -> None:
     results = [
         a_result(a_job(workload), number, system=system)
         for number, systems in enumerate((("x", "y"), ("y", "x")))
@@ -56,13 +56,13 @@ def test_stores_stand_beside_each_other_whatever_their_turns() -> None:
     ]
 
 
-def test_a_run_with_failures_says_so() -> None:
+def test_table_reports_failed_operations() -> None:
     results = [a_result(a_job("put"), number, faults={"Timeout": 2}) for number in (0, 1)]
     text = report.table(report.medians(results), cpu=False)
     assert text.endswith("FAILED in kvnode, put at 4 in flight, 100 bytes: 4 Timeout")
 
 
-def test_operations_that_were_sent_again_are_told() -> None:
+def test_table_reports_retried_operations() -> None:
     result = a_result(a_job("put"))
     figures = replace(
         result.figures, client={"operations": 3000, "attempts": 4500, "frames_sent": 100}
@@ -70,16 +70,16 @@ def test_operations_that_were_sent_again_are_told() -> None:
     result = replace(result, figures=figures)
     text = report.table(report.medians([result]), cpu=False)
     assert text.endswith(
-        "DISTURBED in kvnode, put at 4 in flight, 100 bytes: 50.0% of operations were sent again"
+        "DISTURBED in kvnode, put at 4 in flight, 100 bytes: 50.0% of operations were retried"
     )
 
 
-def test_a_run_in_which_nothing_was_answered_still_has_a_row() -> None:
+def test_run_without_a_successful_operation_still_has_a_row() -> None:
     rows = report.medians([a_result(a_job("put"), operations=0, faults={"Unavailable": 9})])
     assert "9 Unavailable" in report.table(rows, cpu=True)
 
 
-def test_the_document_keeps_every_run_and_says_where_it_was() -> None:
+def test_json_document_contains_every_run_and_the_machine() -> None:
     results = [a_result(a_job("put"), number) for number in (0, 1)]
     made = report.document(
         machine={"processors": 2}, settings={"seed": 1}, notes={}, results=results
@@ -90,7 +90,7 @@ def test_the_document_keeps_every_run_and_says_where_it_was() -> None:
     assert len(made["medians"]) == 1
 
 
-def test_the_costliest_functions_are_cut_to_the_limit() -> None:
+def test_profile_table_is_truncated_to_the_limit() -> None:
     lines = [Line(function=name, own=0.25, total=0.5) for name in ("first", "second")]
     text = report.top_table(lines, 1)
     assert text.splitlines()[1].split() == ["25.0%", "50.0%", "first"]

@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/results.py and kvnode/bench/summary.py."""
+"""Tests of recording, merging and summarizing the results of a run."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def a_tally(*operations: tuple[int, int, str | None]) -> RunResults:
     return tally
 
 
-def test_an_operation_is_in_the_window_in_which_it_ended() -> None:
+def test_operation_is_counted_in_the_window_in_which_it_finished() -> None:
     tally = a_tally((99, 5, None), (100, 7, None), (350, 9, "Timeout"))
     assert tally.windows == [
         Window(1, 0, 5 * MS),
@@ -33,7 +33,7 @@ def test_an_operation_is_in_the_window_in_which_it_ended() -> None:
     assert tally.faults == {"Timeout": 1}
 
 
-def test_adding_tallies_equals_counting_everything_in_one() -> None:
+def test_merging_results_equals_recording_everything_in_one() -> None:
     one, other = [(50, 5, None), (450, 8, "Timeout")], [(20, 9, None), (120, 1, "absent")]
     merged = a_tally(*one)
     merged.add(a_tally(*other))
@@ -41,13 +41,13 @@ def test_adding_tallies_equals_counting_everything_in_one() -> None:
     assert merged == a_tally(*one, *other)
 
 
-def test_a_tally_survives_json() -> None:
+def test_results_survive_a_json_round_trip() -> None:
     tally = a_tally((50, 5, None), (450, 8, "Timeout"))
     tally.late.record(7)
     assert RunResults.from_json(json.loads(json.dumps(tally.to_json()))) == tally
 
 
-def test_rows_are_of_each_kind_and_of_all() -> None:
+def test_summary_has_a_row_per_kind_of_operation_and_a_total() -> None:
     rows = summary.rows(some_figures(a_job()))
     assert [(row["operation"], row["operations"]) for row in rows] == [
         ("read", 500),
@@ -60,13 +60,13 @@ def test_rows_are_of_each_kind_and_of_all() -> None:
     )
 
 
-def test_a_run_without_answers_has_a_row_without_latencies() -> None:
+def test_run_without_successful_operations_has_a_row_without_latencies() -> None:
     (row,) = summary.rows(some_figures(a_job(), operations=0))
     assert row["operations"] == 0
     assert all(map(math.isnan, row["latency_ms"].values()))
 
 
-def test_what_was_not_answered_is_null_in_json_which_knows_nothing_else() -> None:
+def test_missing_latencies_are_null_in_json() -> None:
     told = summary.text({"runs": [summary.to_json(some_figures(a_job(), operations=0))]})
     assert "NaN" not in told
     (run,) = json.loads(told)["runs"]
@@ -74,7 +74,7 @@ def test_what_was_not_answered_is_null_in_json_which_knows_nothing_else() -> Non
     assert run["elapsed_s"] == 1.0
 
 
-def test_an_outage_is_what_failed_and_for_how_long_nothing_was_answered() -> None:
+def test_outage_summary_counts_failures_and_the_longest_stall() -> None:
     calm, silent = Window(5, 0, 3 * MS), Window()
     windows = [*[calm] * 10, *[silent] * 13, Window(0, 2, 900 * MS), *[calm] * 8]
     assert summary.outage(windows) == {
@@ -86,7 +86,7 @@ def test_an_outage_is_what_failed_and_for_how_long_nothing_was_answered() -> Non
     assert summary.outage([])["worst_ms"] == 0
 
 
-def test_the_kept_form_is_json_and_has_everything() -> None:
+def test_saved_run_is_valid_json_with_all_results() -> None:
     told = json.loads(json.dumps(summary.to_json(some_figures(a_job()))))
     assert told["job"]["workload"] == "a"
     assert told["tally"]["faults"] == {}

@@ -1,4 +1,4 @@
-"""Claims about bench/ring.py."""
+"""Tests of the timing of ring computations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvclient._routing.operation import Operation
 from kvclient._routing.router import Router
 
 
-def test_every_figure_of_a_ring_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ring_benchmark_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ring, "REPEATS", 1)
     told = ring.measured(20, 64, keys=500)
     assert (told["nodes"], told["partitions"]) == (20, 64)
@@ -18,7 +18,7 @@ def test_every_figure_of_a_ring_is_told(monkeypatch: pytest.MonkeyPatch) -> None
     assert line[:2] == ["20", "64"]
 
 
-def test_keys_are_looked_up_in_a_ring_whose_first_owners_answer() -> None:
+def test_routing_benchmark_uses_a_ring_whose_replicas_are_reachable() -> None:
     members = [ring._member(number) for number in range(1, 21)]
     owners = ring._assigned((), members, 64)
     router, _ = ring._following(members, owners)

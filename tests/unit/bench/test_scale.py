@@ -1,5 +1,7 @@
-"""Claims about bench/scale.py: what is made of its runs. Its clusters are tested in
-tests/cluster/test_bench_filled.py."""
+"""Tests of summarizing the runs of bench/scale.py.
+
+Its clusters are tested in tests/cluster/test_bench_filled.py.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ def run(p50: float, cpu: float = 10.0, **more: Any) -> dict[str, Any]:
     }
 
 
-def test_ratios_are_taken_within_a_round_so_that_a_slow_minute_meets_both() -> None:
+def test_ratios_are_computed_within_each_round() -> None:
     reads = [
         run(p50 * slower, 10 * slower * more, round=number, keys=keys, in_flight=in_flight)
         for number, slower in enumerate((1, 5, 2))
@@ -34,7 +36,7 @@ def test_ratios_are_taken_within_a_round_so_that_a_slow_minute_meets_both() -> N
     assert (rows[0]["x_p50"], rows[0]["x_cpu"]) == (1.0, 1.0)
 
 
-def test_starts_are_told_second_by_second_by_the_median_of_each_kind() -> None:
+def test_restart_latency_is_the_median_per_second_for_warm_and_cold_starts() -> None:
     starts = [
         run((second + 1) * (1 if is_warm else 3), start=number, is_warm=is_warm, second=second)
         for number in range(3)

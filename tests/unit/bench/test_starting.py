@@ -1,4 +1,4 @@
-"""Claims about bench/starting.py, with a command that ends at once and a store that is there."""
+"""Tests of the startup benchmark, with a fake `kvnode up` and a fake client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FIGURES = {"nodes": 5, "first_put_s": 1.5, "up_s": 1.25, "idle_mib": 60.0}
 
 
 class Patient:
-    """A client whose first two attempts come too early."""
+    """A fake client whose first two attempts fail because the cluster is not up yet."""
 
     tries = 0
 
@@ -39,7 +39,7 @@ class Patient:
 
 @pytest.fixture
 def command(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
-    """Have `kvnode up` be a program that ends with a status, and leaves no cluster."""
+    """Replace `kvnode up` with a program that only exits with a given status."""
     status = {"is": 0}
     Patient.tries = 0
     monkeypatch.setattr(starting, "_UP", (sys.executable, "-c", "raise SystemExit(0)"))
@@ -51,7 +51,9 @@ def command(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     return status
 
 
-def test_a_start_lasts_until_a_put_is_answered(command: dict[str, int], tmp_path: Path) -> None:
+def test_startup_time_runs_until_the_first_successful_put(
+    command: dict[str, int], tmp_path: Path
+) -> None:
     told = starting.once(5, tmp_path)
     assert Patient.tries == 3
     assert 0 < told["first_put_s"] <= told["up_s"]
@@ -59,18 +61,18 @@ def test_a_start_lasts_until_a_put_is_answered(command: dict[str, int], tmp_path
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_command_that_fails_is_no_start(
+def test_failure_of_kvnode_up_is_an_error(
     command: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(starting, "_UP", (sys.executable, "-c", "raise SystemExit(3)"))
-    with pytest.raises(BenchError, match="ended with 3"):
+    with pytest.raises(BenchError, match="exited with status 3"):
         starting.once(5, tmp_path)
 
 
-def test_starts_are_told_by_their_medians() -> None:
+def test_startup_report_has_the_medians_of_all_starts() -> None:
     results: list[Any] = [FIGURES | {"first_put_s": each} for each in (1.5, 9.0, 1.0)]
     made = starting.document(machine={}, settings={}, results=results)
     head, row = starting.table(json.loads(json.dumps(made)))
     assert len(head) == len(row)
     assert row == ["5", "1.50", "1.25", "60"]
-    assert starting.line(FIGURES) == "first put after 1.50 s, `up` took 1.25 s, 60 MiB a node"
+    assert starting.line(FIGURES) == "first put after 1.50 s, `up` took 1.25 s, 60 MiB per node"

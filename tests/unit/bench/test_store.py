@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/store.py, with a client that only notes what it is asked."""
+"""Tests of the load generator's kvnode adapter, with a fake client that records its calls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvnode.bench.store import KvnodeDriver
 
 
 class NotedKeyspace:
-    """Has one value, and remembers what it was asked."""
+    """A fake keyspace that has one value and records its calls."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[Any, ...]] = []
@@ -52,7 +52,7 @@ def adapter(asked: NotedKeyspace, **options: Any) -> KvnodeDriver:
     return made
 
 
-def test_a_modify_writes_in_place_of_exactly_what_it_has_read() -> None:
+def test_read_modify_write_passes_the_context_that_it_read() -> None:
     keyspace = NotedKeyspace()
     assert asyncio.run(adapter(keyspace, r=1, w=3).modify(b"k", b"new"))
     assert keyspace.asked == [
@@ -61,13 +61,13 @@ def test_a_modify_writes_in_place_of_exactly_what_it_has_read() -> None:
     ]
 
 
-def test_a_modify_of_an_absent_key_says_so() -> None:
+def test_read_modify_write_of_a_missing_key_returns_false() -> None:
     keyspace = NotedKeyspace()
     keyspace.record = None
     assert not asyncio.run(adapter(keyspace).modify(b"k", b"new"))
 
 
-def test_put_and_get_are_the_clients_own_unless_quorums_are_named() -> None:
+def test_put_and_get_are_not_wrapped_unless_r_or_w_is_set() -> None:
     keyspace = NotedKeyspace()
     plain: Any = adapter(keyspace, keyspace="carts")
     assert plain.put == keyspace.put
@@ -76,7 +76,7 @@ def test_put_and_get_are_the_clients_own_unless_quorums_are_named() -> None:
     assert keyspace.asked == [("get", b"k", {"r": 1})]
 
 
-def test_many_keys_are_asked_for_in_one_call_with_the_same_quorums() -> None:
+def test_batches_use_one_call_with_the_configured_quorums() -> None:
     keyspace = NotedKeyspace()
     made = adapter(keyspace, r=1, w=3)
     asyncio.run(made.put_many([(b"a", b"1"), (b"b", b"2")]))

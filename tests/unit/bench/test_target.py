@@ -1,4 +1,4 @@
-"""Claims about bench/target.py."""
+"""Tests of the description and lookup of stores under test."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ def test_a_store_is_started_by_its_name() -> None:
     assert target.starter("kvnode") is cluster.started
 
 
-def test_a_missing_driver_is_told_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_for_a_missing_client_library_says_what_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def missing(name: str) -> object:
         raise ModuleNotFoundError(f"No module named {name!r}", name="driver")
 
@@ -23,7 +25,7 @@ def test_a_missing_driver_is_told_with_what_to_install(monkeypatch: pytest.Monke
         target.starter("kvnode")
 
 
-def test_the_loss_of_a_node_is_that_of_any_process_unless_one_hurts_most() -> None:
+def test_first_process_is_killed_unless_the_store_names_a_victim() -> None:
     made = Target(name="x", where="", pids={"n1": 11, "n2": 12})
     assert made.victims() == [11]
     led = Target(name="x", where="", pids={"n1": 11, "n2": 12}, victim=lambda: [12])

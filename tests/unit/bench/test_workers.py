@@ -1,4 +1,4 @@
-"""Claims about kvnode/bench/worker.py and workers.py: real processes, a store in memory."""
+"""Tests of the load generator's worker processes, with an in-memory store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def generator(where: str = "here", processes: int = 1) -> Generator:
     return Generator(where=where, adapter=IN_MEMORY, processes=processes, loop="asyncio")
 
 
-def test_a_run_tells_its_figures_and_what_the_client_counted() -> None:
+def test_worker_reports_its_results_and_the_clients_counters() -> None:
     told: list[dict[str, Any]] = []
     store = Memory()
     store.asked = 3
@@ -41,7 +41,7 @@ def test_a_run_tells_its_figures_and_what_the_client_counted() -> None:
     assert done["cpu_s"] > 0
 
 
-def test_the_end_of_the_commands_stops_a_run_and_is_left_for_the_next_who_asks() -> None:
+def test_end_of_input_stops_a_run_and_stays_in_the_queue() -> None:
     async def stopped() -> bool:
         commands: worker.Commands = asyncio.Queue()
         commands.put_nowait(None)
@@ -51,7 +51,7 @@ def test_the_end_of_the_commands_stops_a_run_and_is_left_for_the_next_who_asks()
     assert asyncio.run(asyncio.wait_for(stopped(), timeout=30))
 
 
-def test_processes_share_the_load_and_their_figures_are_one() -> None:
+def test_load_is_divided_among_processes_and_their_results_are_merged() -> None:
     with workers.working(generator(processes=2)) as load:
         pids = load.pids
         figures = load.run(a_job(is_load=True, keys=301))
@@ -63,7 +63,7 @@ def test_processes_share_the_load_and_their_figures_are_one() -> None:
     assert not any(os.path.exists(f"/proc/{pid}") for pid in pids)  # noqa: PTH110
 
 
-def test_a_run_that_is_stopped_gives_what_was_counted_so_far() -> None:
+def test_stopped_workers_return_their_results_so_far() -> None:
     with workers.working(generator(processes=2)) as load:
         seconds: list[tuple[int, int]] = []
         stopping = threading.Timer(1.5, load.stop)
@@ -78,12 +78,12 @@ def test_a_run_that_is_stopped_gives_what_was_counted_so_far() -> None:
     assert seconds[0][0] > 0
 
 
-def test_a_process_that_cannot_connect_is_told_as_such() -> None:
+def test_worker_that_cannot_connect_raises_worker_died() -> None:
     with pytest.raises(WorkerDied), workers.working(generator("nowhere")):
         raise AssertionError
 
 
-def test_a_process_that_dies_is_told_as_such() -> None:
+def test_worker_that_exits_raises_worker_died() -> None:
     with pytest.raises(WorkerDied), workers.working(generator()) as load:
         threading.Timer(0.5, lambda: os.kill(load.pids[0], 9)).start()
         load.run(a_job("put", seconds=3600.0, rate=10.0))
