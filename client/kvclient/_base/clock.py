@@ -1,17 +1,18 @@
-"""The client's clock: hybrid logical time of the cluster, never of this machine.
+"""The client's hybrid logical clock (HLC), which follows the cluster's time and not this machine's.
 
-Decides what a write is stamped with. A node tells two times with all that it says: the physical
-one, which this clock follows, and the hybrid one, which stamps must be above. In between, time
-passes as the monotonic clock says, and also while the machine is suspended, when that stands still:
-else the first put afterwards would lose to what was acknowledged meanwhile.
+Every frame from a node carries two times: the physical time, which this clock follows, and the
+hybrid time, which new timestamps must exceed. Between frames the clock advances with the monotonic
+clock, plus any time for which the machine was suspended. Otherwise the first put after a suspension
+would lose to writes acknowledged during it.
 
-Laws: no two ticks are equal; a tick is above everything given and observed before, but for what is
-further ahead of the nodes' physical time than they accept. What was told long ago does not count: a
-monotonic clock that runs fast, or a time that nodes had for a moment, would else be handed on, by
-stamps, from client to node to client, and never go away.
-Tests: tests/unit/client/base/test_clock.py.
-Source: Kulkarni et al., "Logical Physical Clocks" (2014); docs/client.md.
-Left out: refusing what is stamped too far ahead; nodes do that (`max_skew`).
+Invariants:
+- No two ticks are equal.
+- A tick is above every earlier tick and observed time, except for times that are further ahead of
+  the nodes' physical time than the nodes accept (`max_skew`).
+- Old observations expire. Otherwise the error of a fast monotonic clock, or of a briefly wrong node
+  clock, would be passed between clients and nodes through timestamps forever.
+
+See Kulkarni et al., "Logical Physical Clocks" (2014).
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ _A_SECOND = 1000 << LOGICAL_BITS
 
 
 _AWAKE_OR_NOT = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Goes on while the machine is suspended: on Linux the one, on macOS the other."""
+"""A clock that keeps running during suspension: BOOTTIME on Linux, MONOTONIC on macOS."""
 
 
 def slept_s() -> float:
-    """Return for how long the clock of event loops has stood still so far."""
+    """Return the total time for which the event loop's clock has been suspended."""
     return time.clock_gettime(_AWAKE_OR_NOT) - time.monotonic()
 
 
 def hlc_of_ms(ms: int) -> int:
-    """Return the first HLC of a millisecond since 1970."""
+    """Return the lowest HLC value of a time in milliseconds since 1970."""
     return ms << LOGICAL_BITS
 
 
@@ -45,17 +46,21 @@ def ms_of_hlc(hlc: int) -> int:
 
 
 def middle_of(times: Iterable[int]) -> int:
-    """Return the median; of two in the middle the later: a stamp too far ahead is refused, one too
-    far behind may lose to what it should replace."""
+    """Return the median, or the later of two middle values.
+
+    A timestamp too far ahead is merely refused, but one too far behind may lose to the write that
+    it should replace.
+    """
     ordered = sorted(times, reverse=True)
     return ordered[(len(ordered) - 1) // 2]
 
 
 class HybridClock:
-    """The physical time that most nodes have, and the greatest stamp, if that is ahead of it.
+    """Follows the median physical time of the nodes, or the highest timestamp seen if that is
+    later.
 
-    Times are seconds of a monotonic clock, handed in. 64 bits: milliseconds since 1970, then 16
-    bits within one.
+    Callers pass `now` in seconds of a monotonic clock. A timestamp has 64 bits: milliseconds since
+    1970, followed by 16 bits that order events within a millisecond.
     """
 
     __slots__ = (
@@ -77,16 +82,18 @@ class HybridClock:
         self._slept_s = slept_s
         self._last = 0
         self._ahead_ms = 0
-        """How far the nodes' time is ahead of ours, which begins anywhere."""
+        """The offset of the nodes' physical time from the local monotonic clock."""
         self._told: dict[int, int] = {}
-        """The same by node, at most: what is less came late."""
+        """The largest offset observed for each node in this period. Smaller ones were delayed in
+        transit.
+        """
         self._until = 0
-        """When these become what was told before."""
+        """When the current period ends, and its offsets move to `_before`."""
         self._before: dict[int, int] = {}
 
     @property
     def is_set(self) -> bool:
-        """Whether the cluster has told the time at least once."""
+        """Whether a node has reported the time at least once."""
         return bool(self._told)
 
     def set_max_skew(self, skew_ms: float) -> None:
@@ -94,13 +101,13 @@ class HybridClock:
         self._far = hlc_of_ms(int(skew_ms))
 
     def hear(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
-        """A node told its time.
+        """Observe the time that a node reported.
 
         Args:
-            hlc: the hybrid one.
-            wall_ms: the physical one, ms since 1970.
-            now: when it came.
-            node: the number of the node; 0: somebody's.
+            hlc: The node's hybrid time.
+            wall_ms: The node's physical time, in milliseconds since 1970.
+            now: When the report arrived.
+            node: The node's number; 0 if unknown.
         """
         at_ms = int((now + self._slept_s()) * 1000)
         if at_ms >= self._until:
@@ -108,25 +115,29 @@ class HybridClock:
             self._told, self._until = {}, at_ms + self._fresh_ms
         ahead_ms = wall_ms - at_ms
         known_ms = self._told.get(node, ahead_ms - 1)
-        # No answer is under way for so long that this would be why it tells so much less.
+        # Accept a much smaller offset too: network delay cannot explain it, so the clock was set
+        # back.
         if ahead_ms > known_ms or hlc_of_ms(known_ms - ahead_ms) > self._far:
             self._told[node] = ahead_ms
             self._ahead_ms = middle_of({**self._before, **self._told}.values())
         latest = hlc_of_ms(at_ms + self._ahead_ms) + self._far
         if self._last > latest:
-            self._last = 0  # the clocks by which that was stamped were wrong
+            self._last = 0  # that timestamp came from a wrong clock
         if self._last < hlc <= latest:
             self._last = hlc
 
     def wall_ms(self, now: float) -> int:
-        """Return the nodes' physical time, by which they judge what has expired."""
+        """Return the nodes' physical time, which they use to decide expiry."""
         return int((now + self._slept_s()) * 1000) + self._ahead_ms
 
     def tick(self, now: float, *, above: int = 0, count: int = 1) -> int:
-        """Return a stamp above every one before it, and above one that the caller knows of; of
-        `count` that follow each other, the first."""
-        assert self._told, "a stamp before the cluster told the time"
-        # With its fraction of a millisecond: hardly two clients give the same stamp.
+        """Return a timestamp above all earlier ones and above `above`.
+
+        This reserves `count` consecutive timestamps and returns the first.
+        """
+        assert self._told, "a timestamp was requested before any node reported the time"
+        # Include the fraction of a millisecond, so that two clients rarely produce the same
+        # timestamp.
         stamp = int((now + self._slept_s()) * _A_SECOND) + hlc_of_ms(self._ahead_ms)
         if stamp <= self._last:
             stamp = self._last + 1

@@ -1,13 +1,13 @@
-"""What becomes of clients where a program forks: the child has them anew, the parent as before.
+"""Keeps clients usable across fork(): the child gets fresh state, and the parent is unaffected.
 
-Threads do not come along, a lock may have been held by one of them, and no connection has two
-readers. So whatever has any of these is told: it comes to rest just before, and is renewed in the
-child. What is the parent's is kept there for ever and never closed: an event loop that is let go of
-would take its sockets out of the very poll by which the parent waits for them.
+Threads do not survive a fork, a lock may be held by one of them, and two processes cannot share a
+connection. Objects that own any of these are paused just before the fork and renewed in the child.
+The child keeps the parent's objects alive and never closes them: a garbage-collected event loop
+would unregister its sockets from the selector that the parent still uses.
 
-Laws: nothing is half changed in a child; nothing done there is felt by the parent.
-Tests: tests/unit/client/base/test_forks.py.
-Left out: children that run another program; they have none of this.
+Invariants:
+- A child never sees half-updated state.
+- Nothing that the child does affects the parent.
 """
 
 from __future__ import annotations
@@ -18,37 +18,40 @@ import weakref
 
 
 class ForkAware:
-    """Something that can be used on both sides of a fork."""
+    """Base class for objects that stay usable in both processes after a fork."""
 
     def pause(self) -> None:
-        """The program is about to fork: change nothing until `resume` or `renew`. At once."""
+        """Called before a fork. Must return quickly, and freeze the state until `resume` or
+        `renew`.
+        """
 
     def resume(self) -> None:
-        """This is the parent."""
+        """Called in the parent after a fork."""
 
     def renew(self) -> None:
-        """This is the child, in which nothing else runs yet."""
+        """Called in the child after a fork, before anything else runs."""
 
 
 _survivors: set[weakref.ref[ForkAware]] = set()
 _forking = threading.RLock()
-"""Held from before a fork until after it: several threads may want to."""
+"""Held for the duration of a fork, because several threads may fork concurrently."""
 _paused: list[ForkAware] = []
 _left: list[object] = []
 
 
 def survive(each: ForkAware) -> None:
-    """Have something told of forks, as long as it lives."""
+    """Register an object to be notified of forks. Only a weak reference is kept."""
     _survivors.add(weakref.ref(each, _survivors.discard))
 
 
 def leave(*things: object) -> None:
-    """In a child: keep what is the parent's, and never touch it."""
+    """In a forked child, keep the parent's objects alive so that they are never finalized."""
     _left.extend(things)
 
 
 def _living() -> list[ForkAware]:
-    found = [reference() for reference in list(_survivors)]  # the list at once: threads add more
+    # copy first: other threads add to the set
+    found = [reference() for reference in list(_survivors)]
     return [each for each in found if each is not None]
 
 
@@ -66,7 +69,8 @@ def _in_parent() -> None:
 
 
 def _in_child() -> None:
-    global _forking  # noqa: PLW0603 -- the old one may have others waiting, who are not here
+    # The old lock may have waiters that exist only in the parent.
+    global _forking  # noqa: PLW0603
     _forking = threading.RLock()
     _paused.clear()
     for each in _living():

@@ -1,7 +1,4 @@
-"""What keys are called: by their bytes, or by a collection and theirs in it.
-
-Tests: tests/unit/client/calls/test_validation.py.
-"""
+"""Types for key names: plain bytes, or a collection and a key within it."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from typing import NamedTuple, TypeAlias
 
 
 class Entry(NamedTuple):
-    """What a key in a collection is called. All of one are in its own partition."""
+    """The name of a key in a collection. All keys of a collection are in the same partition."""
 
     collection: bytes
     key: bytes

@@ -1,7 +1,4 @@
-"""Who waits for operations, and how they hear.
-
-Tests: tests/unit/client/routing/test_engine.py, test_batches.py.
-"""
+"""The interfaces through which the engine reports finished operations."""
 
 from __future__ import annotations
 
@@ -10,20 +7,20 @@ from typing import Any, Protocol
 
 
 class Waiter(Protocol):
-    """Whoever waits for an operation; an asyncio.Future is one."""
+    """Receives the result of an operation. An asyncio.Future satisfies this protocol."""
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Return whether the result is no longer awaited."""
         ...
 
     def set_result(self, result: Any, /) -> None:
-        """Wake up: the operation is finished."""
+        """Deliver the finished operation."""
         ...
 
 
 class BatchWaiter(Waiter, Protocol):
-    """Whoever waits for several operations: hears at once of those that end together."""
+    """A waiter for several operations, which receives those that finish together in one call."""
 
     def set_results(self, results: Sequence[Any], /) -> None:
-        """These are finished, two at least."""
+        """Deliver two or more finished operations."""
         ...

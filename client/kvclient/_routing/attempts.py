@@ -1,11 +1,16 @@
-"""Where each attempt of an operation goes, and what its refusal, loss or lateness leads to.
+"""Decides where each attempt of an operation is sent, and what happens when an attempt is refused,
+lost or slow.
 
-Decides and never acts: fills the lanes' outboxes. Laws: an operation waits for an answer of `lane`
-and of `others`, and takes the first that comes; an attempt that was lost or is owed by a silent
-node is made elsewhere at once, whatever that costs; all other extra attempts keep their budgets.
-Tests: tests/unit/client/routing/test_attempts.py, tests/unit/client/routing/test_engine.py.
-Source: docs/client.md; Brooker, "Exponential Backoff And Jitter" (2015).
-Left out: when operations begin and end (`engine`), who is silent (`silence`).
+This module performs no I/O: it only fills the outboxes of the node connections.
+
+Invariants:
+- An operation waits for a response on its `connection` and on its `others`, and uses the first that
+  arrives.
+- An attempt that was lost, or that is outstanding on a suspected node, is sent to another node at
+  once, regardless of the budgets.
+- All other retries and hedged requests are limited by their budgets.
+
+See Brooker, "Exponential Backoff And Jitter" (2015).
 """
 
 from __future__ import annotations
@@ -36,18 +41,20 @@ from kvclient.errors import KVError
 from kvclient.results import Metrics
 
 TOGETHER = 128
-"""Gets at most of which owners tell as one. Higher: more of them goes by itself where a frame ends
-between them, or where something is unusual of one."""
+"""Maximum number of gets whose digests are compared as one group. A group that spans two frames, or
+in which one get needs special handling, is split into single gets, so larger groups would make
+splits cost more.
+"""
 
 
 class Attempts:
-    """All attempts of one client.
+    """Sends, retries and hedges the attempts of one client's operations.
 
     Args:
-        router: chooses nodes.
-        metrics: what is counted.
-        rng: for jitter.
-        wake_at: called with an instant at which `begin_due` must be called at the latest.
+        router: Chooses the node for each attempt.
+        metrics: The client's counters.
+        rng: The source of jitter.
+        wake_at: Called with the time by which `begin_due` must next be called.
     """
 
     def __init__(
@@ -69,15 +76,15 @@ class Attempts:
         self._wake_at = wake_at
         self._waiting: list[tuple[float, int, Operation]] = []
 
-    # ---- beginning ----
+    # ---- sending attempts ----
 
     def earn(self, count: int) -> None:
-        """Operations begin, which may need more attempts than one."""
+        """Credit the retry and hedging budgets for `count` new operations."""
         self.budget.earn(count)
         self.hedging.budget.earn(count)
 
     def begin_all(self, operations: Sequence[Operation], now: float) -> None:
-        """Send operations of a batch: those with the same owners by the same way."""
+        """Send the operations of a batch. Operations with the same owners go to the same nodes."""
         rows: dict[tuple[NodeConnection, ...], list[Operation]] = {}
         owners, apart = self._router.owners_of, self._router.avoided | self.direct.resting(now)
         for operation in operations:
@@ -90,7 +97,7 @@ class Attempts:
                 self._begin_alike(row[at : at + TOGETHER], now)
 
     def _begin_alike(self, operations: list[Operation], now: float) -> None:
-        """Send operations with the same owners as the first of them is sent."""
+        """Send operations that have the same owners to the nodes chosen for the first of them."""
         first, *others = operations
         self.begin(first, now)
         lane = first.lane
@@ -108,7 +115,7 @@ class Attempts:
         self.direct.join(operations, now)
 
     def begin(self, operation: Operation, now: float) -> None:
-        """Send an operation to the best node there is, or wait for one."""
+        """Send an operation to the best available node, or schedule a retry if there is none."""
         if comes_too_late(operation, now, self._bounds):
             return
         if (lane := self._router.choose(operation, now)) is None:
@@ -118,9 +125,9 @@ class Attempts:
             self._send(operation, lane, now)
 
     def note_time(self, answered: Sequence[Operation], now: float) -> None:
-        """Note how long the answers of a frame took: all about as long as the first."""
+        """Record the latency of a response frame, using its first operation as the sample."""
         if not answered or answered[0].size > self._bounds.bulk_bytes:
-            return  # a large value says nothing of others
+            return  # the latency of a large value is not representative
         first = answered[0]
         took_s = now - first.sent_at
         self.hedging.note(took_s)
@@ -128,19 +135,20 @@ class Attempts:
             first.lane.note_answer(took_s)
 
     def next_due(self) -> float:
-        """Return the instant of the next `begin_due`."""
+        """Return the time at which `begin_due` must next be called."""
         return self._waiting[0][0] if self._waiting else math.inf
 
     def begin_due(self, now: float) -> None:
-        """Send what has waited long enough."""
+        """Send the operations whose backoff has elapsed."""
         while self._waiting and self._waiting[0][0] <= now:
             _, number, operation = heappop(self._waiting)
-            # One that was redone meanwhile has another id, and is on its way.
+            # An operation that was restarted in the meantime has a new id and has already been
+            # sent.
             if not operation.is_done and operation.id == number:
                 self.begin(operation, now)
 
     def clear(self) -> None:
-        """Begin nothing any more."""
+        """Cancel all scheduled retries."""
         self._waiting.clear()
 
     def _send(self, operation: Operation, lane: NodeConnection, now: float) -> None:
@@ -156,18 +164,21 @@ class Attempts:
         lane.queue(operation, now)
 
     def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
-        # Jitter on top of what a node asked for: else all that it refused come back together.
+        # Add jitter to the delay that the node requested. Otherwise all the operations that it
+        # refused would be retried at the same moment.
         wait_s = at_least_s * self._rng.uniform(1.0, 1.5)
         at = now + wait_s + backoff_s(operation.attempts, self._rng, self._bounds)
         heappush(self._waiting, (at, operation.id, operation))
         self._wake_at(at)
 
-    # ---- what becomes of them ----
+    # ---- refused, lost and slow attempts ----
 
     def on_refusal(
         self, lane: NodeConnection, operation: Operation, refusal: Refusal, now: float
     ) -> KVError | None:
-        """A node refused one attempt; return the error if that is the operation's end."""
+        """Handle a node's refusal of one attempt. Return an error if the operation has now
+        failed.
+        """
         refusal = judged(operation, refusal)
         _note(operation, lane, refusal, now)
         if refusal.code is Code.OVERLOADED:
@@ -178,13 +189,13 @@ class Attempts:
             self._router.go_across(operation, refusal.reached())
         if operation.lane is not lane:
             operation.others = without(operation.others, lane)
-            return None  # another attempt is under way
+            return None  # another attempt is in flight
         operation.lane = None
         operation.refused = (*operation.refused, lane)
         if (earlier := _alive(operation.others)) is not None:
             operation.lane = earlier
             operation.others = without(operation.others, earlier)
-            return None  # so is an earlier one
+            return None  # an earlier attempt is still in flight
         nodes = len(self._router.order(operation.partition))
         if (error := error_now(operation, refusal, nodes=nodes, now=now)) is not None:
             return error
@@ -196,20 +207,23 @@ class Attempts:
         return None
 
     def _postpone(self, operation: Operation, refusal: Refusal, now: float) -> None:
-        """Give one that has its own time more of it: its turn has not come yet."""
+        """Extend the deadline of an operation that has a timeout of its own (`patience_s`), because
+        an overloaded node has not started it yet.
+        """
         if operation.patience_s and not is_in_doubt(operation):
             at = now + refusal.retry_after_ms / 1000 + operation.patience_s
             latest = operation.began + operation.patience_s * self._bounds.postponed_times
             operation.deadline = max(operation.deadline, min(at, latest))
 
     def _pause_s(self, operation: Operation, refusal: Refusal) -> float | None:
-        """Return how long to wait besides the backoff; None: not worth another attempt.
+        """Return the delay to add to the backoff, or None if the operation should not be retried.
 
-        Past the budget all slow down and none fails, but for what nodes are too busy to begin.
+        When the retry budget is exhausted, operations are retried more slowly instead of failing.
+        The exception is an operation that an overloaded node refused to start.
         """
         asked_s = refusal.retry_after_ms / 1000
         if refusal.is_for_want_of_nodes:
-            # While a network is in halves, to ask the next node is the only way.
+            # During a network partition only another node can succeed, so that retry is free.
             is_free, rounds = self._router.has_another(operation), 1
         else:
             is_free, rounds = False, min(operation.attempts, 5)
@@ -222,7 +236,7 @@ class Attempts:
         return max(asked_s, self._bounds.retry_scarce_ms / 1000 * rounds)
 
     def on_broken(self, lane: NodeConnection, reason: str, now: float, *, is_unread: bool) -> None:
-        """A stream ended: what it had not answered is asked elsewhere at once."""
+        """Handle the end of a stream: send its unanswered operations to other nodes at once."""
         lane.state, lane.tells_digests = ConnectionState.DOWN, False
         lane.why_down = reason
         left, queued = lane.empty()
@@ -230,7 +244,7 @@ class Attempts:
             operation.note(lane.node, reason, now)
             operation.may_have_applied |= operation.is_put and not is_unread
         for operation in (*left, *queued) if is_unread else queued:
-            operation.tries -= 1  # nobody has read it
+            operation.tries -= 1  # the node never read this attempt
         for operation in (*left, *queued):
             if operation.lane is lane:
                 operation.lane = None
@@ -240,7 +254,9 @@ class Attempts:
                 self.direct.lose(operation, lane)
 
     def on_silent(self, lane: NodeConnection, now: float) -> None:
-        """A node owes answers and says nothing: all that it owes is asked elsewhere at once."""
+        """Mark an unresponsive node as suspected, and send its outstanding operations to other
+        nodes.
+        """
         self._metrics.suspicions += 1
         lane.state = ConnectionState.SUSPECTED
         lane.suspected_at = now
@@ -256,7 +272,7 @@ class Attempts:
                 self._ask_too(operation, lane, now)
 
     def _reroute(self, operation: Operation, now: float) -> None:
-        """Make an attempt anew that was lost, unless another is under way."""
+        """Replace a lost attempt with a new one, unless another attempt is still in flight."""
         if (earlier := _alive(operation.others)) is not None:
             operation.lane = earlier
             operation.others = without(operation.others, earlier)
@@ -265,7 +281,7 @@ class Attempts:
         self.begin(operation, now)
 
     def _ask_too(self, operation: Operation, silent: NodeConnection, now: float) -> None:
-        """Ask elsewhere too; whoever answers first wins."""
+        """Send the operation to another node as well. The first response wins."""
         earlier = _alive(operation.others)
         operation.others = (*without(operation.others, earlier), silent)
         operation.lane = earlier
@@ -276,14 +292,14 @@ class Attempts:
         self.begin(operation, now)
 
     def hedge(self, lanes: Sequence[NodeConnection], now: float) -> None:
-        """Ask another node too where one is slower than usual, within the budget."""
+        """Send hedged requests for operations that are slower than usual, within the budget."""
         after_s = self.hedging.after_s(now)
         for lane in lanes:
             for operation in lane.take_overdue(after_s, now):
                 self._hedge_one(operation, lane, now)
 
     def _hedge_one(self, operation: Operation, lane: NodeConnection, now: float) -> None:
-        """Ask for one operation elsewhere too, if somebody is ready and the budget allows it."""
+        """Send one hedged request, if another node is ready and the budget allows it."""
         if operation.is_done or operation.lane is not lane or operation.others:
             return
         operation.others = (lane,)
@@ -303,24 +319,24 @@ class Attempts:
 def without(
     lanes: tuple[NodeConnection, ...], gone: NodeConnection | None
 ) -> tuple[NodeConnection, ...]:
-    """Return all lanes but one."""
+    """Return the connections without `gone`."""
     return tuple(lane for lane in lanes if lane is not gone)
 
 
 def _alive(lanes: tuple[NodeConnection, ...]) -> NodeConnection | None:
-    """Return a lane from which an answer may still be expected."""
+    """Return a connection from which a response can still be expected, or None."""
     return next((lane for lane in lanes if lane.state < ConnectionState.SUSPECTED), None)
 
 
 def _note_owner(operation: Operation, lane: NodeConnection, now: float) -> None:
-    """Nobody can be asked: keep why not the first owner, which stands for all."""
+    """Record why the first owner is down, for the error message when no node is available."""
     last = operation.replies[-1] if operation.replies else None
     if lane.state is ConnectionState.DOWN and (last is None or last.answer != lane.why_down):
         operation.note(lane.node, lane.why_down, now)
 
 
 def _note(operation: Operation, lane: NodeConnection, refusal: Refusal, now: float) -> None:
-    """Keep what a refusal says about its operation."""
+    """Record a refusal in its operation, including whether the write may have been applied."""
     for reply in refusal.replies:
         operation.note(reply.node, reply.answer, now)
     operation.note(lane.node, f"refused: {refusal.message}", now)

@@ -1,22 +1,24 @@
-"""Reads in one hop: r owners of a key are asked at once, and that they agree is the answer.
+"""Direct reads: the client reads from r owners itself, which saves the hop through a coordinator.
 
-The first owner is asked for the value, and the others for a digest of what they hold. Each vouches
-for no more than its own record, and only as far as a coordinator would believe it
+The first owner returns the value, and the others return a digest of their record. Each owner
+answers only for its own record, and only if a coordinator would count that answer towards r
 (kvnode.core.quorum.direct).
 
-    asked --the first owner had rather coordinated the read, and has--> finished
-      |---r digests are equal------------------------------------------> finished
-      '---they differ, or one is missing--> asked once more, as a read that a node coordinates
+    sent --the first owner chose to coordinate the read itself--> finished
+      |---r digests are equal-----------------------------------> finished
+      '---they differ, or one is missing--> sent again as a coordinated read
 
-Of a batch, keys with the same owners are asked for together, and what is told of them is taken and
-compared as one. Once anything is unusual of one of them, each goes on by itself.
+In a batch, keys with the same owners are requested and compared as one group. As soon as one read
+needs special handling, the group is split into single reads.
 
-Laws: decides and never acts; a value is the result only where r owners, by one topology, have told
-the same digest, each asked once; whatever else becomes of a read is as without this. An owner that
-does not vouch, or is much later than the first, is left out for a while.
-Tests: tests/unit/client/routing/test_direct_reads.py; as whole clusters: tests/sim/test_direct.py.
-Source: DeCandia et al., "Dynamo" (2007), section 6.4 (client-driven coordination).
-Left out: where reads go that a node coordinates (`attempts`).
+Invariants:
+- This module performs no I/O.
+- A value is returned only if r distinct owners reported the same digest under the same topology.
+- In every other case the read behaves like an ordinary coordinated read.
+- An owner that gives no authoritative digest, or responds much later than the first owner, is
+  skipped for a while.
+
+See DeCandia et al., "Dynamo" (2007), section 6.4 (client-driven coordination).
 """
 
 from __future__ import annotations
@@ -31,23 +33,28 @@ from kvclient._routing.router import Router
 from kvclient.results import Metrics
 
 REST_S = 1.0
-"""For so long an owner is not asked for digests that did not vouch."""
+"""How long an owner is not asked for digests after it gave no authoritative one."""
 REST_LATE_S = 0.1
-"""The same of one that was late."""
+"""How long an owner is not asked for digests after it responded late."""
 REST_LEAST_S = 0.01
-"""For so long none of a partition is, after owners have differed; up to the above, if they do again
-and again."""
+"""How long direct reads of a partition are suspended after a digest mismatch. Repeated mismatches
+double this, up to `BACKOFF_S`.
+"""
 TIMES_WORTH = 8
-"""So many reads settled make up for one that had to be asked twice. It costs as much as three save;
-and who asks owners of what is being written waits for their logs."""
+"""The number of successful direct reads that make up for one that had to be repeated. A repeated
+read costs as much as three direct reads save, and a direct read of a key that is being written also
+waits for the owners' logs.
+"""
 LATE_S = 0.005
 TIMES_LATE = 3.0
-"""An owner is late that answers so much after the first one, or so many times what that takes."""
+"""An owner is late once it lags the first owner by both `LATE_S` and this multiple of the first
+owner's latency.
+"""
 _agreement_of = attrgetter("direct")
 
 
 class DigestMatch:
-    """What the owners of one key have told so far, or of several: the same of each."""
+    """The digests received so far for one direct read, or for a group with the same owners."""
 
     __slots__ = (
         "asked", "digest", "digests", "epoch", "ids", "is_over", "lead", "missing", "together",
@@ -55,40 +62,44 @@ class DigestMatch:
 
     def __init__(self, asked: tuple[NodeConnection, ...], epoch: int) -> None:
         self.asked = asked
-        """Whoever was ever asked: nobody's word counts twice."""
+        """Every owner that was asked, so that no owner is counted twice."""
         self.lead: NodeConnection | None = asked[0]
-        """Who is asked for the value; None: it has come."""
+        """The owner that is asked for the value; None once the value has arrived."""
         self.missing = asked[1:]
-        """Who has yet to tell a digest."""
+        """The owners whose digests have not arrived yet."""
         self.epoch = epoch
-        """Of the topology by which all are asked."""
+        """The epoch of the topology under which the owners were asked."""
         self.digest = 0
-        """That all have told so far; 0: nobody has told one."""
+        """The digest that all owners have reported so far; 0 before the first one."""
         self.is_over = False
-        """Nothing can come of it any more."""
+        """Whether the comparison has ended, so that further digests change nothing."""
         self.together: Sequence[Operation] = ()
-        """The reads that share this, if there are several, in the order in which they are asked."""
+        """The reads that share this object, in request order; empty for a single read."""
         self.ids: list[int] = []
-        """Theirs."""
+        """The ids of the reads in `together`."""
         self.digests: list[int] = []
-        """Of each, in the place of `digest`."""
+        """For a group, the digest of each read. Used instead of `digest`."""
 
     def take(self, digest: int) -> None:
-        """An owner has told this digest; 0: it does not vouch for what it holds."""
+        """Compare an owner's digest with the earlier ones. 0 means that the owner is not
+        authoritative.
+        """
         self.is_over |= not digest or self.digest not in (0, digest)
         self.digest = digest
 
     def wants_value_of(self, lane: NodeConnection) -> bool:
-        """Say whether a node is asked for no more than its own record."""
+        """Return whether this node is asked only for its own record, not to coordinate the read."""
         return lane is self.lead and not self.is_over
 
     def may_take(self, digests: list[int], epoch: int) -> bool:
-        """Say whether an owner has told all of several what others have, by this topology."""
+        """Return whether an owner's digests for the group match the earlier ones, in the same
+        epoch.
+        """
         is_alike = self.digests in ([], digests) and 0 not in digests
         return is_alike and self.epoch == epoch and not self.is_over
 
     def part(self) -> None:
-        """Have each read go on by itself, with what was told of it."""
+        """Split the group: give each read its own copy of the state."""
         together, self.together = self.together, ()
         digests = self.digests or [0] * len(together)
         for operation, digest in zip(together, digests, strict=True):
@@ -98,9 +109,12 @@ class DigestMatch:
 
 
 class _Rest:
-    """For how long a partition's reads are coordinated, since its owners have differed. Where a key
-    is written all the time they do so again and again, and each time a read is asked twice: so it
-    lasts twice as long each time, unless enough reads have been settled in between."""
+    """Suspends direct reads of a partition after its owners' digests differed.
+
+    The digests of a key that is written constantly differ again and again, and each mismatch
+    repeats a read. The suspension therefore doubles with each mismatch, unless enough direct reads
+    have succeeded in between.
+    """
 
     __slots__ = ("_length_s", "_settled", "until")
 
@@ -110,24 +124,26 @@ class _Rest:
         self.until = now + REST_LEAST_S
 
     def on_failure(self, now: float) -> None:
-        """Owners have differed again."""
-        if now >= self.until:  # else it was asked before that began
+        """Record another digest mismatch."""
+        if now >= self.until:  # otherwise the read was sent before the suspension began
             self._length_s = min(2 * self._length_s, REST_S)
             self._settled, self.until = 0, now + self._length_s
 
     def is_over(self) -> bool:
-        """Count a read that was settled; say whether that makes up for the one that was not."""
+        """Count a successful direct read, and return whether enough have succeeded to end the
+        backoff.
+        """
         self._settled += 1
         return self._settled >= TIMES_WORTH
 
 
 class DirectReads:
-    """The reads of one client that are made so.
+    """Tracks the direct reads of one client.
 
     Args:
-        router: knows the owners.
-        metrics: what is counted.
-        begin: sends an operation to a node that coordinates it.
+        router: Provides the owners of a key.
+        metrics: The client's counters.
+        begin: Sends an operation to a coordinator.
     """
 
     def __init__(
@@ -137,14 +153,17 @@ class DirectReads:
         self._metrics = metrics
         self._begin = begin
         self._waiting: deque[tuple[float, Sequence[Operation]]] = deque()
-        """Reads whose value has come, each once, and until when they wait for further digests."""
+        """Reads whose value has arrived, each listed once with the deadline for its remaining
+        digests.
+        """
         self._patience_s = LATE_S
         self._rests: dict[int, _Rest] = {}
-        """By partition. No more than there are."""
+        """The backoff state by partition, so its size is bounded by the number of partitions."""
 
     def begin(self, operation: Operation, lead: NodeConnection, now: float) -> None:
-        """A get is about to be sent to a node: ask others too, if r owners vouch for what they
-        hold."""
+        """Turn a get that is about to be sent to `lead` into a direct read, if r owners are
+        ready.
+        """
         more = (operation.quorum or self._router.r_of(operation.keyspace)) - 1
         if more < 1 or operation.flags or not lead.tells_digests:
             return
@@ -155,18 +174,21 @@ class DirectReads:
         ready = [lane for lane in owners if lane is not lead and _is_ready(lane, now)]
         if len(ready) < more or lead not in owners:
             return
-        if len(ready) > more:  # a frame costs more than what is in it
+        # prefer nodes with a frame already waiting: a new frame costs more than its contents
+        if len(ready) > more:
             ready.sort(key=_has_no_company)
         operation.direct = DigestMatch((lead, *ready[:more]), self._router.epoch)
         for lane in operation.direct.missing:
             lane.queue(operation, now)
 
     def resting(self, now: float) -> frozenset[int]:
-        """Return the partitions whose reads are coordinated for now."""
+        """Return the partitions whose direct reads are currently suspended."""
         return frozenset([place for place, rest in self._rests.items() if rest.until > now])
 
     def join(self, operations: Sequence[Operation], now: float) -> None:
-        """Ask for all of these whom the first of them was asked of: they share its agreement."""
+        """Group the reads with the first of them, and request their digests from the same
+        owners.
+        """
         agreement: DigestMatch | None = operations[0].direct
         if agreement is not None:
             agreement.together, agreement.ids = operations, [each.id for each in operations]
@@ -174,7 +196,7 @@ class DirectReads:
                 lane.queue_all(operations[1:], now)
 
     def on_values(self, answered: Iterable[Operation], now: float) -> list[Operation]:
-        """A node has answered gets; return those whose result that is."""
+        """Handle a node's responses to gets, and return the operations that are now complete."""
         settled: list[Operation] = []
         for agreement, group in groupby(answered, _agreement_of):
             operations = list(group)
@@ -190,7 +212,7 @@ class DirectReads:
     def _take_values(
         self, agreement: DigestMatch, operations: Sequence[Operation], now: float
     ) -> bool:
-        """Take the values of all that share an agreement; False: something is unusual."""
+        """Accept the values of a whole group. Return False if the group has to be split."""
         lead, digests = agreement.lead, [each.digest for each in operations]
         is_whole = [each.id for each in operations] == agreement.ids
         is_first = {each.lane for each in operations} == {lead}
@@ -209,7 +231,9 @@ class DirectReads:
     def _take_digests(
         self, agreement: DigestMatch, lane: NodeConnection, digests: list[int]
     ) -> bool:
-        """The same of digests of all."""
+        """Accept one owner's digests for a whole group. Return False if the group has to be
+        split.
+        """
         if not agreement.may_take(digests, self._router.epoch):
             return False
         for number in agreement.ids:
@@ -229,17 +253,17 @@ class DirectReads:
             self._note_settled(operation)
 
     def is_settled(self, operation: Operation, now: float) -> bool:
-        """A node has answered a get that was begun here; say whether that is the result."""
+        """Handle the value for a single direct read, and return whether the read is complete."""
         agreement: DigestMatch = operation.direct
-        if not operation.digest:  # of a coordinator
-            if not agreement.is_over:  # which was asked for no more than its own record
+        if not operation.digest:  # the node coordinated the read
+            if not agreement.is_over:  # although it was asked only for its own record
                 self._note_unsettled(operation, now)
             return True
         lead, agreement.lead = agreement.lead, None
         assert lead is not None
         self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
         agreement.take(operation.digest)
-        if operation.lane is not lead:  # it was late, and another node is asked
+        if operation.lane is not lead:  # it was late, and the read was sent to another node
             operation.others = tuple(lane for lane in operation.others if lane is not lead)
             return False
         is_result = self._judge(operation, agreement, now)
@@ -250,7 +274,9 @@ class DirectReads:
     def on_digests(
         self, lane: NodeConnection, told: Iterable[tuple[int, int]], now: float
     ) -> list[Operation]:
-        """An owner has told digests, each with its operation's id; return what is settled."""
+        """Handle an owner's (operation id, digest) pairs, and return the reads that are now
+        complete.
+        """
         settled: list[Operation] = []
         rows = [*told]
         ids, digests = [number for number, _ in rows], [digest for _, digest in rows]
@@ -272,10 +298,11 @@ class DirectReads:
         return settled
 
     def _is_told(self, operation: Operation, lane: NodeConnection, digest: int, now: float) -> bool:
-        """An owner has told a digest of one; say whether that settles it."""
+        """Handle an owner's digest for a single read, and return whether the read is complete."""
         agreement: DigestMatch | None = operation.direct
         if agreement is None or lane not in agreement.missing:
-            return False  # it was given up, and perhaps asked for more since
+            # the digest is no longer needed, and the node may now be coordinating the read
+            return False
         del lane.unanswered[operation.id]
         agreement.missing = tuple(each for each in agreement.missing if each is not lane)
         agreement.take(digest)
@@ -284,7 +311,7 @@ class DirectReads:
         return agreement.lead is None and self._judge(operation, agreement, now)
 
     def look(self, now: float) -> None:
-        """Wait no longer for owners that are late."""
+        """Stop waiting for digests that are overdue."""
         waiting = self._waiting
         for _ in range(len(waiting)):
             until, operations = waiting.popleft()
@@ -296,7 +323,7 @@ class DirectReads:
                 self._give_up(operation, now)
 
     def _give_up(self, operation: Operation, now: float) -> None:
-        """Wait no longer for one's digests."""
+        """Stop waiting for a read's late digests: try a spare owner, or else a coordinated read."""
         operation.direct.part()
         agreement: DigestMatch = operation.direct
         for lane in agreement.missing:
@@ -305,17 +332,19 @@ class DirectReads:
             self._ask_anew(operation, now)
 
     def lose(self, operation: Operation, lane: NodeConnection) -> None:
-        """A node that was to tell a digest has lost the question."""
+        """Handle the loss of a digest request, after which the direct read cannot succeed."""
         agreement = _own(operation)
         if agreement is not None and lane in agreement.missing:
             agreement.missing = tuple(each for each in agreement.missing if each is not lane)
             agreement.is_over = True
 
     def end(self, operation: Operation) -> None:
-        """No digest is waited for any more: the read is over, or a node coordinates it."""
+        """Stop waiting for a read's digests, because it has finished or is now coordinated by a
+        node.
+        """
         agreement: DigestMatch | None = operation.direct
         if agreement is None or (agreement.is_over and not agreement.missing):
-            return  # nearly always
+            return  # the common case
         agreement = _own(operation)
         assert agreement is not None
         agreement.is_over = True
@@ -325,7 +354,9 @@ class DirectReads:
         agreement.missing = ()
 
     def _judge(self, operation: Operation, agreement: DigestMatch, now: float) -> bool:
-        """The value has come: say whether it is the result."""
+        """Return whether the value that has arrived is the result. After a mismatch, restart the
+        read.
+        """
         if agreement.is_over or agreement.epoch != self._router.epoch:
             self._note_unsettled(operation, now)
             self._ask_anew(operation, now)
@@ -337,21 +368,23 @@ class DirectReads:
         return False
 
     def _note_unsettled(self, operation: Operation, now: float) -> None:
-        """Owners were asked in vain."""
+        """Record a failed direct read, which suspends direct reads of its partition."""
         if (rest := self._rests.get(operation.partition)) is None:
             self._rests[operation.partition] = _Rest(now)
         else:
             rest.on_failure(now)
 
     def _note_settled(self, operation: Operation) -> None:
-        """Owners have agreed. Where that makes up for what they differed in, begin anew."""
+        """Record a successful direct read. Enough of them clear the partition's backoff."""
         self._metrics.direct += 1
         rest = self._rests.get(operation.partition)
         if rest is not None and rest.is_over():
             del self._rests[operation.partition]
 
     def _ask_another(self, operation: Operation, agreement: DigestMatch, now: float) -> bool:
-        """Ask another owner in the place of one that is late; say whether there is one."""
+        """Request the digest from a spare owner instead of a late one. Return whether that was
+        possible.
+        """
         asked, owners = agreement.asked, self._router.first_owners(operation)
         spare = next((o for o in owners if o not in asked and _is_ready(o, now)), None)
         if spare is None or len(agreement.missing) > 1:
@@ -370,7 +403,7 @@ class DirectReads:
 
 
 def _own(operation: Operation) -> DigestMatch | None:
-    """Return what is told of a read, which something unusual has come to, and of no other one."""
+    """Split the read's group, if it has one, and return the read's own `DigestMatch`."""
     if operation.direct is not None:
         operation.direct.part()
     agreement: DigestMatch | None = operation.direct
@@ -378,19 +411,19 @@ def _own(operation: Operation) -> DigestMatch | None:
 
 
 def _is_open(operation: Operation) -> bool:
-    """Say whether digests of a read are still waited for."""
+    """Return whether a read is still waiting for digests."""
     agreement: DigestMatch = operation.direct
     return not (operation.is_done or agreement.is_over) and bool(agreement.missing)
 
 
 def _excuse(lane: NodeConnection, operation: Operation) -> None:
-    """Have a node owe no digest any more."""
+    """Cancel the digest request that an operation has on a connection."""
     if lane.unanswered.pop(operation.id, None) is None:
         lane.call_back(operation)
 
 
 def _is_ready(lane: NodeConnection, now: float) -> bool:
-    """Say whether a node may be asked for a digest."""
+    """Return whether a node can be asked for a digest. Starts to connect if the node is idle."""
     if lane.state is ConnectionState.IDLE:
         lane.dial()
     return lane.state is ConnectionState.READY and lane.tells_digests and lane.vouches_from <= now

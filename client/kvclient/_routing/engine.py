@@ -1,15 +1,19 @@
-"""What becomes of each operation, from its beginning to its end: answers, errors, deadlines.
+"""Tracks each operation from submission to completion: responses, errors and deadlines.
 
-Decides and never acts: it is told the time, is handed its randomness, fills the lanes' outboxes and
-finishes operations. Laws: each operation is finished exactly once, by its deadline; all attempts of
-a put share one write id and one stamp, unless it is redone above a newer version; `pending` holds
-exactly the unfinished operations.
-Tests: tests/unit/client/routing/test_engine.py. Source: docs/client.md. Left out: where attempts go
-(`attempts`), frames and sockets (`codec`, `stream`), discovery (`cluster`).
-    submit --choose--> queued on a lane --frame--> unanswered --answer--> finished
+The engine performs no I/O. It receives the time and its randomness as arguments, fills the outboxes
+of the node connections, and finishes operations.
+
+    submit --choose--> queued for a node --frame--> unanswered --response--> finished
               ^              |                        |  |
-              |              |  lane broken or silent |  '--refused--> finished, or after a wait
-              '--------------'------------------------'                again from `choose`
+              |              | stream broken or node  |  '--refused--> finished, or back to
+              |              | suspected              |                `choose` after a backoff
+              '--------------'------------------------'
+
+Invariants:
+- Each operation is finished exactly once, at the latest at its deadline.
+- All attempts of a put share one write id and one timestamp, unless the put is redone with a
+  timestamp above that of a newer version.
+- `pending` holds exactly the unfinished operations.
 """
 
 from __future__ import annotations
@@ -42,16 +46,16 @@ _waiter_of = attrgetter("waiter")
 
 
 class Engine:
-    """All operations of one client that are not finished.
+    """Manages the unfinished operations of one client.
 
     Args:
-        session: of operations that have none of their own; None: they are nobody's.
-        random_bytes: a source of write ids.
-        alarm: called with an instant at which `on_alarm` must be called at the latest.
-        suspect: called with a lane that fell silent.
-        ask_for_hints: called when it matters whether any member keeps hints; see `on_hints`.
-        on_loss: called with a read whose session has seen what is nowhere any more.
-        slept_s: for how long the clock that times are taken from has stood still so far.
+        session: The default session, for operations without one of their own; None for no session.
+        random_bytes: The source of write ids.
+        alarm: Called with the time by which `on_alarm` must next be called.
+        suspect: Called with the connection to a node that has stopped responding.
+        ask_for_hints: Called to find out whether any member holds hints; see `on_hints`.
+        on_loss: Called with a read whose session has seen writes that the cluster has lost.
+        slept_s: Returns the total time for which the clock behind `now` has been suspended.
     """
 
     def __init__(
@@ -91,15 +95,16 @@ class Engine:
         self._sweep_at = math.inf
         self._look_at = math.inf
         self._is_stuck = False
-        """Whether some lane was, at the last look."""
+        """Whether any connection's outbox was stuck at the last poll."""
         self._is_closed = False
 
-    # ---- from the caller ----
+    # ---- calls from the application ----
 
     def submit(self, operation: Operation, now: float, *, is_of_many: bool = False) -> None:
-        """Begin an operation; its waiter hears when it is finished, perhaps at once.
+        """Start an operation. Its waiter is notified when it finishes, which may be at once.
 
-        `is_of_many`: it is of a batch, which sends no more than may be under way: it can wait.
+        `is_of_many` marks an operation of a batch. A batch limits its own concurrency, so its
+        operations are not rejected when an outbox is stuck.
         """
         if self._is_closed:
             self._end(operation, Unavailable(WAS_CLOSED))
@@ -128,8 +133,10 @@ class Engine:
             self._watch(operation.deadline, now)
 
     def submit_all(self, operations: Sequence[Operation], now: float) -> None:
-        """Begin operations of a batch, all alike but for key and value: as `submit` does, at a part
-        of its cost for each."""
+        """Start the operations of a batch, which differ only in key and value.
+
+        This is equivalent to calling `submit` for each, but cheaper.
+        """
         size, deadline = sum([each.size for each in operations]), operations[0].deadline
         may_begin = deadline > now and self.has_room(len(operations), size)
         if self._is_closed or not may_begin or any(map(attrgetter("flags"), operations)):
@@ -148,30 +155,37 @@ class Engine:
         self._watch(deadline, now)
 
     def has_room(self, count: int, size: int) -> bool:
-        """Whether so many operations of a batch, of so many bytes, would not be refused here."""
+        """Return whether `count` operations of `size` bytes in total fit within the in-flight
+        limits.
+        """
         if count == 1 and not self.pending:
-            return True  # or one that is too large would wait for ever
+            return True  # otherwise an oversized operation would wait forever
         bounds = self._bounds
         has_place = len(self.pending) + count <= bounds.operations_in_flight
         return has_place and self.bytes_in_flight + size <= bounds.bytes_in_flight
 
     def abandon(self, operation: Operation) -> None:
-        """Forget an operation nobody waits for. What has left cannot be called back."""
+        """Drop an operation that its caller no longer waits for. A request already sent may still
+        apply.
+        """
         if not operation.is_done and operation.id in self.pending:
             self._release(operation)
 
     def close(self) -> None:
-        """Finish everything with what may be concluded now, and from here on at once."""
-        self._is_closed = True  # first: batches answer with their next operations
+        """Fail all pending operations with the outcome known so far, and reject all later ones."""
+        # set first, because batches react by submitting their next operations
+        self._is_closed = True
         for operation in reversed(list(self.pending.values())):
             operation.failure = Refusal(Code.UNAVAILABLE, WAS_CLOSED)
             self.finish(operation, error_at_deadline(operation))
         self._attempts.clear()
 
-    # ---- from the nodes ----
+    # ---- events from the nodes ----
 
     def on_frame(self, lane: NodeConnection, now: float, *, hlc: int = 0, wall_ms: int = 0) -> None:
-        """A node said something, whatever it was; perhaps what time it has, hybrid and physical."""
+        """Record that a node sent a frame, and observe its hybrid and physical time if it has
+        them.
+        """
         self._silence.on_heard(lane, now)
         if lane.state is ConnectionState.SUSPECTED:
             lane.state = ConnectionState.READY
@@ -179,18 +193,18 @@ class Engine:
             self.clock.hear(hlc, wall_ms, now, lane.number)
 
     def on_gets(self, answered: Sequence[Operation], now: float) -> None:
-        """Gets were answered by a node."""
+        """Handle a node's responses to gets."""
         self._attempts.note_time(answered, now)
         self._end_all(self._attempts.direct.on_values(answered, now))
         for operation in self._losses.take_found():
             self._ask_anew(operation, now)
 
     def on_digests(self, lane: NodeConnection, told: Iterable[tuple[int, int]], now: float) -> None:
-        """An owner has told digests of what it holds, each with its operation's id."""
+        """Handle an owner's digests, given as (operation id, digest) pairs."""
         self._end_all(self._attempts.direct.on_digests(lane, told, now))
 
     def on_puts(self, answered: Sequence[Operation], now: float) -> None:
-        """Puts were acknowledged by a node."""
+        """Handle a node's acknowledgements of puts."""
         self._attempts.note_time(answered, now)
         done = []
         for operation in answered:
@@ -203,10 +217,11 @@ class Engine:
         self._counting.go_on(now)
 
     def _must_restamp(self, operation: Operation) -> bool:
-        """Say whether a put that was acknowledged is not done for good."""
-        # Once: the stamp is then above all that was acknowledged before the put began, and in a key
-        # that many write there is always a newer one. After a retry or a hedge the rival may be an
-        # heir of the first attempt, even a delete of it: the put stands by its stamp.
+        """Return whether an acknowledged put has to be redone with a new timestamp."""
+        # Redo a put only once. Its timestamp is then above every write acknowledged before the put
+        # began, and a contended key always has a newer version. After a retry or a hedged request,
+        # the newer version may descend from the first attempt, or even delete it, so the put keeps
+        # its timestamp.
         is_first = operation.tries == 1 and not operation.may_have_applied
         if operation.newer and is_first and not operation.is_explicit:
             return True
@@ -214,20 +229,24 @@ class Engine:
             operation.newer = operation.latest
             return True
         if isinstance(operation.ttl_ms, ExpiresAt):
-            return False  # the caller chose the time, and another attempt would not change it
-        # It was over before it began: this machine had stood still, and did not know.
+            # the caller chose the expiry time, and another attempt would not change it
+            return False
+        # The value had expired before the put began: this machine was paused without noticing.
         return is_first and 0 < operation.expires_ms <= self.clock.wall_ms(operation.began)
 
     def _is_disowned(self, operation: Operation) -> bool:
-        """Say whether a put was taken for a late attempt, and not stored, since this client was put
-        back to an earlier state and stamped it by that."""
+        """Return whether nodes discarded a put as a late duplicate because this client's state was
+        rolled back, for example to a snapshot, and gave the put an outdated write id.
+        """
         ids = self._preparing.ids_of(operation.session)
         return not operation.is_explicit and ids.disown(operation.write_id, operation.latest)
 
     def on_refusal(
         self, lane: NodeConnection, operation: Operation, refusal: Refusal, now: float
     ) -> None:
-        """A node refused one attempt; the operation is out of its `unanswered` already."""
+        """Handle a refused attempt. The caller has already removed it from
+        `connection.unanswered`.
+        """
         error = self._attempts.on_refusal(lane, operation, refusal, now)
         if error is not None:
             self.finish(operation, error)
@@ -237,28 +256,31 @@ class Engine:
         self._counting.go_on(now)
 
     def on_hints(self, now: float, *, are_kept: bool) -> None:
-        """Every member was asked whether it keeps hints; one that does not answer may."""
+        """Handle the result of `ask_for_hints`. A member that did not respond counts as holding
+        hints.
+        """
         for read in self._losses.on_hints(are_kept=are_kept):
             self.submit(read, now)
 
     def on_broken(
         self, lane: NodeConnection, reason: str, now: float, *, is_unread: bool = False
     ) -> None:
-        """A stream ended: what it had not answered is asked elsewhere at once.
+        """Handle the end of a stream: send its unanswered operations to other nodes at once.
 
-        `is_unread`: the node has read nothing of it, so that nothing can have had an effect.
+        `is_unread` means that the node read nothing from the stream, so no write can have been
+        applied.
         """
         self._attempts.on_broken(lane, reason, now, is_unread=is_unread)
 
     def on_connected(self, lane: NodeConnection, now: float) -> None:
-        """A stream to the node is open."""
+        """Mark a node as ready, because its stream has opened."""
         lane.state = ConnectionState.READY
         lane.heard_at = now
 
-    # ---- time ----
+    # ---- timers ----
 
     def on_alarm(self, now: float) -> None:
-        """The instant of the last alarm has come."""
+        """Run the work that is due: retries, deadline checks and the poll for slow nodes."""
         late_s = now - self._alarm_at
         self._alarm_at = math.inf
         self._attempts.begin_due(now)
@@ -270,7 +292,7 @@ class Engine:
         self._set_alarm()
 
     def _watch(self, deadline: float, now: float) -> None:
-        """Have the deadline and the silence of nodes looked at in time."""
+        """Schedule the alarm for a deadline and for the next poll for slow nodes."""
         if deadline < self._sweep_at:
             self._sweep_at = deadline
         if self._look_at == math.inf:
@@ -285,29 +307,33 @@ class Engine:
             self._alarm(when)
 
     def _sweep(self, now: float) -> None:
-        """Finish what is late. One pass for all, at the earliest deadline there was."""
+        """Fail all operations whose deadline has passed. Runs at the earliest known deadline."""
         late = [operation for operation in self.pending.values() if operation.deadline <= now]
-        for operation in reversed(late):  # what carries increments knows more than they do
+        # carriers first: they have better errors than their increments
+        for operation in reversed(late):
             self.finish(operation, error_at_deadline(operation))
         earliest = min((o.deadline for o in self.pending.values()), default=math.inf)
         self._sweep_at = max(earliest, now + _SWEEP_GAP_S)
 
     def _look(self, now: float, late_s: float) -> None:
-        """Look for slow and silent nodes."""
+        """Check for slow and unresponsive nodes."""
         self._look_at = now + self._bounds.tick_ms / 1000 if self.pending else math.inf
         for lane in self._silence.fallen(self.lanes, now, late_s):
             self._suspect(lane)
             self._attempts.on_silent(lane, now)
-        # Here and not at each beginning: among a thousand in flight that was a seventh of all work.
+        # Computed here and not in `submit`, where it took a seventh of the CPU time with a thousand
+        # operations in flight.
         self._is_stuck = bool(self.pending) and any(lane.is_stuck(now) for lane in self.lanes)
         self._attempts.direct.look(now)
-        # With nothing pending whatever left is answered, and need not be remembered.
+        # With nothing pending, every sent frame has been answered and can be forgotten.
         self._attempts.hedge(self.lanes, now if self.pending else math.inf)
 
-    # ---- beginnings ----
+    # ---- starting operations ----
 
     def _is_full(self, operation: Operation, *, is_of_many: bool) -> bool:
-        """Whether a bound is met, or this program or the nodes are too slow for what is asked."""
+        """Return whether an in-flight limit is reached, or an outbox is not draining fast
+        enough.
+        """
         bounds, count = self._bounds, len(self.pending)
         if count >= bounds.operations_in_flight:
             return True
@@ -316,16 +342,16 @@ class Engine:
         return self.bytes_in_flight + operation.size > bounds.bytes_in_flight
 
     def _ask_anew(self, operation: Operation, now: float) -> None:
-        """Begin a read again by what its session has seen now."""
+        """Restart a read with the current context of its session."""
         self._rename(operation)
         self._preparing.prepare(operation, self.session, now)
         operation.refused = operation.beside = ()
         self._attempts.begin(operation, now)
 
     def _rename(self, operation: Operation) -> None:
-        """Give up all attempts so far: no late answer must be taken for the next one's."""
+        """Give an operation a new id, so that responses to its earlier attempts are ignored."""
         for lane in filter(None, (operation.lane, *operation.others)):
-            lane.call_back(operation)  # it goes on, and would leave there under its new id
+            lane.call_back(operation)  # otherwise the queued attempt would be sent under the new id
         self._withdraw(operation)
         del self.pending[operation.id]
         operation.id = self._next_id
@@ -333,7 +359,9 @@ class Engine:
         self.pending[operation.id] = operation
 
     def _restamp(self, operation: Operation, now: float) -> None:
-        """Redo a put above what an owner holds: else it could be outlived by an older write."""
+        """Redo a put with a timestamp above an owner's newest version, so that it cannot lose to an
+        earlier write.
+        """
         self.metrics.restamps += 1
         self._rename(operation)
         stamp = self.clock.tick(now, above=operation.newer)
@@ -341,16 +369,18 @@ class Engine:
         self._preparing.stamp_expiry(operation, now)
         self._attempts.begin(operation, now)
 
-    # ---- ends ----
+    # ---- finishing operations ----
 
     def finish(self, operation: Operation, error: KVError | None = None) -> None:
-        """Give an operation its end, if it has none: increments end with their carrier."""
+        """Finish an operation unless it is already done. Increments are finished this way by their
+        carrier.
+        """
         if not operation.is_done:
             self._release(operation)
             self._end(operation, error)
 
     def _end_all(self, answered: Sequence[Operation]) -> None:
-        """Give operations that are answered to whoever waits for them."""
+        """Finish successful operations: update their sessions and notify their waiters."""
         for session, group in groupby(answered, attrgetter("session")):
             if session is not None:
                 session.remember_all(map(_told, group))
@@ -368,10 +398,10 @@ class Engine:
         del self.pending[operation.id]
         self.bytes_in_flight -= operation.size
         self._withdraw(operation)
-        operation.direct = None  # it leads to all that were asked for with it, and their values
+        operation.direct = None  # it references the other reads of its group, and their values
 
     def _withdraw(self, operation: Operation) -> None:
-        """Wait for no further answer. One still in an outbox does not leave any more."""
+        """Stop waiting for responses. An attempt that is still in an outbox will not be sent."""
         if operation.lane is not None:
             operation.lane.unanswered.pop(operation.id, None)
         for lane in operation.others:
@@ -399,7 +429,7 @@ class Engine:
 
 
 def _told(operation: Operation) -> Answer:
-    """Return what a session is to remember of an answer."""
+    """Return the parts of a response that the session records."""
     sent = operation.context, b"" if operation.is_put else operation.watermark
     name = operation.keyspace, operation.key
     return name, operation.partition, operation.seen, *sent

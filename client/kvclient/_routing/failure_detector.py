@@ -1,21 +1,23 @@
-"""Which nodes have fallen silent: they owe answers and nothing at all comes from them.
+"""Detects nodes that have outstanding requests but send nothing at all.
 
-Nodes that owe a client something speak at least every tenth of a second, if only to say that they
-live. So one from which nothing came for twice as long is taken for dead, or as good as dead. It is
-given more time while nodes are slow in general: busy nodes taken for dead would be asked for each
-other's work, and be busier.
+A node with outstanding requests sends a frame at least every 100 ms, if only a heartbeat. A node
+that has sent nothing for twice that long is suspected. The timeout grows while nodes are slow in
+general: otherwise busy nodes would be suspected, receive each other's work, and become busier.
 
-Bytes count as much as words, while a large message is under way (`signs`). Those on the stream for
-large ones say nothing, in the long run, to small ones: a stopped node's machine goes on sending and
-taking what it has room for, on a slow line for seconds.
+While a large message is in transit, any transferred bytes count as a sign of life (see
+`_transport.progress`). Progress on the bulk stream excuses missing responses to small operations
+only for a limited time, because the kernel of a stopped node keeps sending and receiving buffered
+data, for seconds on a slow link.
 
-Laws: decides and never acts; a node that owes nothing is never silent; when this program itself was
-held up nobody is, but once for each silence: one that is held up again and again would never notice
-any; patience never exceeds `MOST_PATIENCE` times the usual.
-Tests: tests/unit/client/routing/test_failure_detector.py, tests/unit/client/routing/test_engine.py.
-Source: docs/client.md; Hayashibara et al., "The phi accrual failure detector" (2004), for
-measuring rather than setting how long is too long.
-Left out: what becomes of what a silent node owes (`attempts`).
+Invariants:
+- This module performs no I/O.
+- A node without outstanding requests is never suspected.
+- When this process itself was stalled, each node's timeout restarts, but only once until the node
+  is next heard from. Otherwise a process that stalls repeatedly would never detect a failure.
+- The timeout never exceeds `MAX_TIMEOUT_FACTOR` times the configured one.
+
+See Hayashibara et al., "The phi accrual failure detector" (2004), for measuring the timeout instead
+of configuring it.
 """
 
 from __future__ import annotations
@@ -27,15 +29,17 @@ from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient.bounds import Bounds
 
 PACES = 2.0
-"""A node is silent after so many times the longest gap between frames seen lately."""
+"""A node is suspected after this multiple of the longest recent gap between frames."""
 PACE_HALVES_S = 2.0
-"""How soon a gap counts for half: a node that was stopped and goes on is soon forgotten."""
+"""The half-life of an observed gap, so that a node's brief pause is soon forgotten."""
 MOST_PATIENCE = 5.0
-"""Times the usual silence; also what all get while none that could be asked instead is heard."""
+"""The maximum multiple of the configured timeout. It also applies when all nodes are quiet, so that
+there is no better node to use.
+"""
 
 
 class FailureDetector:
-    """Listens to all nodes of one client."""
+    """Tracks the responsiveness of all nodes for one client."""
 
     def __init__(self, bounds: Bounds) -> None:
         self._silence_s = bounds.silence_ms / 1000
@@ -43,10 +47,12 @@ class FailureDetector:
         self._gap_s = 0.0
         self._gap_at = 0.0
         self._spared: set[NodeConnection] = set()
-        """Nodes that were given another chance since they were last heard."""
+        """Nodes whose timeout was restarted after a local stall, since they were last heard
+        from.
+        """
 
     def on_heard(self, lane: NodeConnection, now: float) -> None:
-        """A node said something, whatever it was."""
+        """Record that a node sent a frame of any kind."""
         lane.voice_at = now
         self._on_sign(lane, now)
 
@@ -60,11 +66,12 @@ class FailureDetector:
         lane.heard_at = at
 
     def _listen(self, lane: NodeConnection, now: float) -> None:
-        """Look for signs of life besides whole frames."""
+        """Check for signs of life other than complete frames."""
         own_at, beside_at = lane.listen(now)
         lane.voice_at = max(lane.voice_at, own_at)
         if lane.owes_small:
-            # What moves beside them is no help to those that wait for a node that was stopped.
+            # Progress on the bulk stream does not help small operations that wait for a stopped
+            # node.
             beside_at = min(beside_at, lane.voice_at + self._silence_s * MOST_PATIENCE)
         if (at := max(own_at, beside_at)) > lane.heard_at:
             self._on_sign(lane, at)
@@ -72,7 +79,9 @@ class FailureDetector:
     def fallen(
         self, lanes: Sequence[NodeConnection], now: float, late_s: float
     ) -> list[NodeConnection]:
-        """Return those that are silent since the last look. `late_s`: how late this look is."""
+        """Return the nodes that have timed out since the last poll. `late_s` is this poll's
+        delay.
+        """
         for lane in lanes:
             if lane.owes and lane.state < ConnectionState.SUSPECTED:
                 self._listen(lane, now)
@@ -86,24 +95,28 @@ class FailureDetector:
         ]
 
     def _spare(self, lanes: Sequence[NodeConnection], now: float) -> None:
-        """This program was held up: what came meanwhile has not been read."""
+        """Restart the timeouts after this process was stalled, since responses may be waiting
+        unread.
+        """
         for lane in lanes:
             if lane.owes and lane not in self._spared:
                 self._spared.add(lane)
                 lane.heard_at = now
 
     def _patience(self, lanes: Sequence[NodeConnection], now: float) -> float:
-        """How much longer than usual a node may be silent: as much as nodes are slow just now."""
+        """Return the factor by which to stretch the timeout, given how slow the nodes currently
+        are.
+        """
         quiet = [lane.is_silent(now, 0.5) for lane in lanes if lane.owes]
         if len(quiet) > 1 and all(quiet) and not any(map(_is_free, lanes)):
             return MOST_PATIENCE
         return max(1.0, PACES * self._pace_s(now) / self._silence_s)
 
     def _pace_s(self, now: float) -> float:
-        """Return the longest gap seen lately, the less the longer ago it was."""
+        """Return the longest recent gap between frames, decayed by its age."""
         return self._gap_s * math.exp2((self._gap_at - now) / PACE_HALVES_S)
 
 
 def _is_free(lane: NodeConnection) -> bool:
-    """Whether a node is well as far as anyone knows, and owes nothing."""
+    """Return whether a node is ready and has no outstanding requests."""
     return lane.state is ConnectionState.READY and not lane.owes

@@ -1,12 +1,11 @@
-"""When to ask a second node because the first is slower than usual.
+"""Decides when to send a hedged request to a second node because the first is slower than usual.
 
-Laws: decides and never acts; what is asked twice stays within a share of all operations, with a few
-saved up; nothing is asked twice before enough answers have shown what is usual, nor for a while
-after a node was overloaded.
-Tests: tests/unit/client/routing/test_hedging.py.
-Source: Dean and Barroso, "The Tail at Scale" (CACM 2013): hedged requests; docs/client.md.
-Left out: which node is asked (`routing`), and silent nodes, whose work is moved at any price
-(`silence`, `attempts`).
+Invariants:
+- Hedged requests are limited to a share of all operations, plus a small burst.
+- No request is hedged before there are enough latency samples, or shortly after a node reported
+  overload.
+
+See Dean and Barroso, "The Tail at Scale" (CACM 2013).
 """
 
 from __future__ import annotations
@@ -20,11 +19,13 @@ SAMPLES = 128
 SAMPLES_LEAST = 32
 TAIL = 0.95
 TIMES_TAIL = 2.0
-"""Later than the 95th percentile is one in twenty, even when all is well; twice that is not."""
+"""Hedge at this multiple of the 95th percentile. One request in twenty exceeds the percentile
+itself even in a healthy cluster.
+"""
 
 
 class LatencyEstimate:
-    """How long answers take: the tail of the last few. One sample for each frame is enough."""
+    """Estimates tail latency from recent responses. One sample per frame is enough."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=SAMPLES)
@@ -32,12 +33,12 @@ class LatencyEstimate:
         self._is_stale = True
 
     def note(self, seconds: float) -> None:
-        """Take in how long one answer took."""
+        """Add a latency sample."""
         self._samples.append(seconds)
         self._is_stale = True
 
     def tail_s(self) -> float | None:
-        """Return the 95th percentile, None while there is too little to tell."""
+        """Return the 95th percentile, or None while there are too few samples."""
         count = len(self._samples)
         if count < SAMPLES_LEAST:
             return None
@@ -48,7 +49,7 @@ class LatencyEstimate:
 
 
 class Hedging:
-    """Decides for all operations of one client."""
+    """The hedging policy and budget for all operations of one client."""
 
     def __init__(self, bounds: Bounds) -> None:
         self.budget = RetryBudget(bounds.hedge_share, bounds.hedge_burst)
@@ -58,15 +59,17 @@ class Hedging:
         self._rests_until = 0.0
 
     def note(self, seconds: float) -> None:
-        """An answer took so long."""
+        """Add a latency sample."""
         self._usual.note(seconds)
 
     def rest(self, now: float) -> None:
-        """A node was overloaded: more requests are the last thing that it needs."""
+        """Suspend hedging for a while, because a node is overloaded."""
         self._rests_until = now + self._rest_s
 
     def after_s(self, now: float) -> float | None:
-        """Return how long an operation may take before it is asked elsewhere too; None: longer."""
+        """Return the latency after which to hedge an operation, or None if hedging is off for
+        now.
+        """
         tail_s = self._usual.tail_s()
         if tail_s is None or now < self._rests_until:
             return None

@@ -1,15 +1,18 @@
-"""Increments on their way: which leave, together with which, and who hears of it.
+"""Combines concurrent increments of a counter into as few writes as possible.
 
-Of one counter one write is under way. What callers add meanwhile leaves together as the next: so a
-thousand increments of one counter cost some ten writes. Callers' increments are operations like
-any, with deadlines of their own, but never leave themselves: a *carrier* does.
+Each counter has at most one write in flight. Increments that arrive in the meantime are sent
+together as the next write, so a thousand increments of one counter cost about ten writes. A
+caller's increment is an operation with its own deadline, but it is never sent itself: a *carrier*
+operation is sent for it.
 
-Laws: each increment leaves in one carrier at most; one that has left is uncertain until its carrier
-is answered; what nodes may have of it stays in the total, and is certain with the next answer.
-A total belongs to one generation of a keyspace, and nodes refuse it in any other.
-Tests: tests/unit/client/routing/test_increments.py.
-Source: docs/client.md; kvproto.counter_writers for why no increment counts twice.
-Left out: the totals themselves (kvproto.counter_writers), attempts (`attempts`).
+Invariants:
+- Each increment is sent in at most one carrier.
+- An increment that was sent is uncertain until its carrier is acknowledged.
+- An increment that nodes may have applied stays in the writer's total, so the next acknowledged
+  write makes it certain.
+- A total belongs to one generation of a keyspace, and nodes refuse it in any other.
+
+kvproto.counter_writers explains why no increment is counted twice.
 """
 
 from __future__ import annotations
@@ -27,21 +30,23 @@ from kvclient.errors import KVError, UnknownKeyspace
 from kvproto.counter_writers import CounterWriter, CounterWriters, PendingIncrement
 
 TALLIES = 16_384
-"""Counters of which a client remembers what it has added; to others it is a new writer."""
+"""The number of counters whose totals a client remembers. For any other counter it starts as a new
+writer.
+"""
 
 
 class Engine(Protocol):
-    """Who carries operations out."""
+    """The part of the engine that the increment queue uses."""
 
     def submit(self, operation: Operation, now: float) -> None:
-        """Begin one."""
+        """Start an operation."""
 
     def finish(self, operation: Operation, error: KVError | None = None) -> None:
-        """End one."""
+        """Finish an operation."""
 
 
 class IncrementQueue:
-    """The increments of one client."""
+    """Queues and combines the increments of one client."""
 
     def __init__(
         self,
@@ -56,12 +61,14 @@ class IncrementQueue:
         self._random_bytes = random_bytes
         self._tallies: CounterWriters[Operation] = CounterWriters(most=TALLIES)
         self._back: list[CounterWriter[Operation]] = []
-        """Those whose carrier is back."""
+        """The writers whose carrier has finished."""
         self._refused: deque[Operation] = deque()
         """Increments to send again, because their keyspace was dropped and created again."""
 
     def join(self, increment: Operation, now: float) -> None:
-        """Take a caller's increment; it leaves at once if none of its counter is under way."""
+        """Queue a caller's increment. It is sent at once unless its counter has a write in
+        flight.
+        """
         assert increment.by is not None
         increment.generation = self._router.generation_of(increment.keyspace)
         # A keyspace that is not known yet has no generation to check. Its total is used only until
@@ -72,19 +79,19 @@ class IncrementQueue:
         self._leave(tally, now)
 
     def go_on(self, now: float) -> None:
-        """Have what waited for carriers that are back leave."""
+        """Send the increments that were waiting for a carrier that has now finished."""
         while self._refused:
             self.join(self._refused.popleft(), now)
         while self._back:
             tally = self._back.pop()
             if tally.under_way is None:
                 self._leave(tally, now)
-            else:  # nodes know a later write of this writer, which it has never made
+            else:  # nodes know a later write under this writer id, which this client never made
                 wall_ms = self._clock.wall_ms(now)
                 self._carry(tally, tally.leave_anew(wall_ms, self._random_bytes), now)
 
     def _leave(self, tally: CounterWriter[Operation], now: float) -> None:
-        # Whoever has given up before it left has added nothing.
+        # Drop increments that timed out or were cancelled before being sent.
         tally.waiting = [(by, each) for by, each in tally.waiting if not each.is_done]
         leaving = tally.leave(self._clock.wall_ms(now), self._random_bytes)
         if leaving is not None:
@@ -146,7 +153,7 @@ def _longest(lifetimes: Iterable[Lifetime], wall_ms: int) -> Lifetime:
 
 
 class _Arrival:
-    """Stands for all who wait for a carrier."""
+    """The waiter of a carrier, which passes the result to a callback."""
 
     __slots__ = ("_on_over",)
 
@@ -154,9 +161,9 @@ class _Arrival:
         self._on_over = on_over
 
     def done(self) -> bool:
-        """It waits until it hears."""
+        """Return False: this waiter never gives up."""
         return False
 
     def set_result(self, result: Any, /) -> None:
-        """The carrier is finished."""
+        """Report that the carrier has finished."""
         self._on_over(result)

@@ -1,24 +1,24 @@
-"""What a session has seen and the cluster has no more: found out, so that its reads go on.
+"""Detects that the cluster has lost writes that a session has seen, so that its reads can continue.
 
-Nodes never answer a read with less than its session has seen, and rightly: the rest may be at a
-node that is away. But where all nodes were put back to a backup, or all owners of a key lost their
-disks, it is nowhere, and the session would be refused for ever. So where every owner of a key has
-answered and none has it:
+Nodes refuse to return a state older than the one a session has seen, because the missing write may
+be on a node that is down. But after all nodes were restored from a backup, or all owners of a key
+lost their disks, the write no longer exists, and the session would be refused forever. So when
+every owner of a key has responded and none has the write:
 
-    refused --> do members keep hints? --no, and all are there--> a read of all owners, by nobody
-       ^                  |                                          |                    |
-       '--next attempt----'--some do, or one is away                 '--one is in doubt   '--> found
+    refused --> any hints? --no, and all members are up--> read all owners without a session
+      ^            |                                          |                     |
+      '---retry----'--yes, or a member is down                '--one is unproven    '--> found
 
-What is acknowledged is at an owner, or a hint on its way to one. So a read that all owners have
-answered, begun after no node had a hint left, has found all that there is, and the session takes
-that for what it has seen of the key. Copies that move, or are a former owner's, count as hints do:
-reads do not ask for them.
+An acknowledged write is either on an owner or in a hint for one. A read that all owners answered,
+and that began after no node had hints left, has therefore found everything that exists. The session
+replaces what it has seen of the key with that result. Data that is being rebalanced, or is still on
+a former owner, is treated like hints, because reads do not consult it.
 
-Laws: nothing is given up while any node is away, keeps a hint or is unproven, nor if the topology
-has changed since the members were asked; one question to them is under way at a time; it begins
-after what it is about was refused.
-Tests: tests/unit/client/routing/test_lost_writes.py, tests/sim/test_put_back.py.
-Left out: asking the members (`cluster`).
+Invariants:
+- A session gives up nothing while any node is down, holds a hint or is unproven, or if the topology
+  has changed since the members were polled.
+- At most one poll of the members is in flight, and it starts after the reads it concerns were
+  refused.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ from kvclient.bounds import Bounds
 from kvproto import kv_pb2 as pb
 
 ANSWERED = frozenset({"record", "absent"})
-"""What is said of owners that could read what they hold."""
+"""The per-replica answers of owners that were able to read their record."""
 
 
 class LostWrites:
-    """Reads that all owners of their key refuse for what their session has seen.
+    """Handles reads that are refused because no owner has what their session has seen.
 
     Args:
-        router: knows the topology.
-        ask_for_hints: has every member say whether it keeps any; `on_hints` hears of it.
-        on_loss: told of each key whose session has seen more than there is.
+        router: Provides the topology.
+        ask_for_hints: Polls all members for pending hints. The result is passed to `on_hints`.
+        on_loss: Called with each read whose session has seen writes that no longer exist.
     """
 
     def __init__(
@@ -59,32 +59,35 @@ class LostWrites:
         self._router = router
         self._bounds = bounds
         self._refused: dict[int, Operation] = {}
-        """Those that the next question will be about. Some may have ended meanwhile."""
+        """The refused reads that wait for the next poll. Some may have finished since."""
         self._asked: dict[int, Operation] = {}
-        """Those that the question under way is about."""
+        """The refused reads that the current poll is for."""
         self._asked_in = 0
-        """The epoch in which it began."""
+        """The epoch in which the current poll began."""
         self._found: list[Operation] = []
 
     def on_refusal(self, operation: Operation, refusal: Refusal, owners: Iterable[str]) -> None:
-        """A node could not answer a read by what it has heard."""
+        """Handle a refused read: poll for hints if all owners responded and it still failed."""
         answered = {reply.node for reply in refusal.replies if reply.answer in ANSWERED}
         if refusal.is_for_want_of_nodes and answered.issuperset(owners):
             self._refused[operation.id] = operation
             self._ask()
 
     def on_hints(self, *, are_kept: bool) -> list[Operation]:
-        """The members have answered; `are_kept`: or one has not. Returns reads to begin."""
+        """Handle the result of a poll, and return the verification reads to start.
+
+        `are_kept` is true if any member holds hints or did not respond.
+        """
         asked, self._asked, epoch = self._asked, {}, self._asked_in
         self._ask()
         if are_kept:
             return []
-        # One that was begun anew meanwhile has another id, and asks for less.
+        # A read that was restarted in the meantime has a new id and requires less.
         left = (op for number, op in asked.items() if not op.is_done and op.id == number)
         return [self._witness(op, epoch) for op in left]
 
     def take_found(self) -> list[Operation]:
-        """Return reads to begin anew: their session now asks for no more than there is."""
+        """Return the reads to restart, because their session now requires only what exists."""
         found, self._found = self._found, []
         return [operation for operation in found if not operation.is_done]
 
@@ -95,7 +98,7 @@ class LostWrites:
             self._ask_for_hints()
 
     def _witness(self, operation: Operation, epoch: int) -> Operation:
-        """Return a read of the same key, by somebody who has seen nothing."""
+        """Return a verification read of the same key, in an empty session."""
         witness = Operation(operation.keyspace, operation.key, is_put=False, flags=GET_EXPLAIN)
         witness.session = Session(bounds=self._bounds)
         witness.deadline = operation.deadline
@@ -109,11 +112,11 @@ class LostWrites:
             unmet = operation.context, operation.watermark
             if session.renounce(*place, unmet=unmet, found=witness.seen):
                 self._on_loss(operation)
-            self._found.append(operation)  # also where an answer to another has changed it
+            self._found.append(operation)  # also if another response has changed the session
 
 
 class _Witnessed:
-    """Waits for a read on behalf of another."""
+    """The waiter of a verification read, which runs on behalf of a refused read."""
 
     def __init__(self, operation: Operation, then: Callable[[Operation, Operation], None]) -> None:
         self._operation = operation
@@ -121,17 +124,19 @@ class _Witnessed:
         self._then = then
 
     def done(self) -> bool:
-        """Whether nobody waits any more: the other has ended, or was begun anew."""
+        """Return whether the refused read has finished or was restarted, so that no result is
+        needed.
+        """
         return self._operation.is_done or self._operation.id != self._number
 
     def set_result(self, witness: Operation, /) -> None:
-        """The read has ended."""
-        witness.waiter = None  # they hold each other
+        """Report that the verification read has finished."""
+        witness.waiter = None  # break the reference cycle
         self._then(self._operation, witness)
 
 
 def _has_heard_all(witness: Operation) -> bool:
-    """Say whether all owners have said what they hold, and none is in doubt about it."""
+    """Return whether all owners reported their record and all of them are proven."""
     detail: pb.Detail | None = witness.detail
     if witness.error is not None or detail is None:
         return False

@@ -1,13 +1,14 @@
-"""One get or put on its way, and the lane to one node on which it travels.
+"""A get or put in progress (`Operation`), and the client's queue for one node (`NodeConnection`).
 
-Decides when a frame leaves and what is in it; the stream only carries that out. Laws: an operation
-is in at most one outbox; `unanswered` holds only what left and is not finished; a frame keeps its
-bounds.
-Tests: tests/unit/client/test_lane.py.
-Source: docs/client.md.
-Left out: what an answer leads to (`engine`), and sockets (`stream`).
+A `NodeConnection` decides when a frame is sent and what it contains. The stream only does the I/O.
 
-Not frozen dataclasses: these are the hot path, measured at about 1 us to make.
+Invariants:
+- An operation is in at most one outbox.
+- `unanswered` holds only operations that were sent and are not finished.
+- A frame stays within the limits on operations and bytes.
+
+These classes are not frozen dataclasses because they are on the hot path. Creating an operation
+takes about 1 us.
 """
 
 from __future__ import annotations
@@ -38,23 +39,23 @@ OVERHEAD_BYTES = 64
 
 
 class ConnectionState(IntEnum):
-    """How much may be expected of a node. Lower is better."""
+    """The state of the connection to a node. Lower values are preferred for routing."""
 
     READY = 0
     IDLE = 1
-    """Never dialled."""
+    """No connection has been attempted yet."""
     CONNECTING = 2
-    """Dialled for the first time."""
+    """The first connection attempt is in progress."""
     DRAINING = 3
-    """About to stop."""
+    """The node is about to stop."""
     SUSPECTED = 4
-    """Owes answers and is silent."""
+    """The node has outstanding requests and is not responding."""
     DOWN = 5
-    """Known to be unreachable; dialled in the background."""
+    """The node is unreachable. The client reconnects in the background."""
 
 
 class Operation:
-    """A get or a put: what to ask, how often it was tried, and in the end its answer or error."""
+    """A get or a put: its request, the state of its attempts, and finally its result or error."""
 
     __slots__ = (
         "attempts",
@@ -120,74 +121,78 @@ class Operation:
         self.flags = flags
         self.context = context
         self.ttl_ms = ttl_ms
-        self.by: int | None = None  # of a caller's increment: it leaves with others
+        self.by: int | None = None  # the amount of a caller's increment, which is sent in a carrier
         key_bytes = len(key) if isinstance(key, bytes) else len(key.collection) + len(key.key)
         self.size = OVERHEAD_BYTES + key_bytes + (len(value) if value else 0)
         self.generation = 0
-        """Of a write that is valid in one generation of its keyspace only; 0: in any."""
+        """The keyspace generation in which this write is valid; 0 for any."""
         self.id = 0
         self.partition = 0
         self.began = self.deadline = self.sent_at = 0.0
         self.patience_s = 0.0
-        """Its time from when a busy node takes it; 0: it has none but until its deadline."""
+        """A timeout that restarts when an overloaded node postpones the operation; 0 if the
+        deadline is fixed.
+        """
         self.watermark = self.write_id = b""
         self.timestamp = self.expires_ms = self.newer = self.latest = 0
         self.attempts = self.tries = self.confidence = self.digest = 0
-        """`tries`: those under the present write id that may have had an effect."""
+        """`tries` counts the attempts under the current write id that may have been applied."""
         self.is_done = self.may_have_applied = False
         self.lane: NodeConnection | None = None
-        self.direct: Any = None  # of a read in one hop: what its owners have told
+        self.direct: Any = None  # the `DigestMatch` of a direct read
         self.others: tuple[NodeConnection, ...] = ()
-        """Lanes besides `lane` on which an attempt is unanswered."""
+        """The connections other than `connection` on which an attempt is unanswered."""
         self.refused: tuple[NodeConnection, ...] = ()
         self.beside: tuple[NodeConnection, ...] = ()
-        """Lanes to nodes that the last one to refuse for want of others did reach."""
+        """The nodes that were reachable from the last coordinator that could not reach a quorum."""
         self.replies: tuple[Reply, ...] = ()
         self.failure: Any = None
         self.error: KVError | None = None
         self.session: Session | None = None
-        """Whose it is; None: nobody's, or that of the client."""
+        """The operation's session; None to use the client's session, if it has one."""
         self.trace = current()
         self.waiter: Waiter | None = None
         self.seen = b""
-        """The context of all that the answer covers: what a session remembers."""
+        """The context that covers the whole response. The session records it."""
         self.shown = b""
-        """Of a get: that of the value, without losing siblings. Of an increment: the number."""
+        """For a get, the context of the value without losing siblings. For an increment, the
+        counter's value.
+        """
         self.detail: Any = None
 
     @property
     def is_explicit(self) -> bool:
-        """Whether the caller gave the context, and with it what to replace."""
+        """Whether the caller supplied the context, and so chose which versions to replace."""
         return bool(self.flags & PUT_EXPLICIT)
 
     @property
     def is_increment(self) -> bool:
-        """Whether it is one of a counter: it stands by the name that its writer gave it."""
+        """Whether this is a counter increment, which keeps the write id that its writer gave it."""
         return bool(self.flags & PUT_INCREMENT)
 
     def begin_anew(self, write_id: bytes, timestamp: int) -> None:
-        """Become a new write of the same value, which has seen what the old one's answer covers."""
+        """Turn this into a new write of the same value, with the previous response's context."""
         self.write_id, self.timestamp, self.context = write_id, timestamp, self.seen
         self.newer = self.tries = 0
         self.may_have_applied = True
         self.refused = self.beside = ()
 
     def note(self, node: str, answer: str, now: float) -> None:
-        """Keep what a node said, for the error that may come of it. Bounded."""
+        """Record a node's reply for a later error message. Only the last 32 replies are kept."""
         reply = Reply(node, answer, round((now - self.began) * 1000, 1))
         self.replies = (*self.replies[-31:], reply)
 
 
 _FRESH = 8
-"""How many answers' times a lane's average forgets after."""
+"""The window of a connection's moving average of latency, in responses."""
 
 
 class NodeConnection:
-    """What is queued for one node and what it has not answered.
+    """The client's state for one node: its queued and its unanswered operations.
 
-    `wake` is called when something was queued; whoever writes then asks `wait_s` and `take`.
-    `listen` returns when the node last gave a sign where small operations travel, and where large
-    ones do.
+    `wake` is called when an operation is queued. The stream's writer then calls `wait_s` and
+    `take`. `listen` returns the times of the node's last activity on the main stream and on the
+    bulk stream.
     """
 
     __slots__ = (
@@ -238,35 +243,41 @@ class NodeConnection:
         self.listen = listen
         self.state = ConnectionState.IDLE
         self.why_down = "unreached"
-        """Why its last stream ended."""
+        """Why the last stream to the node ended."""
         self.outbox: list[Operation] = []
         self.bulk: deque[Operation] = deque()
-        """Queued too, but too large to go before small ones: they leave on another stream."""
+        """Queued operations that are large enough to delay small ones. They go on the bulk
+        stream.
+        """
         self.is_apart = True
-        """Whether there is, or may be, such a stream."""
+        """Whether a bulk stream is open or can be opened."""
         self._sent: deque[list[Operation]] = deque()
-        """Small frames that have left and were not yet looked at for being late."""
+        """Frames sent on the main stream that have not yet been checked for hedging."""
         self.unanswered: dict[int, Operation] = {}
         self._apart: set[int] = set()
-        """Ids of large ones among these: they take long, and bring the others no company."""
+        """The ids of the unanswered operations on the bulk stream. They are slow, so they are
+        ignored when deciding how long a frame waits.
+        """
         self.queued_at = 0.0
         self.answer_ms = 0.0
-        """How long its answers take just now, a moving average."""
+        """The moving average of the node's latency."""
         self.heard_at = 0.0
         self.voice_at = 0.0
-        """When it was heard where it answers small operations, or had none to answer."""
+        """When the node was last active on the main stream, or last had no small operations
+        outstanding.
+        """
         self.suspected_at = 0.0
         self.waiting = 0
-        """How many operations have not begun there, as the node last said: it is busy."""
+        """The number of operations that the node last reported as queued and not started."""
         self.tells_digests = False
-        """Whether it can be asked for them, from `vouches_from` on."""
+        """Whether the node can be asked for digests, from the time `digests_from` on."""
         self.vouches_from = 0.0
         self._bounds = bounds
 
     def queue(self, operation: Operation, now: float) -> None:
-        """Put an operation into the outbox."""
+        """Queue an operation for sending."""
         if not self.owes:
-            self.heard_at = now  # until now the node owed nothing
+            self.heard_at = now  # the timeout starts with the first outstanding request
         if operation.size > self._bounds.bulk_bytes and self.is_apart:
             self.bulk.append(operation)
             self.wake_bulk()
@@ -279,7 +290,7 @@ class NodeConnection:
         self.wake()
 
     def queue_all(self, operations: Sequence[Operation], now: float) -> None:
-        """The same of several, which travel together but for large ones."""
+        """Queue several operations. All but the large ones are sent together."""
         most = self._bounds.bulk_bytes
         if not self.outbox or max(map(attrgetter("size"), operations)) > most:
             for operation in operations:
@@ -289,7 +300,7 @@ class NodeConnection:
         self.wake()
 
     def wait_s(self, now: float) -> float | None:
-        """Return the seconds until a frame should leave; None if nothing is queued."""
+        """Return the seconds until the next frame should be sent, or None if nothing is queued."""
         if not self.outbox:
             return None
         if len(self.outbox) >= self._small_unanswered():
@@ -300,11 +311,11 @@ class NodeConnection:
         return max(0.0, self.queued_at + wait_ms / 1000 - now)
 
     def note_answer(self, took_s: float) -> None:
-        """An answer came after so many seconds."""
+        """Add a latency sample to the moving average."""
         self.answer_ms += (1_000 * took_s - self.answer_ms) / _FRESH
 
     def take(self) -> list[Operation]:
-        """Return the operations of the next frame; they are unanswered from now on."""
+        """Return the operations of the next frame, and mark them as unanswered."""
         count = self._frame_length()
         frame = [operation for operation in self.outbox[:count] if not operation.is_done]
         del self.outbox[:count]
@@ -318,7 +329,9 @@ class NodeConnection:
         return frame
 
     def take_bulk(self) -> list[Operation]:
-        """Return the next operation that travels apart, alone in its frame; empty if none waits."""
+        """Return the next large operation as a frame of its own, or an empty list if there is
+        none.
+        """
         while self.bulk:
             operation = self.bulk.popleft()
             if not operation.is_done:
@@ -328,13 +341,15 @@ class NodeConnection:
         return []
 
     def call_back(self, operation: Operation) -> None:
-        """Have an operation stay here that has not left yet. Costs a look at all that wait."""
+        """Remove an operation that has not been sent yet. The cost is linear in the queue
+        length.
+        """
         for queue in (self.outbox, self.bulk):
             if operation in queue:
                 queue.remove(operation)
 
     def take_back(self) -> list[Operation]:
-        """Return what has not left, and does not leave here any more."""
+        """Remove and return all operations that have not been sent yet."""
         queued = [operation for operation in self.outbox if not operation.is_done]
         queued += [operation for operation in self.bulk if not operation.is_done]
         self.outbox.clear()
@@ -342,7 +357,10 @@ class NodeConnection:
         return queued
 
     def take_overdue(self, after_s: float | None, now: float) -> list[Operation]:
-        """Return what left so long ago and is not answered, once; None: forget what is old."""
+        """Return the unanswered operations that were sent at least `after_s` ago, each only once.
+
+        If `after_s` is None, old frames are discarded and nothing is returned.
+        """
         limit = now - (self._bounds.silence_ms / 1000 if after_s is None else after_s)
         overdue: list[Operation] = []
         while self._sent and self._sent[0][-1].sent_at <= limit:
@@ -352,31 +370,31 @@ class NodeConnection:
         return overdue
 
     def empty(self) -> tuple[list[Operation], list[Operation]]:
-        """Give up everything; return what had left and what had not, unfinished operations only."""
+        """Remove all operations, and return the unfinished ones as (sent, not sent)."""
         left = [operation for operation in self.unanswered.values() if not operation.is_done]
         self.unanswered.clear()
         self._sent.clear()
         return left, self.take_back()
 
     def is_stuck(self, now: float) -> bool:
-        """Whether operations wait for too long to leave, although the node could be written to."""
+        """Return whether operations have been queued for too long although the node is ready."""
         if not self.outbox or self.state is not ConnectionState.READY:
             return False
         return now - self.queued_at > self._bounds.queue_ms / 1000
 
     @property
     def owes(self) -> bool:
-        """Whether the node has something to answer."""
+        """Whether any operation is queued or unanswered."""
         return bool(self.unanswered or self.outbox or self.bulk)
 
     @property
     def owes_small(self) -> bool:
-        """Whether that includes operations which are not large themselves."""
+        """Whether any small operation is queued or unanswered."""
         return bool(self.outbox) or self._small_unanswered() > 0
 
     @property
     def owes_large(self) -> bool:
-        """Whether it includes some that are."""
+        """Whether any large operation is queued or unanswered."""
         return bool(self.bulk) or self._small_unanswered() < len(self.unanswered)
 
     def _small_unanswered(self) -> int:
@@ -385,7 +403,7 @@ class NodeConnection:
         return len(self.unanswered) - len(self._apart)
 
     def is_silent(self, now: float, patience: float = 1.0) -> bool:
-        """Whether the node owes something and has sent nothing at all for too long."""
+        """Return whether the node has outstanding requests and has sent nothing for too long."""
         return self.owes and now - self.heard_at >= self._bounds.silence_ms / 1000 * patience
 
     def _frame_length(self) -> int:
@@ -397,7 +415,7 @@ class NodeConnection:
         return min(len(self.outbox), self._bounds.frame_operations)
 
     def check(self) -> None:
-        """Assert every invariant of a lane."""
+        """Assert the invariants of the connection."""
         queued = [id(operation) for operation in (*self.outbox, *self.bulk)]
         assert len(set(queued)) == len(queued), "queued twice"
         assert all(key == operation.id for key, operation in self.unanswered.items())

@@ -1,10 +1,11 @@
-"""What all attempts of an operation share: its partition, what its session has seen of the key, and
-of a write the name and the stamp.
+"""Sets the fields that all attempts of an operation share.
 
-Laws: no two writes have one stamp; what is prepared at one instant gets what it would get one by
-one.
-Tests: tests/unit/client/routing/test_engine.py. Source: docs/client.md.
-Left out: what becomes of an operation then (`engine`, `attempts`).
+These are the partition, the session's context for the key and, for a write, the write id and the
+timestamp.
+
+Invariants:
+- No two writes have the same timestamp.
+- Preparing a batch gives the same result as preparing its operations one by one.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ class OperationPreparer:
     """Prepares the operations of one client.
 
     Args:
-        random_bytes: a source of write ids.
-        session: whose writes are named as those of nobody's are.
+        random_bytes: The source of write ids.
+        session: The client's session. It shares its write ids with writes that have no session.
     """
 
     def __init__(
@@ -44,7 +45,7 @@ class OperationPreparer:
             session.write_ids = self._write_ids
 
     def prepare(self, operation: Operation, session: Session | None, now: float) -> None:
-        """Fix what all attempts share. `session`: of one that has none of its own, if any."""
+        """Prepare one operation. `session` is used if the operation has none of its own."""
         operation.partition = self._router.partition(operation.keyspace, operation.key)
         if operation.session is None:
             operation.session = session
@@ -52,7 +53,8 @@ class OperationPreparer:
             operation.context, operation.watermark = operation.session.recall(
                 operation.keyspace, operation.key, operation.partition
             )
-        if operation.is_put and not operation.timestamp:  # else it is restored as it was written
+        # a restored write keeps its original timestamp
+        if operation.is_put and not operation.timestamp:
             operation.timestamp = stamp = self._clock.tick(now)
             operation.write_id = operation.write_id or self.ids_of(operation.session).draw(stamp)
             self.stamp_expiry(operation, now)
@@ -60,7 +62,7 @@ class OperationPreparer:
     def prepare_all(
         self, operations: Sequence[Operation], session: Session | None, now: float
     ) -> None:
-        """The same of gets or puts of one session, without contexts of their own."""
+        """Prepare a batch of gets or of puts that share a session and have no explicit contexts."""
         partition = self._router.partition
         for operation in operations:
             operation.partition = partition(operation.keyspace, operation.key)
@@ -87,7 +89,7 @@ class OperationPreparer:
                 self.stamp_expiry(put, now)
 
     def ids_of(self, session: Session | None) -> WriteIds:
-        """Return the names for a session's writes: their order is that of its own writes alone."""
+        """Return a session's write id generator. Write ids are ordered only within one session."""
         if session is None:
             return self._write_ids
         if session.write_ids is None:
@@ -95,7 +97,7 @@ class OperationPreparer:
         return session.write_ids
 
     def stamp_expiry(self, operation: Operation, now: float) -> None:
-        """Say when a write ends, by its own time to live or its keyspace's.
+        """Set a write's expiry time from its own TTL or from the keyspace's.
 
         An expiry by the keyspace's TTL is an estimate and is not sent: the node sets it.
         """

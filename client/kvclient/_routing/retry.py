@@ -1,10 +1,13 @@
-"""What a refusal leads to: another attempt, and when, or an error, and which.
+"""Decides whether a refused operation is retried and after what delay, or with which error it
+fails.
 
-Decides for one operation; pure. Laws: a write is `not applied` only if no attempt can have had an
-effect; no attempt begins after the deadline.
-Tests: tests/unit/client/routing/test_retry.py.
-Source: docs/client.md; Brooker, "Exponential Backoff And Jitter" (2015).
-Left out: which node is asked next (`routing`), and whether the budget allows it (`attempts`).
+The functions are pure and concern one operation each.
+
+Invariants:
+- A write is reported as `not applied` only if none of its attempts can have been applied.
+- No attempt starts after the deadline.
+
+See Brooker, "Exponential Backoff And Jitter" (2015).
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from kvproto import kv_pb2 as pb
 
 
 class Code(IntEnum):
-    """Why a node refused; the numbers are the wire's `ErrorCode`."""
+    """The reason for a refusal. The numbers are those of `ErrorCode` in kv.proto."""
 
     UNSPECIFIED = 0
     INVALID_REQUEST = 1
@@ -45,27 +48,31 @@ FINAL: dict[Code, type[KVError]] = {
     Code.UNAUTHENTICATED: errors.Unauthenticated,
     Code.PERMISSION_DENIED: errors.PermissionDenied,
 }
-"""No other node would answer differently."""
+"""Refusals that every other node would repeat, so they are not retried."""
 
 ELSEWHERE: dict[Code, type[KVError]] = {
     Code.STORAGE_FULL: errors.StorageFull,
     Code.CORRUPT_DATA: errors.CorruptData,
 }
-"""Another node may do it, also one that is away just now; final once every node has refused."""
+"""Refusals that another node, even one that is down now, may not repeat. They are final once every
+node has refused.
+"""
 
 EFFECT_POSSIBLE = frozenset({Code.UNCERTAIN, Code.TIMEOUT, Code.INTERNAL, Code.UNSPECIFIED})
-"""A write that got one of these may have been applied, whatever else the failure says."""
+"""A write refused with one of these codes may have been applied, whatever its outcome field
+says.
+"""
 
 WAS_CLOSED = "the client was closed"
 OLDER = "its version of kvnode knows of no collections, counters or touches: upgrade it"
 
 REACHED = frozenset({"record", "absent", "keeps nothing", "acknowledged"})
-"""What a refusal says of nodes that answered whoever refused."""
+"""The per-replica answers which show that the coordinator could reach that replica."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A node's failure of one attempt."""
+    """A node's error response to one attempt."""
 
     code: Code
     message: str
@@ -75,21 +82,28 @@ class Refusal:
 
     @property
     def is_for_want_of_nodes(self) -> bool:
-        """Whether the node could not reach enough others, none of which refused: no sign of load,
-        and somebody else may reach them."""
+        """Whether the coordinator failed only because too few replicas were reachable.
+
+        This is no sign of overload, and another coordinator may be able to reach them.
+        """
         if self.code is Code.UNCERTAIN:
             return not any(reply.answer.startswith("refused") for reply in self.replies)
         return self.code is Code.UNAVAILABLE
 
     def reached(self) -> frozenset[str]:
-        """Return who answered the node that refused. They are on its side, if there are sides: what
-        it could not reach, they hardly can."""
+        """Return the nodes that responded to the coordinator.
+
+        In a network partition they are on the coordinator's side, so they would probably fail too.
+        """
         return frozenset(reply.node for reply in self.replies if reply.answer in REACHED)
 
 
 def judged(operation: Operation, refusal: Refusal) -> Refusal:
-    """Return a refusal as what it is: a node of a version without collections, counters and touches
-    finds fault with the flag of an operation on one, and others may do it."""
+    """Turn an old node's rejection of an unknown flag into a retryable refusal.
+
+    A node whose version has no collections, counters or touch rejects their flags as invalid.
+    Another node may support them. Other refusals are returned unchanged.
+    """
     is_older = refusal.code is Code.INVALID_REQUEST and refusal.message.startswith("flags ")
     is_new_kind = bool(operation.is_put and operation.flags & (pb.PUT_INCREMENT | pb.PUT_TOUCH))
     return (
@@ -100,20 +114,21 @@ def judged(operation: Operation, refusal: Refusal) -> Refusal:
 
 
 def backoff_s(attempts: int, rng: Random, bounds: Bounds) -> float:
-    """Return the wait after so many attempts: full jitter under a doubling cap."""
+    """Return the backoff after `attempts` attempts: exponential, with full jitter."""
     cap = min(bounds.retry_most_ms, bounds.retry_first_ms * 2 ** min(attempts - 1, 16))
     return rng.uniform(0, cap) / 1000
 
 
 def is_in_doubt(operation: Operation) -> bool:
-    """Whether an attempt may have had an effect, so that no refusal is the last word."""
+    """Return whether an attempt may have been applied, so that no refusal settles the outcome."""
     return operation.may_have_applied or (operation.is_put and bool(operation.others))
 
 
 def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float) -> KVError | None:
-    """Return the error if a refusal is the last word, None if another attempt makes sense.
+    """Return the error if a refusal is final, or None if the operation should be retried.
 
-    `nodes` is how many there are to be asked; who refused is noted already.
+    `nodes` is the number of nodes available. `operation.refused` already includes the refusing
+    node.
     """
     final = FINAL.get(refusal.code)
     if final is errors.PermissionDenied and is_in_doubt(operation):
@@ -133,20 +148,22 @@ def error_now(operation: Operation, refusal: Refusal, *, nodes: int, now: float)
 
 
 def overloaded(operation: Operation, refusal: Refusal) -> KVError:
-    """Return the error that says when to come again."""
+    """Return an `Overloaded` error with the retry delay that the node requested."""
     after = refusal.retry_after_ms / 1000
     return errors.Overloaded(refusal.message, retry_after=after, replies=operation.replies)
 
 
 def comes_too_late(operation: Operation, now: float, bounds: Bounds) -> bool:
-    """Say whether to send a put again could only turn `not applied` into `uncertain`."""
+    """Return whether a put is so near its deadline that a retry could only turn `not applied` into
+    `uncertain`.
+    """
     if not operation.attempts or not operation.is_put or operation.may_have_applied:
         return False
     return operation.deadline - now < bounds.last_attempt_ms / 1000
 
 
 def error_at_deadline(operation: Operation) -> KVError:
-    """Return what the caller may conclude when time is up."""
+    """Return the error for an operation whose deadline has passed."""
     refusal: Refusal | None = operation.failure
     waits = operation.lane is not None and operation.id in operation.lane.unanswered
     pending = waits or bool(operation.others)
@@ -167,7 +184,7 @@ def error_at_deadline(operation: Operation) -> KVError:
 def error_unsent(
     operation: Operation, why: str = "its time was over before it could be sent"
 ) -> KVError:
-    """Return what the caller may conclude of what was never sent."""
+    """Return the error for an operation that was never sent."""
     kind = errors.Unavailable if operation.is_put else errors.Timeout
     return kind(why, replies=operation.replies)
 
@@ -183,7 +200,7 @@ def _uncertain(operation: Operation, message: str) -> KVError:
 
 
 def _known(operation: Operation, refusal: Refusal | None) -> KVError:
-    """Time is up and nothing can have happened."""
+    """Return the error for an expired operation that certainly had no effect."""
     if (
         refusal is None
         and operation.lane is not None

@@ -1,16 +1,15 @@
-"""A budget for requests beyond those that callers asked for.
+"""A token bucket that limits retries and hedged requests.
 
-Laws: over any stretch of time at most `share` of what began plus `most` is spent; what had to be
-made beyond that is taken from what could be spent later.
-Tests: tests/unit/client/routing/test_retry_budget.py.
-Source: docs/client.md.
+Invariants:
+- In any period, the extra attempts are at most `share` of the operations started, plus `most`.
+- Attempts that had to be made beyond that limit are deducted from the future budget.
 """
 
 from __future__ import annotations
 
 
 class RetryBudget:
-    """Allows extra attempts as a share of the operations that were begun, with some saved up."""
+    """Allows extra attempts up to a share of the operations started, plus a burst."""
 
     __slots__ = ("_most", "_share", "_tokens")
 
@@ -20,17 +19,19 @@ class RetryBudget:
         self._tokens = most
 
     def earn(self, count: int = 1) -> None:
-        """Count operations that begin."""
+        """Add the tokens for `count` new operations."""
         if self._tokens < self._most:
             self._tokens = min(self._tokens + count * self._share, self._most)
 
     def spend(self) -> bool:
-        """Take one attempt out; False if there is none."""
+        """Take the token for one attempt. Return False if there is none."""
         if self._tokens < 1:
             return False
         self._tokens -= 1
         return True
 
     def owe(self) -> None:
-        """Count one that had to be made although there was none left: later ones go without."""
+        """Charge for an attempt that had to be made with an empty budget. Later attempts repay
+        it.
+        """
         self._tokens = max(self._tokens - 1, -self._most)

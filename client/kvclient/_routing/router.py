@@ -1,17 +1,20 @@
-"""Who is asked first: the cluster's topology and the choice of a coordinator.
+"""The client's view of the topology, and the choice of a coordinator for each attempt.
 
-Decides the node for each attempt. What begins together goes to as few owners as possible: frames
-cost more than operations, from here to the nodes and between them. Which owner that is, the first
-of the operations says: over time all of them.
-A node that cannot reach enough owners of a partition is avoided for that partition for a while:
-who is cut off with few owners of one key may be with most owners of another. Whom it did reach is
-probably on its side of a cut: the operation that it refused goes to the others first.
-Laws: an owner that is ready and not avoided comes before any other node; a node that refused this
-attempt, or still owes it an answer, is not asked again before the others were; with all avoided,
-none is.
-Tests: tests/unit/client/routing/test_router.py.
-Source: DeCandia et al., "Dynamo" (2007), section 4.5 (partition-aware clients); docs/client.md.
-Left out: computing ownership; the topology names each partition's nodes in order.
+Operations that start together go to as few owners as possible, because a frame costs more than an
+operation, both from the client and between nodes. The first of the operations determines the owner,
+so over time the load is spread over all of them.
+
+A node that cannot reach a quorum for a partition is avoided for a while, for that partition only:
+in a network partition it may still reach a quorum for other keys. The nodes that it did reach are
+probably on its side, so the refused operation tries the other nodes first.
+
+Invariants:
+- An owner that is ready and not avoided is preferred to any other node.
+- A node that refused an operation, or has not answered it yet, is not tried again before all others
+  were.
+- If all nodes are avoided, they are tried in their normal order.
+
+See DeCandia et al., "Dynamo" (2007), section 4.5 (partition-aware clients).
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from kvclient.errors import InvalidRequest
 from kvproto.address import read_address
 from kvproto.token import TOKEN_BITS, token
 
-_READY = ConnectionState.READY  # looked up once: an enum's members are slow to reach
+_READY = ConnectionState.READY  # cached, because looking up an enum member is slow
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node as the topology knows it."""
+    """A member of the cluster, as listed in the topology."""
 
     id: str
     number: int
@@ -43,7 +46,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class KeyspaceSettings:
-    """A keyspace and what its requests default to."""
+    """A keyspace's name and the defaults for its requests."""
 
     name: str
     n: int
@@ -57,12 +60,12 @@ class KeyspaceSettings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Topology:
-    """Who the members are and in which order they are asked for each partition.
+    """The members and keyspaces of a cluster, and the preference list of each partition.
 
     Attributes:
-        partitions: a power of two.
-        walks: node numbers for each partition, in order of preference.
-        generations: for each keyspace, a number above 0 that changes when the keyspace is dropped
+        partitions: The number of partitions, a power of two.
+        walks: The preference list of each partition, as node numbers.
+        generations: For each keyspace, a number above 0 that changes when the keyspace is dropped
             and created again.
     """
 
@@ -77,19 +80,22 @@ class Topology:
 
     @property
     def partition_bits(self) -> int:
-        """log2 of the number of partitions."""
+        """The base-2 logarithm of the number of partitions."""
         return self.partitions.bit_length() - 1
 
 
 _MUCH = 64
-"""Unanswered operations of a node."""
+"""With this many unanswered operations, a node's frames are full enough without combining them with
+other owners' work.
+"""
 
 
 class Router:
-    """For each partition all lanes, in the order in which they should be asked.
+    """Orders the node connections by preference for each partition.
 
-    Cost: kept are the owners alone, made anew at each topology, while every operation waits: 50 ms
-    for 16,384 partitions. All nodes are put in order only where the first owner will not do.
+    Only the owners are stored. They are recomputed for each new topology, which blocks all
+    operations for 50 ms with 16,384 partitions. The full order of all nodes is computed only when
+    the first owner cannot be used.
     """
 
     def __init__(self, bounds: Bounds = BOUNDS) -> None:
@@ -97,18 +103,20 @@ class Router:
         self._company = bounds.company_operations
         self._avoid_s = bounds.avoid_ms / 1000
         self._avoided: dict[int, dict[NodeConnection, float]] = {}
-        """By partition: who is avoided, until when. No more than there are of both."""
+        """For each partition, the avoided nodes and the time until which they are avoided."""
         self._n_of: dict[str, int] = {}
         self._r_of: dict[str, int] = {}
         self._lanes: Mapping[int, NodeConnection] = {}
         self._walks: Sequence[tuple[int, ...]] = ()
         self.owners_of: Sequence[tuple[NodeConnection, ...]] = ()
-        """By partition: the lanes to all who own something of it."""
+        """For each partition, the connections to its owners in any keyspace."""
         self._shift = TOKEN_BITS
 
     def install(self, topology: Topology, lanes: Mapping[int, NodeConnection]) -> None:
-        """Route by a topology; `lanes` has one for each member's number. Who is avoided stays so:
-        while copies move there is another topology each moment."""
+        """Start routing by a topology. `connections` maps each member's number to its connection.
+
+        Avoided nodes stay avoided, because the topology changes constantly during rebalancing.
+        """
         self.topology = topology
         self._shift = TOKEN_BITS - topology.partition_bits
         here = frozenset(lanes.values())
@@ -135,20 +143,27 @@ class Router:
         return self._avoided.keys()
 
     def avoid(self, partition: int, lane: NodeConnection, now: float) -> None:
-        """A node cannot reach enough owners of a partition: rather ask others, for a while."""
+        """Prefer other nodes for a while, because this one cannot reach a quorum for the
+        partition.
+        """
         self._avoided.setdefault(partition, {})[lane] = now + self._avoid_s
 
     def go_across(self, operation: Operation, reached: Collection[str]) -> None:
-        """One that cannot reach enough has reached these: rather ask the others."""
+        """Make the operation try the `reached` nodes last: they are on the failed coordinator's
+        side of a network partition.
+        """
         order = self.order(operation.partition)
         operation.beside = tuple(lane for lane in order if lane.node in reached)
 
     def choose(self, operation: Operation, now: float) -> NodeConnection | None:
-        """Return the lane for the next attempt, dialling owners on the way; None if all are out."""
+        """Return the connection for the next attempt, or None if no node is available.
+
+        Idle nodes that are passed over start to connect.
+        """
         is_avoiding = operation.partition in self._avoided
         owners = self.owners_of[operation.partition]
         if owners and owners[0].state is _READY and not operation.attempts and not is_avoiding:
-            return self._in_company(owners, operation)  # nearly always
+            return self._in_company(owners, operation)  # the common case
         order = self.order(operation.partition)
         if is_avoiding:
             order = self._avoided_last(operation.partition, order, now)
@@ -156,7 +171,7 @@ class Router:
             order = tuple(sorted(order, key=operation.beside.__contains__))
         lane = _first_ready(order, operation) or _least_bad(order, operation)
         if lane is None and operation.refused:
-            operation.refused = operation.beside = ()  # all were asked: begin again
+            operation.refused = operation.beside = ()  # all nodes were tried: start over
             lane = _first_ready(order, operation) or _least_bad(order, operation)
         return lane
 
@@ -174,11 +189,11 @@ class Router:
     def _in_company(
         self, owners: tuple[NodeConnection, ...], operation: Operation
     ) -> NodeConnection:
-        """Return the first owner's lane, or one of another owner that a frame is about to leave by.
+        """Return the first owner's connection, or that of another owner whose next frame has room.
 
-        Not where the first one has much to answer: its frames are well filled anyway, and puts of
-        one key that are under way together meet there, not as rivals at two nodes.
-        All lanes count as owners' up to the keyspace's n, also those in trouble: as nodes count.
+        A busy first owner is always chosen. Its frames are well filled anyway, and concurrent puts
+        of one key then meet at one coordinator instead of conflicting on two. The first n nodes
+        count as owners even if they are down, as they do on the nodes.
         """
         if not owners[0].outbox and len(owners[0].unanswered) < _MUCH:
             for lane in owners[1 : self._n_of.get(operation.keyspace, 1)]:
@@ -187,18 +202,23 @@ class Router:
         return owners[0]
 
     def has_another(self, operation: Operation) -> bool:
-        """Say whether an owner of the key, or one of as many others (who may stand in, or reach
-        them), has not refused this operation yet."""
+        """Return whether any of the first 2n nodes has not refused this operation yet.
+
+        These are the key's owners and as many further nodes, which may act as fallbacks or reach
+        the owners.
+        """
         order = self.order(operation.partition)
         first = order[: 2 * self._n_of.get(operation.keyspace, 1)]
         return any(lane not in operation.refused for lane in first)
 
     def owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the lanes to the owners of an operation's key."""
+        """Return the connections to the owners of an operation's key."""
         return self.order(operation.partition)[: self._n_of.get(operation.keyspace, 1)]
 
     def first_owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
-        """Return the same, and nobody else where there are too few nodes. Costs a slice."""
+        """Like `owners`, but cheaper, and without filling a short preference list with other
+        nodes.
+        """
         return self.owners_of[operation.partition][: self._n_of.get(operation.keyspace, 1)]
 
     def generation_of(self, keyspace: str) -> int:
@@ -206,23 +226,25 @@ class Router:
         return self.topology.generations.get(keyspace, 0) if self.topology else 0
 
     def r_of(self, keyspace: str) -> int:
-        """Return how many owners a keyspace's reads ask."""
+        """Return a keyspace's read quorum, r."""
         return self._r_of.get(keyspace, 1)
 
     @property
     def epoch(self) -> int:
-        """Of the topology that is routed by."""
+        """The epoch of the current topology; 0 if there is none."""
         return self.topology.epoch if self.topology else 0
 
     def order(self, partition: int) -> tuple[NodeConnection, ...]:
-        """Return all lanes in the order for a partition. Cost: 0.1 us a node."""
+        """Return all connections in order of preference for a partition. Costs 0.1 us per node."""
         return _order(self._walks[partition], self._lanes, start=partition)
 
 
 def _order(
     walk: Iterable[int], lanes: Mapping[int, NodeConnection], *, start: int
 ) -> tuple[NodeConnection, ...]:
-    """The partition's own nodes, then the others, turned so that none is everyone's second."""
+    """Return the partition's owners, then the other nodes, rotated by partition to spread the
+    load.
+    """
     own = [lanes[number] for number in walk if number in lanes]
     rest = [lane for lane in lanes.values() if lane not in own]
     turn = start % len(rest) if rest else 0
@@ -240,7 +262,7 @@ def _first_ready(order: tuple[NodeConnection, ...], operation: Operation) -> Nod
 
 
 def _least_bad(order: tuple[NodeConnection, ...], operation: Operation) -> NodeConnection | None:
-    """Nobody is known to be well: rather a node that is being dialled than one that is silent."""
+    """Choose a node when none is ready, preferring one that is connecting to a suspected one."""
     candidates = [
         lane
         for lane in order
@@ -256,9 +278,11 @@ def _badness(lane: NodeConnection) -> int:
 
 
 def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
-    """Return addresses from one "host:port", a comma list of them, or an iterable.
+    """Return the addresses in one "host:port", a comma-separated list of them, or an iterable.
 
-    Raises: InvalidRequest naming the part that is no address; TypeError for one that is no text.
+    Raises:
+        InvalidRequest: There is no seed, or a seed is not a valid address.
+        TypeError: A seed is not a str.
     """
     parts = [_text(part) for part in (seeds.split(",") if isinstance(seeds, str) else seeds)]
     addresses = tuple(dict.fromkeys(_address(part) for part in parts if part))

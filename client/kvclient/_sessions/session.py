@@ -1,16 +1,21 @@
-"""What a client has seen, so that its reads never go back and its writes replace what it read.
+"""Records the versions that a client has seen, for monotonic reads and so that writes replace them.
 
-Decides which context and which watermark travel with an operation. Laws: a context is forgotten
-only into a watermark that covers it, or is counted in `forgotten`; what is remembered of a key
-never shrinks; an export and its resumption send the same bytes. Tests:
-tests/unit/client/sessions/test_session.py. Source: Terry et al., "Session Guarantees for Weakly
-Consistent Replicated Data" (1994); docs/client.md. Left out: checking a context's MAC (nodes do),
-and judging whether an answer covers what was sent (nodes keep asking until it does).
+The session supplies the context and the watermark that are sent with each operation. A watermark is
+a per-partition summary of the contexts that were evicted from the session. The nodes verify a
+context's MAC, and ensure that a response covers what was sent.
 
-A context is opaque but for its shape: a format byte (1), how many of the pairs are single dots (2
-bytes), pairs of actor and counter (16 bytes, little endian, single dots last), a MAC of 16 bytes.
-What was seen counts a single dot like a pair, and what a context covers counts none: a watermark
-may ask for more than was seen, never for less.
+Invariants:
+- A context is evicted only into a watermark that covers it, or else is counted in `forgotten`.
+- What the session has seen of a key never shrinks.
+- A session resumed from a token sends the same bytes as the exported one.
+
+A context is opaque except for its layout: a format byte (1), the number of pairs that are single
+dots (2 bytes), the (actor, counter) pairs (16 bytes each, little-endian, single dots last), and a
+16-byte MAC. A single dot counts as a full pair when computing what was seen, and not at all when
+computing what a context covers. A watermark may therefore require more than was seen, but never
+less.
+
+See Terry et al., "Session Guarantees for Weakly Consistent Replicated Data" (1994).
 """
 
 from __future__ import annotations
@@ -47,15 +52,16 @@ _DOTS = Struct("<H")
 
 Pairs = dict[int, int]
 Answer = tuple[tuple[str, Name], int, bytes, bytes, bytes]
-"""Whose it is, by keyspace and key; its partition; its context; context and watermark that were
-sent."""
+"""A response as a session records it: (keyspace, key), partition, the returned context, and the
+context and watermark that were sent.
+"""
 _NOTHING_SEEN = b"", b""
 
 
 class _Entry(NamedTuple):
     context: bytes
     partition: int
-    beside: bytes  # pairs seen that the context does not cover: concurrent answers
+    beside: bytes  # pairs from concurrent responses that the context does not cover
 
 
 def _seen(item: tuple[tuple[str, Name], _Entry]) -> SeenVersions:
@@ -64,7 +70,7 @@ def _seen(item: tuple[tuple[str, Name], _Entry]) -> SeenVersions:
 
 
 def pairs_of(context: bytes) -> Pairs | None:
-    """Return actor to highest counter of a context, or None if its format is unknown."""
+    """Return the highest counter of each actor in a context, or None if its format is unknown."""
     body = len(context) - CONTEXT_HEAD_BYTES - MAC_BYTES
     if body < 0 or body % _PAIR.size or context[0] != CONTEXT_FORMAT:
         return None
@@ -75,7 +81,9 @@ def pairs_of(context: bytes) -> Pairs | None:
 
 
 def seen_in(context: bytes) -> tuple[Pairs, frozenset[tuple[int, int]]]:
-    """Return actor to the counter up to which a context covers all, and its single dots."""
+    """Return a context's version vector (the counter up to which it covers each actor) and its
+    single dots.
+    """
     if pairs_of(context) is None:
         return {}, frozenset()
     (dots,) = _DOTS.unpack_from(context, 1)
@@ -85,7 +93,7 @@ def seen_in(context: bytes) -> tuple[Pairs, frozenset[tuple[int, int]]]:
 
 
 def lacking(context: bytes, other: bytes) -> Pairs:
-    """Return the pairs that are to be asked for where only `other` is known to be covered."""
+    """Return the pairs of `context` that `other` does not cover."""
     upto, dots = seen_in(context)
     other_upto, other_dots = seen_in(other)
     missing = _beyond(upto.items(), other_upto)
@@ -96,7 +104,7 @@ def lacking(context: bytes, other: bytes) -> Pairs:
 
 
 def _overreach(context: bytes, other: bytes) -> int:
-    """Return how many writes `lacking` asks for that are not in `context`."""
+    """Return how many writes the result of `lacking` requires that are not in `context`."""
     upto, dots = seen_in(context)
     other_upto, other_dots = seen_in(other)
     known = dots | other_dots
@@ -109,7 +117,7 @@ def _overreach(context: bytes, other: bytes) -> int:
 
 
 def pack_pairs(pairs: Iterable[tuple[int, int]]) -> bytes:
-    """Return pairs as they travel: 16 bytes each."""
+    """Encode (actor, counter) pairs for the wire, in 16 bytes each."""
     return b"".join(_PAIR.pack(actor, counter) for actor, counter in pairs)
 
 
@@ -118,26 +126,27 @@ def _beyond(pairs: Iterable[tuple[int, ...]], cover: Pairs) -> Pairs:
 
 
 class Session(ForkAware):
-    """The contexts last returned, by key, and a watermark of those that no longer fit.
+    """Remembers the latest context of each key, and watermarks for the contexts that no longer fit.
 
-    Safe to use from threads; a forked child goes on from what was seen before. Past its bounds the
-    oldest pairs of the watermark are dropped and `forgotten` counts them: for keys they came from,
-    reads may then go back.
+    A session is thread-safe, and a forked child continues from what the parent had seen. When the
+    watermarks exceed their bounds, the oldest pairs are dropped and counted in `forgotten`. Reads
+    of the affected keys may then return older values.
     """
 
     def __init__(self, token: str | None = None, *, bounds: Bounds = BOUNDS) -> None:
         self.forgotten = 0
         self.lost = 0
-        """Keys of which it has seen more than the cluster has any more, backups put back; those
-        are read as they are since."""
+        """The number of keys for which the session had seen writes that the cluster has lost, for
+        example in a restore from backup. Reads of these keys return the cluster's current state.
+        """
         self.cluster_id = b""
         self.is_bound = False
-        """Whether it is known to be this cluster's."""
+        """Whether the session has been bound to a cluster."""
         self.write_ids: WriteIds | None = None
-        """Names for its writes; the engine gives them, with its first one."""
+        """The generator of the session's write ids. The engine sets it at the first write."""
         self._bounds = bounds
         self._lock = threading.RLock()
-        """Reentrant, since a program may fork in a __del__, which runs anywhere."""
+        """Reentrant, because a program may fork in a `__del__`, which can run at any point."""
         self._partition_bits = 0
         self._entries: OrderedDict[tuple[str, Name], _Entry] = OrderedDict()
         self._marks: dict[int, Pairs] = {}
@@ -148,20 +157,26 @@ class Session(ForkAware):
         survive(self)
 
     def pause(self) -> None:
-        """The program is about to fork."""
+        """Lock the session before a fork."""
         self._lock.acquire()
 
     def resume(self) -> None:
-        """It has, and this is the parent."""
+        """Unlock the session in the parent after a fork."""
         self._lock.release()
 
     def renew(self) -> None:
-        """In a forked child: its writes are not the parent's, and need names of their own."""
+        """Reset the lock and the write ids in a forked child, which must not reuse the parent's
+        ids.
+        """
         self._lock = threading.RLock()
         self.write_ids = None
 
     def bind(self, cluster_id: bytes, partition_bits: int) -> None:
-        """Tie the session to its cluster. Raises: InvalidRequest if it came from another one."""
+        """Bind the session to a cluster.
+
+        Raises:
+            InvalidRequest: The session belongs to another cluster.
+        """
         with self._lock:
             if self.cluster_id not in (b"", cluster_id):
                 raise InvalidRequest("the session token belongs to another cluster")
@@ -177,7 +192,7 @@ class Session(ForkAware):
             return self._recall_unknown(partition)
 
     def recall_all(self, keys: Sequence[tuple[str, Name, int]]) -> Sequence[tuple[bytes, bytes]]:
-        """The same of several keys, each with its keyspace before it and its partition behind."""
+        """Like `recall`, for several (keyspace, key, partition) tuples."""
         with self._lock:
             if not (self._entries or self._marks):
                 return [_NOTHING_SEEN] * len(keys)
@@ -202,11 +217,11 @@ class Session(ForkAware):
         sent: bytes,
         watermark: bytes = b"",
     ) -> None:
-        """Take in the context of an answer that covers `sent` and, if a read's, `watermark`."""
+        """Record the context of a response that covers `sent` and, for a read, `watermark`."""
         self.remember_all([((keyspace, key), partition, context, sent, watermark)])
 
     def remember_all(self, answers: Iterable[Answer]) -> None:
-        """The same of several answers, in order."""
+        """Like `remember`, for several responses in order."""
         entries = self._entries
         with self._lock:
             for name, partition, context, sent, watermark in answers:
@@ -228,11 +243,13 @@ class Session(ForkAware):
     def renounce(
         self, keyspace: str, key: Name, partition: int, *, unmet: tuple[bytes, bytes], found: bytes
     ) -> bool:
-        """Take the context `found` for all that was seen of a key, whatever that was, unless
-        something else than `unmet` is sent with reads of the key by now (`recall`).
+        """Replace everything that the session has seen of a key with the context `found`.
 
-        Returns: whether something is certainly lost. What a watermark asks for may have been seen
-        of other keys.
+        Does nothing if `recall` no longer returns `unmet` for the key.
+
+        Returns:
+            Whether a write was certainly lost. An unmet watermark does not prove that, because its
+            pairs may come from other keys.
         """
         with self._lock:
             if self.recall(keyspace, key, partition) != unmet:
@@ -248,8 +265,8 @@ class Session(ForkAware):
     def export(self) -> str:
         """Return the session as an opaque token, for `Client(..., session=token)`.
 
-        Where it is longer than a token may be, keys that were not used for longest go into the
-        watermark first, here too.
+        If the token would be too long, the least recently used keys are first evicted into the
+        watermarks. That also changes this session.
         """
         with self._lock:
             self._shorten()
@@ -259,15 +276,18 @@ class Session(ForkAware):
         return encoded(contents)
 
     def _beside(self, partition: int, context: bytes, covered: bytes) -> bytes:
-        """What a key that comes back from the watermark must go on to carry of it."""
+        """Return the watermark pairs that a new entry must keep because its context does not cover
+        them.
+        """
         if partition not in self._marks or self._packed_mark(partition) == covered:
             return b""
         return pack_pairs(_beyond(self._marks[partition].items(), seen_in(context)[0]).items())
 
     def _merged(self, old: _Entry, context: bytes) -> _Entry:
-        """Answers that crossed: the later one leads, pairs that it lacks stand beside it.
+        """Merge the contexts of concurrent responses.
 
-        Or the earlier one, if less is asked for then that was not seen.
+        The later context is kept, with the pairs that it lacks stored as extra pairs. The earlier
+        context is kept instead if that requires fewer writes that the session never saw.
         """
         if pairs_of(context) is None or pairs_of(old.context) is None:
             return _Entry(context, old.partition, old.beside)
@@ -290,17 +310,17 @@ class Session(ForkAware):
     def _evict(self) -> None:
         _, entry = self._entries.popitem(last=False)
         if not entry.context:
-            return  # of a key that was never there, as far as anyone knows
+            return  # the key is not known to have ever existed
         pairs = pairs_of(entry.context)
         if pairs is None:
             self.forgotten += 1
             return
         self._raise_mark(entry.partition, _PAIR.iter_unpack(entry.beside))
-        # Actors grow with time: of one key, the oldest life goes first.
+        # Actor ids grow over time, so sorting makes a key's oldest actor the first to be dropped.
         self._raise_mark(entry.partition, sorted(pairs.items()))
 
     def _shorten(self) -> None:
-        """Evict until a resumption would take what is exported."""
+        """Evict keys until the exported token is small enough to be resumed."""
         room = self._bounds.session_token_bytes - HEAD_BYTES
         size = sum(size_of(_seen(item)) for item in self._entries.items())
         while size + len(self._marks) * MARK_BYTES + self._pair_count * _PAIR.size > room:
@@ -314,7 +334,8 @@ class Session(ForkAware):
         before = len(mark)
         for actor, counter in pairs:
             if mark.get(actor, 0) < counter:
-                # Taken out first, so that the order of the dict is from the stalest actor.
+                # Remove and reinsert, so that the dict stays ordered from the least recently
+                # updated actor.
                 mark.pop(actor, None)
                 mark[actor] = counter
         self._pair_count += len(mark) - before

@@ -1,13 +1,12 @@
-"""The tokens as which sessions travel: what was seen, key by key, and the watermarks.
+"""Encodes a session as a token: the contexts of its keys, and its watermarks.
 
-    head | for each key: lengths, keyspace, key, context, pairs beside it | for each watermark: its
-    partition, length, pairs           all compressed, then in Base64 for URLs
+    header
+    for each key:        lengths, keyspace, key, context, extra pairs
+    for each watermark:  partition, length, pairs
 
-In format 2 a key stands behind the length and name of the collection that it is in. A token without
-collections is of format 1, which older clients read, too.
-
-Laws: `decoded` inverts `encoded`. Tests: tests/unit/client/sessions/test_session.py.
-Left out: what is kept and what is forgotten (`session`).
+The bytes are compressed and then encoded in URL-safe Base64. In format 2, each key is preceded by
+the length and name of its collection. A token without collections uses format 1, which older
+clients can read too.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from kvclient._base.key_names import Entry, Name
 
 _PLAIN, _WITH_COLLECTIONS = 1, 2
 _HEAD = Struct("<B16sBII")  # format, cluster, partition bits, keys, watermarks
-_LENGTHS = Struct("<HHII")  # of keyspace, key, context, pairs beside it
+_LENGTHS = Struct("<HHII")  # lengths of keyspace, key, context, extra pairs
 _MARK = Struct("<II")  # partition, length
 _COLLECTION = Struct("<H")  # length
 
@@ -30,7 +29,7 @@ HEAD_BYTES, MARK_BYTES = _HEAD.size, _MARK.size
 
 
 class SeenVersions(NamedTuple):
-    """What was seen of a key."""
+    """The versions of one key that a session has seen."""
 
     keyspace: str
     key: Name
@@ -39,7 +38,7 @@ class SeenVersions(NamedTuple):
 
 
 class TokenContents(NamedTuple):
-    """What a token tells."""
+    """The decoded contents of a session token."""
 
     cluster_id: bytes
     partition_bits: int
@@ -48,7 +47,7 @@ class TokenContents(NamedTuple):
 
 
 def encoded(contents: TokenContents) -> str:
-    """Return the token."""
+    """Encode a session token."""
     cluster_id, bits, keys, marks = contents
     is_plain = not any(isinstance(seen.key, Entry) for seen in keys)
     form = _PLAIN if is_plain else _WITH_COLLECTIONS
@@ -63,9 +62,10 @@ def encoded(contents: TokenContents) -> str:
 
 
 def decoded(exported: str, most: int) -> TokenContents:
-    """Return what a token of at most so many bytes tells.
+    """Decode a session token whose uncompressed size is at most `most` bytes.
 
-    Raises: ValueError (of which binascii.Error is one), struct.error, zlib.error.
+    Raises:
+        ValueError, struct.error, zlib.error: The token is malformed or too large.
     """
     data = _inflated(exported, most)
     form, cluster, bits, keys, marks = _HEAD.unpack_from(data)
@@ -83,7 +83,7 @@ def decoded(exported: str, most: int) -> TokenContents:
 
 
 def size_of(seen: SeenVersions) -> int:
-    """Return how many bytes a key takes at most, before they are compressed."""
+    """Return an upper bound on the uncompressed size of one key's entry."""
     fields = seen.keyspace.encode(), _packed(seen.key), seen.context, seen.beside
     return _LENGTHS.size + sum(map(len, fields))
 
@@ -105,7 +105,7 @@ def _unpacked(name: bytes) -> Name:
 
 
 class _Fields:
-    """A cursor over a token's bytes. Raises ValueError where they are cut short."""
+    """A cursor over a token's bytes. Raises ValueError if they are truncated."""
 
     def __init__(self, data: bytes, start: int) -> None:
         self._data = data
@@ -123,12 +123,12 @@ class _Fields:
 
     def end(self) -> None:
         if self._at != len(self._data):
-            raise ValueError("bytes left over")
+            raise ValueError("trailing bytes")
 
     def _bytes(self, size: int) -> bytes:
         start, self._at = self._at, self._at + size
         if self._at > len(self._data):
-            raise ValueError("cut short")
+            raise ValueError("truncated")
         return self._data[start : self._at]
 
 
@@ -136,5 +136,5 @@ def _inflated(exported: str, most: int) -> bytes:
     inflate = zlib.decompressobj()
     data = inflate.decompress(base64.urlsafe_b64decode(exported.encode("ascii")), most)
     if not inflate.eof:
-        raise ValueError("cut short, or longer than a session may be")
+        raise ValueError("truncated, or above the size limit for session tokens")
     return data

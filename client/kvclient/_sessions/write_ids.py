@@ -1,8 +1,10 @@
-"""What a client calls its writes, so that nodes know one write by all its attempts.
+"""Generates write ids, by which nodes recognize the retries of a write as duplicates.
 
-Laws: no two writes have one id, whatever becomes of this process or its machine; ids of one session
-rise with its stamps. Tests: tests/unit/client/routing/test_engine.py, tests/sim/test_duplicates.py.
-Source: docs/client.md. Left out: what nodes do with them (kvnode.core.versions.duplicates).
+Invariants:
+- No two writes have the same id, even if this process or its machine is copied or rolled back.
+- The ids of one session increase with its timestamps.
+
+The nodes' side is in kvnode.core.versions.duplicates.
 """
 
 from __future__ import annotations
@@ -11,16 +13,17 @@ from collections.abc import Callable
 
 WRITE_ID_BYTES = 16
 CLIENT_BYTES = 8
-"""Of a write id: they name the client."""
+"""The length of the client id at the start of a write id."""
 
 
 class WriteIds:
-    """Names for the writes of one session: eight bytes of its own, then the write's stamp.
+    """Generates the write ids of one session: a random 8-byte client id, then the write's
+    timestamp.
 
-    So nodes know the order of its puts, wherever these meet. Another session has other eight bytes;
-    they are what nodes call a client. Stamps, and no count: a machine that is put back to a
-    snapshot, or a copy of a running process, would count again from where it was, and nodes would
-    take its writes for late attempts of those that they know.
+    The ids let any node order the session's puts. Each session has its own client id. The second
+    part is a timestamp and not a counter, because a machine restored from a snapshot, or a copy of
+    a running process, would repeat counter values. Nodes would then discard its writes as late
+    duplicates.
     """
 
     __slots__ = ("_client", "_last", "_left", "_random_bytes")
@@ -30,11 +33,13 @@ class WriteIds:
         self._client = random_bytes(CLIENT_BYTES)
         self._last = 0
         self._left = (b"", 0)
-        """The name before this one, and the last stamp under it."""
+        """The previous client id, and the last timestamp used with it."""
 
     def disown(self, write_id: bytes, stamp: int) -> bool:
-        """Say whether a write by the name in `write_id` that has this stamp was never drawn here:
-        then this memory is older, or a copy. It goes on under another name."""
+        """Return whether this object never issued `stamp` under the client id in `write_id`.
+
+        In that case this process was rolled back or copied, and it switches to a new client id.
+        """
         if write_id.startswith(self._client):
             if stamp <= self._last:
                 return False
@@ -47,15 +52,18 @@ class WriteIds:
         self._client = self._random_bytes(CLIENT_BYTES)
 
     def draw(self, stamp: int) -> bytes:
-        """Return the id of a write with this stamp, which no other one has. It is greater than
-        those before, or, where the clock was set back, another client's."""
+        """Return a unique id for the write with this timestamp.
+
+        The id is greater than all earlier ones. If the clock was set back, it has a new client id
+        instead.
+        """
         if stamp <= self._last:
             self._rename()
         self._last = stamp
         return self._client + stamp.to_bytes(WRITE_ID_BYTES - CLIENT_BYTES, "big")
 
     def draw_all(self, first: int, count: int) -> list[bytes]:
-        """Return the ids of so many writes, whose stamps follow each other."""
+        """Return the ids for `count` writes with consecutive timestamps, starting at `first`."""
         names, client = [self.draw(first)], self._client
         stamps = range(first + 1, first + count)
         names += [client + each.to_bytes(WRITE_ID_BYTES - CLIENT_BYTES, "big") for each in stamps]

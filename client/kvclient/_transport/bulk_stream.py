@@ -1,13 +1,13 @@
-"""A node's second stream, for large values: they travel there and never delay what is small.
+"""The bulk stream: a second stream to a node that carries large values, so they do not delay small
+ones.
 
-Opened when the first large value is to be sent, or when the node has said that it has a large
-answer to give. It lives and dies with the node's first stream, with which it shares the lane: both
-streams' answers are answers to the lane's operations, whichever stream they were asked on.
+It is opened when the first large value is to be sent, or when the node reports that it has a large
+response. It ends together with the main stream and shares its `NodeConnection`: a response on
+either stream can answer a request sent on either. The main stream handles reconnection for both.
 
-Laws: one large operation a frame; a stream that ends for whatever reason is reported once.
-Tests: tests/unit/client/transport/test_bulk_stream.py.
-Source: docs/client.md.
-Left out: dialling again, which the first stream does for both (`stream`).
+Invariants:
+- Each frame holds one large operation.
+- The end of the stream is reported once, whatever its cause.
 """
 
 from __future__ import annotations
@@ -32,22 +32,24 @@ _LOST = (
     Code.UNAVAILABLE,
     Code.DEADLINE_EXCEEDED,
     Code.CANCELLED,
-    Code.PERMISSION_DENIED,  # of another cluster
+    Code.PERMISSION_DENIED,  # the node belongs to another cluster
 )
-"""How a stream ends with its node or its connection, which says nothing of the next."""
+"""Codes for a lost node or connection. They do not imply that the next bulk stream will be
+refused.
+"""
 
 
 class BulkStream:
-    """Sends a lane's large operations.
+    """Sends the large operations of one node connection.
 
     Args:
-        lane: shared with the first stream.
-        open_stream: opens a connection of its own.
-        hello: the first frame.
-        large_bytes: a longer message takes its time.
-        epoch: that the client routes by.
-        on_frame: takes what the node says.
-        on_end: called once with whether the node will have no such stream.
+        connection: The queues, shared with the main stream.
+        open_stream: Opens a stream on a new network connection.
+        hello: The first frame to send.
+        large_bytes: The size above which the progress of a message is tracked.
+        epoch: Returns the epoch of the client's topology.
+        on_frame: Called with each frame from the node.
+        on_end: Called once when the stream ends, with whether the node refuses bulk streams.
     """
 
     def __init__(
@@ -75,15 +77,15 @@ class BulkStream:
         self._task = self._loop.create_task(self._run(), name=f"kvclient bulk {lane.node}")
 
     def wake(self) -> None:
-        """Something was queued."""
+        """Wake the writer, because an operation was queued."""
         self._has_work.set()
 
     def last_sign_at(self, now: float) -> float:
-        """Return when there was a sign on this stream that the node lives."""
+        """Return the time of the node's last activity on this stream."""
         return 0.0 if self._signs is None else self._signs.last_at(now)
 
     async def close(self) -> None:
-        """End the stream; nothing is reported any more."""
+        """Close the stream without calling `on_end`."""
         self._on_end = lambda _: None
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
@@ -96,10 +98,11 @@ class BulkStream:
                 code = error.status.code
                 self._is_refused = not self._has_heard and code not in _LOST
                 if code is Code.PERMISSION_DENIED:
-                    # Another cluster's node: the first stream hears so, too, and then it is known
-                    # that nothing was taken. Were it ended here, that would be in doubt.
+                    # The node belongs to another cluster. The main stream gets the same status, and
+                    # then knows that nothing was applied. Ending it from here would make its writes
+                    # uncertain.
                     self._on_end = lambda _: None
-            # The first stream ends too, and says to whom it matters what it met.
+            # The main stream ends too, and reports the failure to the affected operations.
             log.debug("bulk_ended", extra={"node": self._lane.node, "why": str(error)})
         except Exception:
             log.exception("bulk_failed", extra={"node": self._lane.node})
@@ -114,14 +117,14 @@ class BulkStream:
             while (data := await stream.read()) is not None:
                 self._has_heard = True
                 self._on_frame(pb.PipelineResponse.FromString(data))
-                del data  # the next may be long in coming
+                del data  # free it while waiting for the next frame
         finally:
             stream.cancel()
             writer.cancel()
             await asyncio.gather(writer, return_exceptions=True)
 
     async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
-        """Write while there is something to write; the stream does not outlive this."""
+        """Send large operations as they are queued. The stream is cancelled when this ends."""
         try:
             await write(self._hello)
             while True:
@@ -132,7 +135,7 @@ class BulkStream:
                         operations, epoch=self._epoch(), now=now, slept_s=slept_s()
                     )
                     await write(frame)
-                    del frame, operations  # the next may be long in coming
+                    del frame, operations  # free them while waiting for the next frame
                 await self._has_work.wait()
         finally:
             stream.cancel()

@@ -1,11 +1,11 @@
-"""One client's connection to a cluster: discovery, one stream for each node, one timer.
+"""One client's connection to a cluster: discovery, one stream per node, and one timer.
 
-Carries out what the engine decides, in one event loop. Laws: `connect` answers within its time-out,
-naming what was tried; a newer topology is followed, an older one ignored; `close` leaves nothing
-behind.
-Tests: tests/unit/client/api/test_client.py and test_aio.py.
-Source: docs/client.md.
-Left out: threads (`_thread`) and what users touch (`api`).
+This module performs the I/O for the engine, in one event loop.
+
+Invariants:
+- `connect` returns or fails within its timeout, and its error names the addresses that were tried.
+- A newer topology is applied, and an older one is ignored.
+- `close` leaves no task, timer or socket behind.
 """
 
 from __future__ import annotations
@@ -39,20 +39,24 @@ from kvproto.tls import TLS
 
 REDISCOVER_S = 0.5
 HINTS_S = 1.0
-"""How long a node may take to say whether it keeps hints."""
+"""The timeout for asking a node whether it holds hints."""
 HINTS_PAUSE_S = 0.05
-"""Between two such questions: reads may be refused for other reasons, and by the thousand."""
+"""The minimum interval between polls for hints. Thousands of reads may be refused for other
+reasons.
+"""
 LOSSES_S = 60.0
-"""Losses are told of so often: of many keys at once, as a rule."""
+"""The minimum interval between warnings about lost writes, which usually affect many keys at
+once.
+"""
 LEAST_S = 0.001
-"""With less time left nobody is asked."""
+"""No request is sent with less time than this left."""
 
 log = logging.getLogger("kvclient")
 T = TypeVar("T")
 
 
 class ClusterConnection:
-    """The engine, its streams and its timer, in the running event loop."""
+    """Runs the engine, its streams and its timer in the current event loop."""
 
     def __init__(
         self,
@@ -73,7 +77,9 @@ class ClusterConnection:
         self._rediscovery: asyncio.TimerHandle | None = None
         self._asks_for_hints_at = self._tells_of_loss_at = 0.0
         self._search: asyncio.Task[None] | None = None
-        """For members that did not answer where they were; shared by all who miss one."""
+        """The running search for members that did not respond at their known address. Callers share
+        it.
+        """
         self.is_closed = False
         self.engine = Engine(
             session=session,
@@ -90,9 +96,9 @@ class ClusterConnection:
 
     @property
     def topology(self) -> Topology:
-        """The topology that requests are routed by."""
+        """The topology that is used for routing."""
         topology = self.engine.router.topology
-        assert topology is not None, "used before it was connected"
+        assert topology is not None, "the cluster connection was used before connect()"
         return topology
 
     @property
@@ -103,22 +109,25 @@ class ClusterConnection:
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster whose nodes are meant."""
+        """The id of the cluster that this client is connected to."""
         return self.topology.cluster_id
 
     # ---- connecting ----
 
     async def connect(self, timeout_s: float) -> None:
-        """Learn the topology and the time from the first seed that answers; they may be starting.
+        """Fetch the topology and the time from the first seed that responds.
 
-        Raises: Unavailable, saying what was tried; InvalidRequest if the session is another
-        cluster's.
+        Seeds are retried until the timeout, because they may still be starting.
+
+        Raises:
+            Unavailable: No seed responded. The message lists the addresses that were tried.
+            InvalidRequest: The session belongs to another cluster.
         """
         deadline = self._loop.time() + timeout_s
         topology, status, address = await self._first(
             self.seeds, self.asker.seat, timeout_s, is_patient=True
         )
-        if not status.hlc:  # it takes its own clock to be wrong
+        if not status.hlc:  # the seed considers its own clock wrong
             others = [each.address for each in topology.members if each.address != address]
             left_s = deadline - self._loop.time()
             status = await self._first(others, self._ask_time, left_s, is_patient=True)
@@ -141,7 +150,7 @@ class ClusterConnection:
         *,
         is_patient: bool = False,
     ) -> T:
-        """Return the first answer; with patience, also of one that is not there yet."""
+        """Return the first response from any address. With `is_patient`, retry unreachable ones."""
         bounds = self.bounds
         pauses_s = bounds.reconnect_first_ms / 1000, bounds.reconnect_most_ms / 1000
         return await first_answer(
@@ -166,10 +175,10 @@ class ClusterConnection:
         return status
 
     def on_topology(self, message: pb.Topology) -> None:
-        """Follow a topology that a node sent, if it is no older and makes sense.
+        """Apply a topology that a node sent, if it is valid and not older than the current one.
 
-        One of the same epoch may say that members are at other addresses, if nodes were started
-        anew with another cluster.toml.
+        A topology with the same epoch can have new addresses, if the nodes were restarted with a
+        different cluster.toml.
         """
         if message.epoch < self.epoch or self.is_closed:
             return
@@ -208,29 +217,30 @@ class ClusterConnection:
             self._spawn(self._retire(stream))
 
     async def _retire(self, stream: NodeStream) -> None:
-        """A node that left, or moved: what it owes is asked elsewhere."""
+        """Close the stream to a node that left or moved, and reroute its outstanding operations."""
         self.engine.on_broken(stream.lane, "left the cluster", self._loop.time())
         await stream.close()
 
     # ---- operations ----
 
     def bind(self, session: Session, topology: Topology | None = None) -> None:
-        """Tie a session to this cluster, by the topology in force or by the one that is to be.
+        """Bind a session to this cluster, using `topology` or else the current one.
 
-        Raises: InvalidRequest if it came from another cluster.
+        Raises:
+            InvalidRequest: The session belongs to another cluster.
         """
         topology = topology or self.topology
         session.bind(topology.cluster_id, topology.partition_bits)
 
     def submit(self, operation: Operation) -> None:
-        """Begin one operation."""
+        """Start one operation."""
         self.engine.submit(operation, self._loop.time())
         self.stranger.look()
         if self._rediscovery is None:
             self._plan_rediscovery()
 
     def submit_all(self, operations: Sequence[Operation]) -> None:
-        """Begin several operations of a batch at one instant."""
+        """Start several operations of a batch together."""
         self.engine.submit_all(operations, self._loop.time())
         self.stranger.look()
         if self._rediscovery is None:
@@ -241,7 +251,9 @@ class ClusterConnection:
             self._rediscovery = self._loop.call_later(REDISCOVER_S, self._rediscover_if_lost)
 
     def _rediscover_if_lost(self) -> None:
-        """Every known node is down and somebody waits: they may all have moved."""
+        """Search for the members if operations are pending and all nodes are down: they may have
+        moved.
+        """
         self._rediscovery = None
         if not self.engine.pending or self.is_closed:
             return
@@ -251,21 +263,22 @@ class ClusterConnection:
             self._plan_rediscovery()
 
     async def _rediscover(self) -> None:
-        await self._find_members(REDISCOVER_S * 4)  # the operations' own deadlines speak for them
+        # on failure, the operations run into their own deadlines
+        await self._find_members(REDISCOVER_S * 4)
         if not self.is_closed and self._rediscovery is None:
             self._plan_rediscovery()
 
     async def _find_members(self, timeout_s: float) -> None:
-        """Learn where the members are now, if anybody answers: a seed, or where one was."""
+        """Fetch the members' current addresses from any seed or known member that responds."""
         places = dict.fromkeys((*self.seeds, *(each.address for each in self.topology.members)))
         with suppress(Unavailable):
             topology, _, _ = await self._first(places, self._ask_own_seed, timeout_s)
             self.on_topology(topology)
 
-    # ---- questions about the cluster ----
+    # ---- requests about the cluster ----
 
     async def status(self, timeout_s: float) -> dict[str, Status | None]:
-        """Return what each node says about itself; None for one that does not answer."""
+        """Return each node's status, or None for a node that does not respond."""
         asked = pb.GetStatusRequest()
         answers = await self.ask_members("GetStatus", asked, pb.Status, timeout_s)
         return {node: None if said is None else status_of(said) for node, said in answers.items()}
@@ -273,7 +286,9 @@ class ClusterConnection:
     async def ask_members(
         self, method: str, request: Any, answer: type[T], timeout_s: float
     ) -> dict[str, T | None]:
-        """Ask every member at once; None for one that does not answer."""
+        """Call a method on all members concurrently. A member that does not respond maps to
+        None.
+        """
         return await self._everyone(
             lambda address, left_s: self.asker.said_by(address, method, request, answer, left_s),
             timeout_s,
@@ -282,7 +297,7 @@ class ClusterConnection:
     async def _everyone(
         self, question: Callable[[str, float], Awaitable[T | None]], timeout_s: float
     ) -> dict[str, T | None]:
-        """Put a question to every member, wherever it is now."""
+        """Send a request to every member, at its new address if it has moved."""
         deadline = self._loop.time() + timeout_s
         members = self.topology.members
         asked = (self._ask_where_it_is(each, question, deadline) for each in members)
@@ -311,14 +326,16 @@ class ClusterConnection:
         self._spawn(self._ask_for_hints())
 
     async def _ask_for_hints(self) -> None:
-        """Find out whether any member keeps what others lack, for reads that miss something."""
+        """Find out whether any member holds hints or other data that reads miss, and inform the
+        engine.
+        """
         are_kept = True
         await asyncio.sleep(self._asks_for_hints_at - self._loop.time())
         self._asks_for_hints_at = self._loop.time() + HINTS_PAUSE_S
         try:
             asked = pb.GetStatusRequest()
             said = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
-            # Of another cluster's node that has taken a member's address they say nothing.
+            # Ignore a node of another cluster that has taken over a member's address.
             own = [each for each in said.values() if each and each.cluster_id == self.cluster_id]
             keeps = any(each.pending_hints or each.holds_unread for each in own)
             are_kept = keeps or len(own) < len(said)
@@ -331,16 +348,18 @@ class ClusterConnection:
             log.warning("seen_writes_are_gone", extra={"keyspace": operation.keyspace})
 
     async def refresh(self, timeout_s: float) -> None:
-        """Follow the newest topology that a member knows."""
+        """Fetch the topology from all members, and apply the newest."""
         asked = pb.GetTopologyRequest()
         answers = await self.ask_members("GetTopology", asked, pb.Topology, timeout_s)
         known = [answer for answer in answers.values() if answer is not None]
         self.on_topology(max(known, key=lambda each: each.epoch, default=pb.Topology()))
 
     async def conflicts(self, keyspace: str, state: str, timeout_s: float) -> list[Conflict]:
-        """Return the conflicts of all nodes that answer: the open ones, then the settled ones.
+        """Return the conflicts of all nodes that respond: first the open ones, then the settled
+        ones.
 
-        Raises: Unavailable if none answers.
+        Raises:
+            Unavailable: No node responded.
         """
         most = self.bounds.conflicts
         listed = partial(self.asker.conflicts_at, keyspace=keyspace, state=state, most=most)
@@ -349,10 +368,10 @@ class ClusterConnection:
             raise Unavailable(f"none of {len(answers)} nodes answered in {timeout_s:g} s")
         return merged_conflicts(answer or [] for answer in answers)
 
-    # ---- time, tasks, the end ----
+    # ---- timers, tasks and shutdown ----
 
     def stop(self) -> None:
-        """Finish what waits, and have all streams and tasks end. Idempotent."""
+        """Fail the pending operations, and cancel all streams and tasks. Idempotent."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -367,8 +386,8 @@ class ClusterConnection:
             task.cancel()
 
     async def close(self) -> None:
-        """Stop, and wait until all has ended. Idempotent."""
-        self.stop()  # before anything is awaited: whoever closes may be cancelled meanwhile
+        """Stop, and wait until all streams and tasks have ended. Idempotent."""
+        self.stop()  # before the first await, because the caller may be cancelled there
         await asyncio.gather(*self._tasks, return_exceptions=True)
         closing = (self.pages.close(), *(stream.close() for stream in self._streams.values()))
         await asyncio.gather(*closing, return_exceptions=True)

@@ -1,12 +1,11 @@
-"""Between operations and messages: nothing of protobuf passes this module on the hot path.
+"""Encodes operations as pipeline frames, and decodes the responses (see kv.proto).
 
-Decides how frames are built and read. Laws: a column is empty when every entry is the default, and
-otherwise as long as `id`; an answer to an operation that is no longer waited for changes nothing.
-Tests: tests/unit/client/transport/test_codec.py.
-Source: proto/kvproto/kv.proto.
-Left out: what an answer leads to (`engine`).
+On the hot path, no protobuf object leaves this module. Encoding and decoding together cost about 2
+us per operation, because whole columns are passed to protobuf.
 
-Cost: about 2 us for each operation, both ways together, since whole columns are handed to protobuf.
+Invariants:
+- A column is empty if all its entries are the default. Otherwise it is as long as `id`.
+- A response to an operation that is no longer awaited changes nothing.
 """
 
 from __future__ import annotations
@@ -56,13 +55,13 @@ T = TypeVar("T")
 
 
 def encode_hello(*, cluster_id: bytes, epoch: int, pair: bytes, is_bulk: bool = False) -> bytes:
-    """Return the first PipelineRequest of a stream, without operations.
+    """Return the first PipelineRequest of a stream, which has no operations.
 
     Args:
-        cluster_id: whose nodes are meant; any other's take nothing from this stream.
-        epoch: of the topology that is routed by; 0 to be told it with the first answer.
-        pair: the two streams that it is one of.
-        is_bulk: whether it is the one for large values.
+        cluster_id: The intended cluster. A node of another cluster rejects the stream.
+        epoch: The epoch of the client's topology; 0 requests the topology with the first response.
+        pair: The id that links a main stream to its bulk stream.
+        is_bulk: Whether this is the bulk stream.
     """
     return pb.PipelineRequest(
         format=WIRE_FORMAT, epoch=epoch, pair=pair, bulk=is_bulk, cluster_id=cluster_id
@@ -77,14 +76,16 @@ def encode_frame(
     slept_s: float = 0.0,
     lane: NodeConnection | None = None,
 ) -> bytes:
-    """Return one PipelineRequest with all operations.
+    """Encode operations as one PipelineRequest.
 
     Args:
-        operations: at most as many as a frame may hold.
-        epoch: of the topology that is routed by.
-        now: on the deadlines' clock, seconds.
-        slept_s: for how long that has stood still: a node must not take it for a delay.
-        lane: by which it leaves: reads in one hop ask each node for something else.
+        operations: The operations, no more than a frame may hold.
+        epoch: The epoch of the client's topology.
+        now: The current time in seconds, on the clock of the deadlines.
+        slept_s: The total time for which that clock was suspended. It is added to the send time, so
+            that the node does not mistake a suspension for network delay.
+        connection: The destination. A direct read asks one node for the value and others for
+            digests.
     """
     table: dict[str, int] = {}
     for operation in operations:
@@ -166,10 +167,10 @@ def _puts(
 
 
 def _names(operations: list[Operation]) -> tuple[Sequence[Any], Sequence[bytes], list[int]]:
-    """Return the columns of keys, of the collections that these are in, and of flags."""
+    """Return the key, collection and flags columns."""
     names, flags = [o.key for o in operations], [o.flags for o in operations]
     if Entry not in set(map(type, names)):
-        return names, (), flags  # nearly always
+        return names, (), flags  # the common case
     entries = [name if isinstance(name, Entry) else Entry(b"", name) for name in names]
     flags = [
         flag | IN_COLLECTION if entry.collection else flag
@@ -183,25 +184,30 @@ def _sparse(column: Sequence[T]) -> Sequence[T]:
 
 
 def _places(operations: list[Operation], table: dict[str, int]) -> list[int]:
-    """Indexes into the table of keyspaces; empty with one keyspace, which has index 0."""
+    """Return the keyspace column: indexes into `table`, or empty if there is only one keyspace."""
     return [table[o.keyspace] for o in operations] if len(table) > 1 else []
 
 
 def _time_left(operations: list[Operation], now: float) -> list[int]:
-    """What is left of each deadline, less a little, so that the node's own verdict is in time."""
+    """Return the timeout column, slightly shortened so that a node's error arrives before the
+    deadline.
+    """
     deadlines = [o.deadline for o in operations]
-    left_ms = {each: time_left_ms(each - now) for each in set(deadlines)}  # a batch has one
+    # a batch has one deadline
+    left_ms = {each: time_left_ms(each - now) for each in set(deadlines)}
     return [left_ms[each] for each in deadlines]
 
 
 def time_left_ms(left_s: float) -> int:
-    """Return the time-out for a node: a tenth less, at most 20 ms less; at least 1 ms."""
+    """Return the timeout to send to a node: the time left minus 10 % (at most 20 ms), at least 1
+    ms.
+    """
     left = left_s * 1000
     return max(1, int(left - 20 if left > 200 else left * 0.9))
 
 
 def read_gets(results: pb.GetResults, unanswered: dict[int, Operation]) -> list[Operation]:
-    """Fill in what was answered, take it out of `unanswered`, and return it."""
+    """Store get results in their operations, remove those from `unanswered`, and return them."""
     ids = list(results.id)
     columns = (
         _column(results.value, b"", len(ids)),
@@ -211,7 +217,7 @@ def read_gets(results: pb.GetResults, unanswered: dict[int, Operation]) -> list[
         _column(results.confidence, 0, len(ids)),
         _column(results.digest, 0, len(ids)),
     )
-    # All rows first: of a frame that contradicts itself nothing is taken for answered.
+    # Build all rows first, so that a frame with inconsistent columns completes no operation.
     rows = list(zip(ids, *columns, strict=True))
     answered = []
     for number, value, found, context, timestamp, confidence, digest in rows:
@@ -238,7 +244,10 @@ def _attach(details: Iterable[pb.Detail], answered: list[Operation]) -> None:
 
 
 def read_puts(results: pb.PutResults, unanswered: dict[int, Operation]) -> list[Operation]:
-    """The same for puts. `newer` stays 0 unless an owner holds something that is."""
+    """Store put results in their operations, remove those from `unanswered`, and return them.
+
+    `newer` stays 0 unless an owner holds a newer version.
+    """
     ids = list(results.id)
     columns = (
         _column(results.context, b"", len(ids)),
@@ -272,16 +281,16 @@ def acked_numbers(acked: bytes) -> tuple[int, ...]:
 
 
 def refusal_of(failure: pb.Failure, *, is_behind: bool = False) -> Refusal:
-    """Return a failure as the engine judges it. An unknown code counts as internal.
+    """Convert a `Failure` message to a `Refusal`. An unknown code is treated as INTERNAL.
 
-    `is_behind`: the node has yet to hear of the topology that is routed by.
+    `is_behind` means that the node's topology is older than the client's.
     """
     try:
         code = Code(failure.code)
     except ValueError:
         code = Code.INTERNAL
     if code is Code.UNKNOWN_KEYSPACE and is_behind:
-        code = Code.STALE_EPOCH  # it may have been made meanwhile
+        code = Code.STALE_EPOCH  # the keyspace may have been created in a later epoch
     return Refusal(
         code,
         failure.message or code.name.lower().replace("_", " "),
@@ -292,7 +301,9 @@ def refusal_of(failure: pb.Failure, *, is_behind: bool = False) -> Refusal:
 
 
 def record_of(operation: Operation) -> Record | None:
-    """Return a finished get as a record; None if absent, unless it was to be explained."""
+    """Return a finished get as a `Record`, or None if the key is absent and no explanation was
+    requested.
+    """
     detail: pb.Detail | None = operation.detail
     explained = bool(operation.flags & GET_EXPLAIN)
     if operation.value is None and not explained:
@@ -313,13 +324,15 @@ def record_of(operation: Operation) -> Record | None:
         confidence=confidence,
         explain=_explain(detail.explain) if detail.HasField("explain") else None,
         repair_failed=detail.repair_failed,
-        # Nobody can have merged what was too large to be told.
+        # The caller cannot have merged siblings whose values were omitted for their size.
         merged=shown if any(each.left_out for each in detail.siblings) else operation.seen,
     )
 
 
 def live_values(operation: Operation) -> tuple[bytes, ...]:
-    """Return the values left to the caller to merge, newest first; empty unless they differ."""
+    """Return the sibling values that the caller must merge, newest first; empty unless they
+    differ.
+    """
     is_merged = _confidence(operation.confidence) is not Confidence.SIBLINGS
     if is_merged or operation.detail is None or operation.value is None:
         return ()
@@ -330,7 +343,7 @@ def live_values(operation: Operation) -> tuple[bytes, ...]:
 
 
 def answer_bytes(operation: Operation) -> int:
-    """Return how large the values are that a get was answered with, all siblings' included."""
+    """Return the total size of the values in a get's response, including all siblings."""
     size = len(operation.value or b"")
     if operation.detail is None:
         return size
@@ -342,7 +355,7 @@ def _confidence(number: int) -> Confidence:
 
 
 def sibling_of(sibling: pb.Sibling) -> Sibling:
-    """Return a version as a value."""
+    """Convert a `Sibling` message to a `Sibling`."""
     return Sibling(
         f"{sibling.actor:016x}:{sibling.counter}",
         None if sibling.tombstone or sibling.left_out else sibling.value,
@@ -354,17 +367,17 @@ def sibling_of(sibling: pb.Sibling) -> Sibling:
 
 
 def votes_of(votes: Iterable[pb.Vote], siblings: Sequence[Sibling]) -> dict[str, str]:
-    """Return for each owner the dot that its vote counts for."""
+    """Return the dot that each owner voted for."""
     return newest_votes(
         (vote.node, siblings[vote.sibling]) for vote in votes if vote.sibling < len(siblings)
     )
 
 
 def newest_votes(votes: Iterable[tuple[str, Sibling]]) -> dict[str, str]:
-    """Return for each owner, of the versions that it voted for, the newest one's dot.
+    """Return the dot of the newest version that each owner voted for.
 
-    An owner that accepted one version after another has voted for both, and counts once, for the
-    newest by hybrid clock, then dot: so do nodes when they decide.
+    An owner that accepted several versions in turn has voted for each, but counts once: for the
+    newest by timestamp, then by dot. Nodes use the same rule.
     """
     counted: dict[str, Sibling] = {}
     for node, sibling in votes:
@@ -398,4 +411,4 @@ def _report(report: pb.ReplicaReport) -> ReplicaReport:
 
 
 DECODE_ERRORS = (struct.error, ValueError)
-"""What a frame that contradicts itself raises here."""
+"""The exceptions that decoding an inconsistent frame can raise."""

@@ -1,13 +1,16 @@
-"""What several nodes list of conflicts, as one list.
+"""Merges the conflict lists of several nodes into one list.
 
-    open      one for each key: its versions by dot, the votes of all
-    settled   one for each key, instant and winner: what lost, by dot
+    open      one entry per key, with its versions by dot and the votes from all nodes
+    settled   one entry per key, time and winner, with the losing versions by dot
 
-Laws: the order of nodes and pages does not matter; an owner's vote is for the newest that it voted
-for; a version is listed as lost once, as of the first time that it was logged, and not at all while
-another node still lists it as open.
-Each node names who leads by the votes that it knows. Of several that are named, all votes decide.
-Tests: tests/unit/client/transport/test_conflict_merge.py.
+Each node marks the leading version according to the votes that it knows. If nodes mark different
+versions, the combined votes decide.
+
+Invariants:
+- The order of nodes and pages does not affect the result.
+- An owner's vote counts for the newest version that it voted for.
+- A losing version is listed once, with the earliest time at which it was logged. It is not listed
+  as lost while another node still lists it as open.
 """
 
 from __future__ import annotations
@@ -22,11 +25,11 @@ from kvclient.results import Conflict, Sibling
 from kvproto import kv_pb2 as pb
 
 _Name = tuple[str, bytes, bytes]
-"""Keyspace, collection and key."""
+"""The keyspace, collection and key."""
 
 
 def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
-    """Return what nodes list: the open ones by key, then the settled ones by key and time."""
+    """Merge the nodes' pages: open conflicts by key, then settled conflicts by key and time."""
     opened: dict[_Name, Conflict] = {}
     lost: dict[tuple[_Name, str], Conflict] = {}
     for conflict in map(conflict_of, chain.from_iterable(pages)):
@@ -53,7 +56,7 @@ def merged_conflicts(pages: Iterable[Sequence[pb.Conflict]]) -> list[Conflict]:
 
 
 def conflict_of(conflict: pb.Conflict) -> Conflict:
-    """Return a conflict as a value."""
+    """Convert a `Conflict` message to a `Conflict`."""
     siblings = tuple(map(sibling_of, conflict.siblings))
     return Conflict(
         conflict.keyspace,
@@ -69,7 +72,7 @@ def conflict_of(conflict: pb.Conflict) -> Conflict:
 
 
 def message_of(conflict: Conflict, keyspace: str) -> pb.Conflict:
-    """Return a settled conflict as nodes take it back, under the name of a keyspace."""
+    """Convert a settled conflict to a message that restores it into `keyspace`."""
     message = pb.Conflict(
         keyspace=keyspace,
         key=conflict.key,

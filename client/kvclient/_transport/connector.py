@@ -1,11 +1,12 @@
-"""A client's first connection to its cluster: one attempt at a time, shared by all who wait for it.
+"""Makes a client's first connection to its cluster. All waiting callers share one attempt at a
+time.
 
-Decides how long each waits. Laws: nobody waits beyond his own deadline; an attempt that nobody
-waits for is given up; it all belongs to one event loop, whichever was first; after `close` there is
-no connection, and none comes into being; one that was lost ends too.
-Tests: tests/unit/client/transport/test_connector.py.
-Source: docs/client.md.
-Left out: finding the cluster, and all that comes after it (`cluster`).
+Invariants:
+- No caller waits beyond its own deadline.
+- An attempt is cancelled when no caller waits for it any more.
+- The connection belongs to the event loop that used it first.
+- After `close` there is no connection, and none is opened later.
+- The connection of a client that is garbage-collected is closed too.
 """
 
 from __future__ import annotations
@@ -33,8 +34,13 @@ async def connect(
     timeout_s: float,
     tls: TLS | None = None,
 ) -> ClusterConnection:
-    """Return a connection. Raises: Unavailable, saying what was tried; Unauthenticated;
-    InvalidRequest."""
+    """Connect to a cluster.
+
+    Raises:
+        Unavailable: No seed responded. The message lists the addresses that were tried.
+        Unauthenticated: The nodes rejected the credentials.
+        InvalidRequest: The session belongs to another cluster.
+    """
     cluster = ClusterConnection(seeds, session=session, bounds=bounds, tls=tls)
     try:
         await cluster.connect(timeout_s)
@@ -45,11 +51,11 @@ async def connect(
 
 
 class Connector:
-    """The connection of an AsyncClient, once somebody has needed it.
+    """Opens the connection of an AsyncClient on first use.
 
     Args:
-        usual_s: time-out of calls that name none; no attempt is given up earlier while somebody
-            waits, however little time the call had that began it.
+        usual_s: The client's default timeout. While any caller waits, an attempt lasts at least
+            this long, even if the call that started it had a shorter timeout.
     """
 
     def __init__(
@@ -69,15 +75,18 @@ class Connector:
         self._usual_s = usual_s
         self._attempt: asyncio.Task[None] | None = None
         self._beginning = threading.Lock()
-        """Loops of several threads may want to make the first attempt."""
+        """Guards the first attempt, which event loops in several threads may try to start."""
         self._ends_at = 0.0
         self._waiting = 0
         self.is_closed = False
 
     async def until(self, deadline: float) -> ClusterConnection:
-        """Return the connection.
+        """Return the connection, waiting until `deadline` for it to open.
 
-        Raises: as `connect` does; Unavailable when the time is over; RuntimeError in another loop.
+        Raises:
+            Unavailable: The deadline passed, or the client is closed.
+            KVError: Any other error of `connect`.
+            RuntimeError: The client belongs to another event loop.
         """
         loop = asyncio.get_running_loop()
         began = loop.time()
@@ -95,9 +104,10 @@ class Connector:
         return self.cluster
 
     async def close(self) -> None:
-        """Disconnect, or never connect. Idempotent.
+        """Disconnect, and prevent later connections. Idempotent.
 
-        Raises: RuntimeError in another loop, unless its own is closed: then there is nothing left.
+        Raises:
+            RuntimeError: The client belongs to another event loop, which is still open.
         """
         home = self._home()
         if home is None or home.is_closed():
@@ -112,7 +122,9 @@ class Connector:
             await self.cluster.close()
 
     def lose(self) -> None:
-        """Disconnect, from whichever thread: nobody has the client any more who could close it."""
+        """Disconnect a client that was garbage-collected without being closed. Safe in any
+        thread.
+        """
         cluster, home = self.cluster, self._home()
         if cluster is None or cluster.is_closed or home is None or home.is_closed():
             return
@@ -124,7 +136,7 @@ class Connector:
             raise Unavailable(WAS_CLOSED)
 
     def _home(self) -> asyncio.AbstractEventLoop | None:
-        """Return the loop in which there is a connection, or soon may be."""
+        """Return the event loop that owns the connection or the running attempt, if any."""
         attempt = self._attempt
         if attempt is None or (attempt.done() and self.cluster is None):
             return None
@@ -135,14 +147,14 @@ class Connector:
             raise RuntimeError(OTHER_LOOP)
 
     def _under_way(self, deadline: float) -> tuple[asyncio.Task[None], float]:
-        """Return the attempt that is under way, or a new one, and when it ends."""
+        """Return the running attempt, starting one if necessary, and its deadline."""
         loop = asyncio.get_running_loop()
         with self._beginning:
             self._require_own(loop)
             if self._attempt is None or self._attempt.done():
                 self._ends_at = max(deadline, loop.time() + self._usual_s)
                 self._attempt = loop.create_task(self._connect(self._ends_at - loop.time()))
-                # Those who wait hear of it; if there are none left, nobody needs to.
+                # Retrieve the exception, so that asyncio does not log it if no caller is left.
                 self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
             return self._attempt, self._ends_at
 
@@ -156,7 +168,7 @@ class Connector:
         )
 
     async def _wait_for(self, attempt: asyncio.Task[None], timeout_s: float | None) -> None:
-        """Wait for the end of an attempt, or so long; the last to leave gives it up."""
+        """Wait for an attempt, up to the timeout. The last caller to stop waiting cancels it."""
         self._waiting += 1
         try:
             await asyncio.wait((attempt,), timeout=timeout_s)
@@ -169,7 +181,7 @@ class Connector:
 
 
 def too_late(seeds: tuple[str, ...], after_s: float) -> Unavailable:
-    """Return the error of who waited in vain for an attempt that goes on."""
+    """Return the error for a caller that timed out while the connection attempt continues."""
     replies = tuple(Reply(seed, "pending", round(after_s * 1000, 1)) for seed in seeds)
     tried = "; ".join(f"{reply.node}: {reply.answer}" for reply in replies)
     return Unavailable(f"no node of the cluster could be reached in time: {tried}", replies=replies)

@@ -1,15 +1,14 @@
-"""The one background thread in which all plain Clients of a process have their event loop.
+"""The background thread that runs the event loop for all synchronous Clients of a process.
 
-Decides when that thread runs and how calls get into it. Laws: it runs while at least one client is
-open; many submissions cost one wake-up, and none is lost, whatever interrupts it (Ctrl-C); nothing
-waits for a thread that is not there, be it that the last client was closed or that the program has
-ended; and that thread never waits for itself.
+It is a daemon thread and lives until the interpreter exits, so clients also work in `atexit`
+handlers. A forked child starts a thread of its own. An AsyncClient does not use this thread.
 
-It is a daemon, and is there until the interpreter goes: also for what a program saves at its very
-end (`atexit`). A forked child has another one.
-Tests: tests/unit/client/test_thread.py.
-Source: docs/client.md.
-Left out: AsyncClient, which lives in its caller's loop.
+Invariants:
+- The thread runs while at least one client is open.
+- Many submissions cost one wake-up, and no submission is lost, even on Ctrl-C.
+- No call waits for a thread that has ended, whether the last client was closed or the interpreter
+  is exiting.
+- The thread never waits for itself.
 """
 
 from __future__ import annotations
@@ -38,11 +37,13 @@ INSIDE = (
 
 
 GRACE_S = 10.0
-"""The thread finishes each call by its deadline; how much longer a call waits to complain."""
+"""The thread finishes each call by its deadline. A caller waits this much longer before it reports
+the thread as stuck.
+"""
 
 
 class Waiter:
-    """Lets one thread wait for the loop's thread."""
+    """Lets a calling thread block until the loop thread has a result."""
 
     __slots__ = ("_lock",)
 
@@ -51,7 +52,7 @@ class Waiter:
         self._lock.acquire()
 
     def done(self) -> bool:
-        """The caller is always waiting."""
+        """Return False: the caller never stops waiting early."""
         return False
 
     def set_result(self, result: Any, /) -> None:
@@ -59,20 +60,24 @@ class Waiter:
         self._lock.release()
 
     def wait(self, timeout_s: float) -> bool:
-        """Return once woken, or after the time-out; says whether it was woken."""
+        """Block until woken or until the timeout. Return True if woken."""
         return self._lock.acquire(timeout=timeout_s)
 
 
 class _Process(ForkAware):
-    """What this process has one of."""
+    """The process-wide loop thread and its lock."""
 
     def __init__(self) -> None:
         self.thread: LoopThread | None = None
         self.lock = threading.RLock()
-        """Whoever holds it may be interrupted by a __del__ that makes or closes a client."""
+        """Reentrant, because a `__del__` that creates or closes a client can interrupt its
+        holder.
+        """
 
     def renew(self) -> None:
-        """In a forked child: the thread stayed behind, and the lock may be held for ever."""
+        """Reset the state in a forked child, where the thread does not exist and the lock may be
+        held.
+        """
         leave(self.thread)
         self.thread = None
         self.lock = threading.RLock()
@@ -90,23 +95,25 @@ class LoopThread:
         self.loop = asyncio.new_event_loop()
         self._submitted: deque[Callable[[], object]] = deque()
         self._drained = 0
-        """How often the loop has begun to do what was submitted."""
+        """The number of times that the loop has started to drain the submissions."""
         self._due = 0
-        """It is certain to do so until it has begun so often."""
+        """A drain is already scheduled while `_drained` is below this number."""
         self._has_ended = False
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
         self._thread.start()
 
     def post(self, action: Callable[[], object]) -> None:
-        """Have an action done in the loop, soon and in order. Never waits.
+        """Schedule an action in the loop without blocking. Actions run in order.
 
-        Raises: RuntimeError if the loop has ended, as it does with its last client.
+        Raises:
+            RuntimeError: The loop has ended, because its last client was closed.
         """
         self._submitted.append(action)
         drained = self._drained
         if self._due <= drained and not self._has_ended:
             self.loop.call_soon_threadsafe(self._drain)
-            # Only now: whoever is interrupted before has promised nothing to others.
+            # Set this last: if the caller is interrupted earlier, other threads must still wake the
+            # loop.
             self._due = drained + 1
         self._require_loop()
 
@@ -118,15 +125,18 @@ class LoopThread:
         begin: Callable[[], object],
         abandon: Callable[[], object],
     ) -> None:
-        """Have something begun in the loop and wait for its end; abandon it if interrupted.
+        """Start work in the loop and block until it finishes. Abandon it if the wait is
+        interrupted.
 
         Args:
-            waiter: will be woken.
-            timeout_s: in which it certainly ends; None: nobody can say.
-            begin: done in the loop.
-            abandon: likewise, if the wait is interrupted.
+            waiter: Is woken when the work finishes.
+            timeout_s: The time within which the work is certain to finish; None if there is no
+                limit.
+            begin: Runs in the loop to start the work.
+            abandon: Runs in the loop if the wait is interrupted.
 
-        Raises: RuntimeError if the loop has ended, or is the caller's own.
+        Raises:
+            RuntimeError: The loop has ended or is stuck, or the caller is the loop's own thread.
         """
         self.require_other()
         try:
@@ -136,19 +146,20 @@ class LoopThread:
                 if timeout_s is not None:
                     raise RuntimeError("the client's thread does not answer")
         except BaseException:
-            with suppress(RuntimeError):  # with the loop all has ended
+            with suppress(RuntimeError):  # if the loop has ended, so has the work
                 self.post(abandon)
             raise
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the loop and wait for it.
+        """Run a coroutine in the loop, and return its result.
 
-        Raises: RuntimeError if the loop ends, or is the caller's own.
+        Raises:
+            RuntimeError: The loop has ended, or the caller is the loop's own thread.
         """
         try:
             self.require_other()
         except RuntimeError:
-            work.close()  # or Python warns that nobody awaited it
+            work.close()  # otherwise Python warns that it was never awaited
             raise
         future: Future[T] = asyncio.run_coroutine_threadsafe(work, self.loop)
         try:
@@ -161,20 +172,22 @@ class LoopThread:
             raise
 
     def finish(self, work: Coroutine[Any, Any, None], *, timeout_s: float) -> None:
-        """Run a coroutine in the loop; wait for it, but not for ever, and not from within."""
+        """Run a coroutine in the loop, and wait up to the timeout unless called from the loop's
+        thread.
+        """
         future = asyncio.run_coroutine_threadsafe(work, self.loop)
         if not self._is_current():
             with suppress(TimeoutError):
                 future.result(timeout_s)
 
     def stop(self) -> None:
-        """End the loop and the thread."""
+        """Stop the loop and the thread."""
         self.loop.call_soon_threadsafe(self.loop.stop)
         if not self._is_current():
             self._thread.join()
 
     def require_other(self) -> None:
-        """Raises: RuntimeError if the thread can do nothing while the caller waits."""
+        """Raise RuntimeError if the loop thread could not run while the caller waits for it."""
         if self._is_current():
             raise RuntimeError(INSIDE)
         if sys.is_finalizing():
@@ -188,14 +201,17 @@ class LoopThread:
         try:
             self.loop.run_forever()
         finally:
-            self._has_ended = True  # first: what comes later is refused, what came before is done
+            # set first: later submissions are refused, and earlier ones still run
+            self._has_ended = True
             self.loop.call_soon(self._drain)
             self.loop.run_until_complete(self._end_tasks())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
             self.loop.close()
 
     async def _end_tasks(self) -> None:
-        """Cancel what is under way, as asyncio.run does: somebody may be waiting for it."""
+        """Cancel the remaining tasks, as asyncio.run does, because a caller may be waiting for
+        one.
+        """
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
@@ -206,7 +222,7 @@ class LoopThread:
             raise RuntimeError(CLOSED)
 
     def _drain(self) -> None:
-        # The count first: what is appended from here on either is seen below or wakes again.
+        # Count first: an action appended from now on is either run below or schedules a new drain.
         self._drained += 1
         submitted = self._submitted
         left = len(submitted)
@@ -215,13 +231,14 @@ class LoopThread:
                 left -= 1
                 submitted.popleft()()
         finally:
-            if left:  # one failed: the loop tells of it, and what came after must not wait for it
+            # an action raised: the loop reports it, and the remaining actions must still run
+            if left:
                 self.loop.call_soon(self._drain)
                 self._due = self._drained + 1
 
 
 def acquire() -> LoopThread:
-    """Return the process's thread, starting it for its first user."""
+    """Return the process's loop thread, starting it for the first user."""
     with _process.lock:
         if _process.thread is None:
             _process.thread = LoopThread()
@@ -230,7 +247,7 @@ def acquire() -> LoopThread:
 
 
 def release(thread: LoopThread) -> None:
-    """Give the thread back; with its last user it ends."""
+    """Release the loop thread. It stops when its last user releases it."""
     with _process.lock:
         thread.users -= 1
         is_last = thread.users == 0

@@ -1,9 +1,11 @@
-"""One node's Pipeline stream: dial, write frames, read frames, dial again.
+"""The Pipeline stream to one node: connects, writes and reads frames, and reconnects.
 
-Carries out what a lane and the engine decide. Laws: at most one write is in progress; a stream that
-ends for whatever reason is reported to the engine exactly once; `close` leaves no task behind.
-Tests: tests/unit/client/api/test_client.py and test_aio.py.
-Source: docs/client.md.
+This module performs the I/O that a `NodeConnection` and the engine decide on.
+
+Invariants:
+- At most one write is in progress.
+- The end of a stream is reported to the engine exactly once, whatever its cause.
+- `close` leaves no task behind.
 """
 
 from __future__ import annotations
@@ -37,25 +39,25 @@ log = logging.getLogger("kvclient")
 
 
 class Owner(Protocol):
-    """What a stream tells and asks the client that owns it."""
+    """The interface that a stream needs from the cluster connection that owns it."""
 
     engine: Engine
     tls: TLS | None
-    """What nodes are shown."""
+    """The credentials to present to nodes; None for plaintext."""
     stranger: Rejection
 
     @property
     def epoch(self) -> int:
-        """The epoch that the client routes by; 0 for none."""
+        """The epoch of the client's topology; 0 if it has none."""
         ...
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster whose nodes are meant."""
+        """The id of the cluster that the client is connected to."""
         ...
 
     def on_topology(self, message: pb.Topology) -> None:
-        """A node sent the topology that it knows."""
+        """Handle a topology that a node sent."""
         ...
 
 
@@ -82,17 +84,19 @@ class NodeStream:
         self._asked_at = 0.0
         self._bulk: BulkStream | None = None
         self._pair = b""
-        """Names this stream and its bulk stream to the node; new with every call."""
+        """The id by which the node links this stream to its bulk stream. Each connection gets a new
+        one.
+        """
         self._has_heard = False
         self._has_met = False
-        """Whether the node was reached before."""
+        """Whether a stream to the node has been opened before."""
         self.is_foreign = False
-        """Whether who answered there last was of another cluster, which takes nothing."""
+        """Whether the last node that responded at this address belongs to another cluster."""
         self._is_rejected = False
         """Whether the node refused the last login. It gets no operation until it accepts one."""
         self._closing = asyncio.Event()
         self.is_settled = asyncio.Event()
-        """Whether the first attempt to connect has come to something."""
+        """Set once the first connection attempt has succeeded or failed."""
         self._wake: asyncio.Future[None] = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
         self.lane = NodeConnection(
@@ -107,25 +111,25 @@ class NodeStream:
         )
 
     def dial(self) -> None:
-        """Begin to connect, and stay connected. Idempotent."""
+        """Start connecting, and reconnect whenever the stream ends. Idempotent."""
         if self._task is None:
             self.lane.state = ConnectionState.CONNECTING
             self._task = self._loop.create_task(self._run(), name=f"kvclient {self.lane.node}")
 
     def suspect(self) -> None:
-        """Ask the silent node until it answers; if it never does, connect anew."""
+        """Ping the suspected node until it responds, and reconnect if it does not."""
         if self._probe is None or self._probe.done():
             name = f"kvclient probe {self.lane.node}"
             self._probe = self._loop.create_task(self._probe_until_heard(), name=name)
 
     def stop(self) -> None:
-        """Have the stream and its tasks end."""
+        """Cancel the stream and its tasks without waiting."""
         self._closing.set()
         for task in self._own_tasks():
             task.cancel()
 
     async def close(self) -> None:
-        """End the stream and its tasks."""
+        """Cancel the stream and its tasks, and wait for them to end."""
         self.stop()
         await asyncio.gather(*self._own_tasks(), return_exceptions=True)
 
@@ -154,7 +158,7 @@ class NodeStream:
         return self._closing.is_set()
 
     async def _connect_and_converse(self) -> str:
-        """Return why the stream ended."""
+        """Open a stream and serve it until it ends. Return the reason why it ended."""
         try:
             self._stream = stream = await self._open()
             self._signs = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
@@ -169,7 +173,7 @@ class NodeStream:
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
                 self._is_rejected = not self._has_heard
-                # Once this lane is known to be down: what it owes is asked elsewhere first.
+                # Deferred until this connection is marked down and its operations are rerouted.
                 self._loop.call_soon(self._owner.stranger.refused, str(ended))
             is_refused = ended.status.code is Code.PERMISSION_DENIED
             if is_denial(ended.status):
@@ -188,7 +192,7 @@ class NodeStream:
             await self._close_bulk()
 
     async def _open(self) -> ClientEnd:
-        """Open a connection of its own for a stream. Raises: StreamEnded."""
+        """Open a stream on a new network connection, or raise StreamEnded."""
         bounds = self._bounds
         return await dial(
             self.lane.address,
@@ -208,7 +212,7 @@ class NodeStream:
                 response = pb.PipelineResponse.FromString(data)
                 self._on_waiting(response.waiting)
                 self._on_frame(response)
-                del data, response  # the next may be long in coming
+                del data, response  # free them while waiting for the next frame
             return "closed the stream"
         finally:
             self._on_waiting(0)
@@ -217,15 +221,15 @@ class NodeStream:
             await asyncio.gather(writer, return_exceptions=True)
 
     def _on_waiting(self, count: int) -> None:
-        """The node said how many operations wait for their turn there."""
+        """Record the number of this client's operations that the node reports as queued."""
         if count != self.lane.waiting:
             self._engine.metrics.waiting += count - self.lane.waiting
             self.lane.waiting = count
 
     async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
-        """Write frames while some are due; the stream does not outlive this."""
+        """Send frames as they become due. The stream is cancelled when this ends."""
         try:
-            # Where the stream has ended, the reader says why.
+            # If the stream has ended, the reader reports the reason.
             with suppress(StreamEnded):
                 await self._write_frames(write)
         except Exception:
@@ -235,7 +239,7 @@ class NodeStream:
 
     async def _write_frames(self, write: Callable[[bytes], Awaitable[None]]) -> None:
         lane, loop, metrics = self.lane, self._loop, self._engine.metrics
-        # A node that was away may know by now that others are elsewhere: have it tell the topology.
+        # After a reconnect, request the topology with epoch 0: members may have new addresses.
         wants_topology = self._has_met or self._is_rejected
         await write(self._hello(epoch=0 if wants_topology else self._owner.epoch))
         self._has_met = True
@@ -255,7 +259,7 @@ class NodeStream:
                 metrics.frames_sent += 1
                 await write(frame)
                 del frame
-            del operations  # the next may be long in coming
+            del operations  # free them while waiting for the next frame
 
     def _hello(self, *, epoch: int, is_bulk: bool = False) -> bytes:
         return codec.encode_hello(
@@ -263,7 +267,7 @@ class NodeStream:
         )
 
     async def _sleep(self, wait_s: float | None) -> None:
-        """Sleep until something is queued or answered, or the time is over."""
+        """Sleep until an operation is queued or answered, or for `wait_s` at most."""
         self._wake = self._loop.create_future()
         if wait_s is not None:
             self._timer = self._loop.call_later(wait_s, self._on_wake)
@@ -312,7 +316,9 @@ class NodeStream:
     # ---- large values ----
 
     def _on_wake_bulk(self) -> None:
-        """A large value is to be sent or to be had: open the second stream, once there is one."""
+        """Wake the bulk stream for a large request or response. Open it if the main stream is
+        open.
+        """
         if self._bulk is not None:
             self._bulk.wake()
         elif self._stream is not None and self.lane.is_apart:
@@ -327,9 +333,11 @@ class NodeStream:
             )
 
     def _on_bulk_end(self, is_refused: bool) -> None:
-        """What was owed there is lost: end the first stream too, and have all asked elsewhere."""
+        """End the main stream along with the bulk stream, so that all lost operations are
+        rerouted.
+        """
         if is_refused:
-            self.lane.is_apart = False  # do without
+            self.lane.is_apart = False  # send large values on the main stream
         if self._stream is not None:
             self._stream.cancel()
 
@@ -338,13 +346,13 @@ class NodeStream:
         if bulk is not None:
             await bulk.close()
 
-    # ---- silence ----
+    # ---- failure detection ----
 
     def _listen(self, now: float) -> tuple[float, float]:
-        """Return when the node last gave a sign on its first stream, and on the one beside it.
+        """Return the times of the node's last activity on the main stream and on the bulk stream.
 
-        While that one speaks for it, or is to take something large there, it is asked on the first
-        whether it is there: it need not say so by itself.
+        While only the bulk stream is active, or a large operation is outstanding, this also pings
+        the node on the main stream, where it might otherwise send no heartbeat.
         """
         if self._stream is None or self._signs is None:
             return 0.0, 0.0
@@ -378,11 +386,11 @@ class NodeStream:
         except StreamEnded:
             return False
         except TimeoutError:
-            return stream.heard_at > heard_at  # on a slow line, the answer to an earlier question
+            return stream.heard_at > heard_at  # on a slow link, the reply to an earlier ping
         return True
 
     async def _reset(self) -> None:
-        """Drop a connection that may be dead without knowing it."""
+        """Drop a connection that may be half-open, and reconnect."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()

@@ -1,9 +1,9 @@
-"""Connections on which pages of listings are asked for: one to each node that is, kept open.
+"""Long-lived streams for fetching the pages of scans, one for each node that is used.
 
-Laws: pages under way on one connection do not wait for one another; all that a connection still
-owes ends with it; a node of 0.1 says that it knows no listings.
-Tests: tests/unit/client/calls/test_scan_position.py.
-Source: proto/kvproto/kv.proto. Left out: which node is asked (`paging`).
+Invariants:
+- Page requests on one stream do not wait for one another.
+- When a stream ends, all its outstanding requests fail.
+- A node of version 0.1 reports that it does not support scans.
 """
 
 from __future__ import annotations
@@ -17,19 +17,24 @@ from kvproto.tls import TLS
 
 _PATH = "/kvnode.v1.KV/Lists"
 _QUIET_S = 2.0
-"""After so long without a byte a node is asked whether it is there, and given up half as long
-after."""
+"""After this long without data the node is pinged. The stream is closed after half as long
+again.
+"""
 
 
 class PageStreams:
-    """The connections of one client. Lives in its event loop."""
+    """The page streams of one client. Use it only in the client's event loop."""
 
     def __init__(self, tls: TLS | None = None) -> None:
         self._tls = tls
         self._open: dict[str, _PageStream] = {}
 
     async def ask(self, address: str, request: pb.ListRequest, left_s: float) -> pb.ListResponse:
-        """Return what a node answers, a failure included. Raises: StreamEnded."""
+        """Return a node's response, which may contain a failure.
+
+        Raises:
+            StreamEnded: The stream failed, or the timeout passed.
+        """
         stream = self._open.get(address)
         if stream is None or stream.is_over:
             stream = self._open[address] = _PageStream(address, self._tls)
@@ -40,18 +45,18 @@ class PageStreams:
             raise StreamEnded(Code.DEADLINE_EXCEEDED, "no answer in time") from exc
 
     def stop(self) -> None:
-        """Have them all end."""
+        """Cancel all streams without waiting."""
         for stream in self._open.values():
             stream.stop()
 
     async def close(self) -> None:
-        """End them all, and wait for that."""
+        """Cancel all streams, and wait for them to end."""
         self.stop()
         await asyncio.gather(*(stream.ended() for stream in self._open.values()))
 
 
 class _PageStream:
-    """One connection."""
+    """The page stream to one node."""
 
     def __init__(self, address: str, tls: TLS | None) -> None:
         self._tls = tls
@@ -63,11 +68,11 @@ class _PageStream:
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing can be asked here any more."""
+        """Whether the stream has ended."""
         return self._task.done()
 
     async def ask(self, request: pb.ListRequest) -> pb.ListResponse:
-        """Return the answer. Raises: StreamEnded."""
+        """Send a request and return its response, or raise StreamEnded."""
         self._last += 1
         number = request.id = self._last
         data = request.SerializeToString()
@@ -82,15 +87,15 @@ class _PageStream:
             del self._waiting[number]
 
     def stop(self) -> None:
-        """Have it end."""
+        """Cancel the stream without waiting."""
         self._task.cancel()
 
     async def ended(self) -> None:
-        """Return once it has."""
+        """Wait until the stream has ended."""
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self, address: str) -> None:
-        """Read answers until the connection ends."""
+        """Connect, and read responses until the stream ends."""
         stream, why = None, StreamEnded(Code.CANCELLED, "the client was closed")
         try:
             stream = await dial(address, _PATH, timeout_s=_QUIET_S, quiet_s=_QUIET_S, tls=self._tls)
@@ -107,7 +112,7 @@ class _PageStream:
                 stream.cancel()
             else:
                 self._stream.set_exception(why)
-                self._stream.exception()  # somebody may have waited, or nobody
+                self._stream.exception()  # mark it as retrieved, in case no request was waiting
             for answer in self._waiting.values():
                 if not answer.done():
                     answer.set_exception(StreamEnded(*why.status))

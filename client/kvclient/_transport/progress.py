@@ -1,14 +1,12 @@
-"""Signs that a node lives while something large is on its way to it or from it.
+"""Detects that a node is alive while a large message is in transit to or from it.
 
-A node that owes an answer says every tenth of a second that it lives. But it owes none before it
-has the whole of a request, and what it says may wait behind an answer that fills the line. So
-bytes count too: those that come, and those of a large message that the node's machine takes.
+A node with outstanding requests sends a heartbeat every 100 ms. But it sends none until it has
+received a whole request, and a heartbeat can be queued behind a large response. Transferred bytes
+therefore also count as activity: any bytes received, and the bytes of a large message that the
+node's kernel accepts.
 
-Laws: small messages that are taken are no sign: the machine of a stopped node takes them as well,
-for a long time. Of a large one it takes some hundred KiB; then there are no more signs.
-Tests: tests/unit/client/transport/test_progress.py.
-Source: docs/client.md.
-Left out: how long a node may go without a sign (`silence`).
+Accepted bytes of small messages do not count, because the kernel of a stopped node keeps accepting
+them for a long time. Of a large message it accepts only a few hundred KiB.
 """
 
 from __future__ import annotations
@@ -17,15 +15,15 @@ from typing import Protocol
 
 
 class Connection(Protocol):
-    """What is asked of a stream; kvproto's are such."""
+    """The part of a kvproto stream that progress tracking needs."""
 
     @property
     def heard_at(self) -> float:
-        """When something last came."""
+        """When data was last received."""
         ...
 
     def untaken(self) -> int:
-        """Return how many bytes wait to be taken."""
+        """Return the number of written bytes that the peer has not accepted yet."""
         ...
 
     async def write(self, message: bytes, /) -> None:
@@ -34,19 +32,21 @@ class Connection(Protocol):
 
 
 class TransferProgress:
-    """Of one stream, all messages of which are written here."""
+    """Tracks the activity of one stream. All its messages must be written through this object."""
 
     def __init__(self, stream: Connection, *, large_bytes: int) -> None:
         self._stream = stream
         self._large_bytes = large_bytes
         self._left = 0
-        """Of the last large message, and what is before it: not taken yet, at the last look."""
+        """The bytes up to the end of the last large message that were unaccepted at the last
+        poll.
+        """
         self._behind = 0
-        """Bytes that were written after it."""
+        """The bytes written after the last large message."""
         self._taken_at = 0.0
 
     async def write(self, message: bytes) -> None:
-        """Send a message. Raises: StreamEnded."""
+        """Send a message, or raise StreamEnded."""
         if len(message) > self._large_bytes:
             self._left = self._stream.untaken() + len(message)
             self._behind = 0
@@ -55,7 +55,9 @@ class TransferProgress:
         await self._stream.write(message)
 
     def last_at(self, now: float) -> float:
-        """Return when there was a sign. To be asked time and again: bytes taken bear no date."""
+        """Return the time of the last activity. Call this regularly: progress is seen only by
+        polling.
+        """
         if self._left:
             left = max(0, self._stream.untaken() - self._behind)
             if left < self._left:

@@ -1,15 +1,13 @@
-"""Changes of a cluster while it serves: asked of one node, and of others where that one cannot say.
+"""Sends a topology change to one node, and to further nodes if that one cannot confirm it.
 
-    a node --made--> its topology is followed: done
-      |--it cannot be--> the error, at once
-      '--no majority, silent, gone--> the next node, with the same id, until the time is over
+    a node --applied--> install its topology: done
+       |--invalid--> raise the error at once
+       '--no majority, slow or down--> try the next node with the same id, until the timeout
 
-Laws: one call makes its change once, however often it is asked for; that nothing was changed is
-said only where no node can have begun to; once a call returns, this client routes by a topology
-that has the change.
-Tests: tests/unit/client/admin/test_admin_api.py, tests/cluster/test_keyspaces.py.
-Source: docs/client.md.
-Left out: what can be asked for (`changes`, `plans`), and how nodes agree on it.
+Invariants:
+- One call applies its change at most once, however many nodes receive it.
+- An error says that nothing was changed only if no node can have started the change.
+- When a call returns, this client routes by a topology that includes the change.
 """
 
 from __future__ import annotations
@@ -42,12 +40,15 @@ if TYPE_CHECKING:
     from kvclient._transport.cluster_connection import ClusterConnection
 
 SILENT_S = 1.0
-"""A node that has not answered for so long gets company. Agreeing takes milliseconds."""
+"""If a node has not responded for this long, the next node is tried too. Consensus normally takes
+milliseconds.
+"""
 PAUSES_S = 0.1, 1.0
-"""Nodes without a majority are asked again after the first, in time after the second."""
+"""The first and the maximum backoff for retrying a node that has no majority."""
 LAST_S = 0.1
-"""With less time left a change that is certainly nowhere is not asked for again: it could only
-become uncertain."""
+"""With less time than this left, a change that was certainly not applied is not retried. A retry
+could only make its outcome uncertain.
+"""
 _ID_BYTES = 16
 
 _OF_KEYSPACES = {"alter_keyspace", "drop_keyspace"}
@@ -56,7 +57,7 @@ _FINAL: dict[Code, type[KVError]] = {
     Code.NOT_FOUND: InvalidRequest,
     Code.ABORTED: StalePlan,
 }
-"""No other node would answer differently."""
+"""Errors that every other node would repeat, so they are not retried."""
 _NOWHERE = {
     Code.UNAVAILABLE,
     Code.RESOURCE_EXHAUSTED,
@@ -64,7 +65,9 @@ _NOWHERE = {
     Code.UNAUTHENTICATED,
     Code.UNIMPLEMENTED,
 }
-"""What a node says that has not begun, or has not come far enough for anybody to go on with it."""
+"""Codes which mean that the node did not start the change, or did not get far enough for another
+node to complete it.
+"""
 OLD = "its version cannot change a cluster that runs: upgrade it first"
 _TOO_LATE = Status(Code.UNAVAILABLE, "not asked any more")
 
@@ -72,15 +75,17 @@ _TOO_LATE = Status(Code.UNAVAILABLE, "not asked any more")
 async def make(
     cluster: ClusterConnection, wanted: Sequence[pb.Change], timeout_s: float, *, epoch: int = 0
 ) -> None:
-    """Have changes made, together and once, and follow the topology that has them.
+    """Apply changes atomically and once, and install the resulting topology.
 
     Args:
-        cluster: whose.
-        wanted: what is to change.
-        timeout_s: for all of it.
-        epoch: of the topology that is to be changed; 0: whatever is in force.
+        cluster: The connection to the cluster.
+        wanted: The changes.
+        timeout_s: The timeout for the whole call.
+        epoch: The epoch of the topology to change; 0 for the current one.
 
-    Raises: KVError.
+    Raises:
+        Uncertain: The changes may or may not have been applied.
+        KVError: The changes were rejected, or no node could apply them.
     """
     asked = _Asked(
         pb.ChangeTopologyRequest(
@@ -109,13 +114,13 @@ async def make(
 
 
 def places(cluster: ClusterConnection) -> list[str]:
-    """Return where to ask: first at nodes that are known to be there."""
+    """Return the addresses to try: connected members first, then other members, then the seeds."""
     lanes = sorted(cluster.engine.lanes, key=lambda lane: lane.state is not ConnectionState.READY)
     return list(dict.fromkeys((*(lane.address for lane in lanes), *cluster.seeds)))
 
 
 def told(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply, ...]:
-    """Return why none of those who were asked could help, by the names of the nodes."""
+    """Return the replies with each member's address replaced by its node id."""
     names = {member.address: member.id for member in cluster.topology.members}
     return tuple(
         Reply(names.get(address, address), answer.removeprefix("unreached: "), after_ms)
@@ -124,32 +129,34 @@ def told(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply,
 
 
 def listed(replies: tuple[Reply, ...]) -> str:
-    """Return what nodes said, in a line for people."""
+    """Format the nodes' replies as one line of an error message."""
     return "; ".join(f"{reply.node}: {reply.answer}" for reply in replies)
 
 
 class _Asked:
-    """One change, at whatever nodes it is asked for."""
+    """Tracks one change request across all the nodes that it is sent to."""
 
     def __init__(self, wanted: pb.ChangeTopologyRequest, asker: UnaryCaller) -> None:
         self._wanted = wanted
         self._asker = asker
         self._may_be_made = False
         self._under_way = 0
-        """Questions without an answer: also those that were given up as time ran out."""
+        """The number of requests without a response, including those cancelled at the timeout."""
         self._refusals: dict[str, Status] = {}
 
     async def of(self, address: str, left_s: float) -> pb.Topology | KVError | None:
-        """Return a topology that has the change, or why there can be none.
+        """Send the change to one node. Return a topology that includes it, or a final error.
 
         None means that the change was made, and that the caller can no longer log in to fetch the
         topology, for example because it removed its own user.
 
-        Raises: StreamEnded, where another node may know more.
+        Raises:
+            StreamEnded: This node could not confirm the change, but another node may.
         """
         if left_s < LAST_S and self._refusals and not self._may_be_made:
             raise StreamEnded(*self._refusals.get(address, _TOO_LATE))
-        left_s = time_left_ms(left_s) / 1000  # how it ends is to be known before all is over
+        # so that the node's response arrives before the deadline
+        left_s = time_left_ms(left_s) / 1000
         self._under_way += 1
         try:
             made = await self._asker.ask(
@@ -199,7 +206,7 @@ class _Asked:
         return self._may_be_made or bool(self._under_way)
 
     def failure(self, replies: tuple[Reply, ...]) -> KVError:
-        """Return the error of a change that nobody has confirmed."""
+        """Return the error for a change that no node has confirmed."""
         tried = listed(replies)
         if self.is_in_doubt:
             text = f"the cluster may or may not have been changed: {tried}"

@@ -1,9 +1,4 @@
-"""What nodes say of their cluster and of themselves, as values.
-
-Laws: a topology that contradicts itself is refused. Tests:
-tests/unit/client/transport/test_topology_codec.py.
-Source: proto/kvproto/kv.proto. Left out: asking for it (`asking`, `cluster`).
-"""
+"""Converts the `Topology` and `Status` messages to the client's own types."""
 
 from __future__ import annotations
 
@@ -13,7 +8,7 @@ from kvproto import kv_pb2 as pb
 
 
 def topology_of(message: pb.Topology) -> Topology:
-    """Return the routing view of a topology. Raises: ValueError if it contradicts itself."""
+    """Convert a `Topology` message for routing, or raise ValueError if it is inconsistent."""
     partitions, length = message.partitions, message.walk_length
     if partitions < 1 or partitions & (partitions - 1):
         raise ValueError(f"{partitions} partitions are not a power of two")
@@ -50,7 +45,7 @@ def _settings(keyspace: pb.Keyspace) -> KeyspaceSettings:
 
 
 def status_of(status: pb.Status) -> Status:
-    """Return a node's status as a value."""
+    """Convert a `Status` message to a `Status`."""
     return Status(
         status.node,
         status.cluster,
