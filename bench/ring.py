@@ -63,12 +63,12 @@ def _assigned(previous: Owners, members: Sequence[Member], partitions: int) -> O
 
 
 def _following(members: Sequence[Member], owners: Owners) -> tuple[Router, float]:
-    lanes = {
+    connections = {
         one.number: NodeConnection(one.id, number=one.number, wake=lambda: None, dial=lambda: None)
         for one in members
     }
-    for lane in lanes.values():
-        lane.state = ConnectionState.READY
+    for connection in connections.values():
+        connection.state = ConnectionState.READY
     topology = Topology(
         cluster_id=b"",
         name="bench",
@@ -79,7 +79,7 @@ def _following(members: Sequence[Member], owners: Owners) -> tuple[Router, float
         walks=owners,
     )
     router = Router()
-    return router, _median_s(lambda: router.install(topology, lanes))
+    return router, _median_s(lambda: router.install(topology, connections))
 
 
 def _asking(router: Router, count: int) -> tuple[float, float]:

@@ -107,7 +107,7 @@ class Client:
         assert engine.session is not None
         self.engine = engine
         time_ms = cluster.wall_ms - lag_ms
-        engine.clock.hear(hlc_of_ms(time_ms), time_ms, self.now_s)
+        engine.clock.observe(hlc_of_ms(time_ms), time_ms, self.now_s)
         topology = topology_of(encode_topology(cluster.topology))
         engine.session.bind(topology.cluster_id, topology.partition_bits)
         self.streams: dict[int, Stream] = {}
@@ -125,9 +125,9 @@ class Client:
         old, self.streams = self.streams, {}
         for each in topology.members:
             self.streams[each.number] = old.pop(each.number, None) or Stream(self, each.number)
-        lanes = {number: stream.lane for number, stream in self.streams.items()}
-        self.engine.lanes = list(lanes.values())
-        self.engine.router.install(topology, lanes)
+        connections = {number: stream.connection for number, stream in self.streams.items()}
+        self.engine.connections = list(connections.values())
+        self.engine.router.install(topology, connections)
         for stream in old.values():
             stream.end("left the cluster")
 
@@ -270,9 +270,11 @@ class Client:
         if stream is None:
             return None  # it has left
         stream.connect()
-        lane = stream.lane
+        connection = stream.connection
         return (
-            lane if lane.state is ConnectionState.READY and lane not in operation.others else None
+            connection
+            if connection.state is ConnectionState.READY and connection not in operation.others
+            else None
         )
 
     def on_renounced(self, name: StorageKey, found: bytes) -> None:
@@ -293,9 +295,9 @@ class Client:
                 told = f"a session gives up what node {node} has"
                 self.cluster.fail(name, told, name="5-session-goes-on")
 
-    def _suspect(self, lane: NodeConnection) -> None:
-        if lane.number in self.streams:
-            self.streams[lane.number].suspect()
+    def _suspect(self, connection: NodeConnection) -> None:
+        if connection.number in self.streams:
+            self.streams[connection.number].suspect()
 
     def _ask_for_hints(self) -> None:
         """Have every node say whether it keeps hints, each at an instant of its own."""
@@ -364,7 +366,11 @@ class Client:
             return  # another one has taken its place
         now = max(self.now_s, when)
         for stream in self.streams.values():
-            if stream.front is None or stream.lane.unanswered or stream.suspected_at is not None:
+            if (
+                stream.front is None
+                or stream.connection.unanswered
+                or stream.suspected_at is not None
+            ):
                 stream.look(now)
         self.engine.on_alarm(now)
 

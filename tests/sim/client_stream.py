@@ -51,10 +51,10 @@ class Stream:
         self._last_us = [0, 0]
         """When the latest frame of each direction arrives: none overtakes another."""
         self._chance = random.Random(f"{client.cluster.seed} client {client.number} to {node}")
-        self.lane = NodeConnection(
+        self.connection = NodeConnection(
             f"n{node}", number=node, wake=self._wake, dial=self.connect, bounds=self._bounds
         )
-        self.lane.is_apart = False  # large values go with the others
+        self.connection.has_bulk_stream = False  # large values go with the others
 
     @property
     def is_cut(self) -> bool:
@@ -70,7 +70,7 @@ class Stream:
             return
         self.end("closed the stream")
         self.front, self._session = front, front.open(self)
-        self._client.engine.on_connected(self.lane, self._client.now_s)
+        self._client.engine.on_connected(self.connection, self._client.now_s)
         self._wait_s = 0.0
         self._wake()
 
@@ -85,8 +85,12 @@ class Stream:
                 self._dial_later(now)
         if self.suspected_at is not None:
             self._probe(now, self.suspected_at)
-        elif self.lane.owes and now - self.lane.heard_at >= _BEAT_S and self._is_heard():
-            self._client.engine.on_frame(self.lane, now)
+        elif (
+            self.connection.has_outstanding
+            and now - self.connection.heard_at >= _BEAT_S
+            and self._is_heard()
+        ):
+            self._client.engine.on_frame(self.connection, now)
 
     def suspect(self) -> None:
         """The node is silent: ask it now and then, and give the connection up in the end."""
@@ -109,11 +113,11 @@ class Stream:
         return not front.is_silent
 
     def _probe(self, now: float, since: float) -> None:
-        if self.lane.state is not ConnectionState.SUSPECTED:
+        if self.connection.state is not ConnectionState.SUSPECTED:
             self.suspected_at = None
         elif now - since >= self._bounds.probe_ms / 1_000 and self._is_heard():
             self.suspected_at = None
-            self._client.engine.on_frame(self.lane, now)
+            self._client.engine.on_frame(self.connection, now)
         elif now - since >= self._bounds.reset_ms / 1_000:
             self.end("pending")
 
@@ -124,7 +128,7 @@ class Stream:
         self.front.close(self._session)
         self.front, self.suspected_at, self._stuck = None, None, []
         self._dial_later(self._client.now_s)
-        self._client.engine.on_broken(self.lane, reason, self._client.now_s)
+        self._client.engine.on_broken(self.connection, reason, self._client.now_s)
 
     def _dial_later(self, now: float) -> None:
         first, most = self._bounds.reconnect_first_ms, self._bounds.reconnect_most_ms
@@ -143,19 +147,19 @@ class Stream:
         self._is_due = False
         while self.front is not None:
             now = self._client.now_s
-            wait_s = self.lane.wait_s(now)
+            wait_s = self.connection.wait_s(now)
             if wait_s is None:
                 return
             if wait_s > 0:
                 self._is_due = True
                 self._cluster.later(math.ceil(wait_s * _SECOND_US) + 1, self._write)
                 return
-            if operations := self.lane.take():
+            if operations := self.connection.take():
                 for operation in operations:
                     if isinstance(call := operation.waiter, Call):  # else the engine's own
                         call.on_sent(self._host.number, self._session)
                 data = codec.encode_frame(
-                    operations, epoch=self._client.epoch, now=now, lane=self.lane
+                    operations, epoch=self._client.epoch, now=now, connection=self.connection
                 )
                 self._carry(0, partial(self.front.arrive, self._session, data))
 
@@ -171,28 +175,28 @@ class Stream:
         """Take in answers, as kvclient._transport.node_stream does."""
         if self.front is None or session != self._session or self.front.is_over:
             return  # of a stream that has ended
-        engine, lane, now = self._client.engine, self.lane, self._client.now_s
+        engine, connection, now = self._client.engine, self.connection, self._client.now_s
         response = kv_pb2.PipelineResponse.FromString(data)
         self._client.follow(response.epoch)
         is_behind = response.epoch < self._client.epoch
-        engine.on_frame(lane, now, hlc=response.hlc, wall_ms=response.wall_ms)
-        lane.tells_digests = response.node == lane.number
-        self._client.note_told(lane.number, response)
+        engine.on_frame(connection, now, hlc=response.hlc, wall_ms=response.wall_ms)
+        connection.supports_digests = response.node == connection.number
+        self._client.note_told(connection.number, response)
         if response.HasField("digests"):
             told = zip(response.digests.id, response.digests.digest, strict=True)
-            engine.on_digests(lane, told, now)
+            engine.on_digests(connection, told, now)
         if response.HasField("gets"):
-            engine.on_gets(codec.read_gets(response.gets, lane.unanswered), now)
+            engine.on_gets(codec.read_gets(response.gets, connection.unanswered), now)
         if response.HasField("puts"):
-            answered = codec.read_puts(response.puts, lane.unanswered)
+            answered = codec.read_puts(response.puts, connection.unanswered)
             for operation in answered:
                 if isinstance(operation.waiter, Call):  # else it carries increments
                     operation.waiter.on_acknowledged()
             engine.on_puts(answered, now)
         for failure in response.failures:
-            refused = lane.unanswered.pop(failure.id, None)
+            refused = connection.unanswered.pop(failure.id, None)
             if refused is not None:
                 refusal = codec.refusal_of(failure, is_behind=is_behind)
-                engine.on_refusal(lane, refused, refusal, now)
-        if lane.outbox:
+                engine.on_refusal(connection, refused, refusal, now)
+        if connection.outbox:
             self._wake()

@@ -355,8 +355,8 @@ def _a_single_dot_stands_for_all_below_it() -> list[Place]:
     def before(self: Session, old: sessions._Entry, context: bytes) -> sessions._Entry:
         new, known = _pairs(context), _pairs(old.context)
         if not _beyond(new, known):
-            return sessions._Entry(old.context, old.partition, old.beside)
-        rest = _beyond({**known, **dict(_PAIR.iter_unpack(old.beside))}, new)
+            return sessions._Entry(old.context, old.partition, old.extra)
+        rest = _beyond({**known, **dict(_PAIR.iter_unpack(old.extra))}, new)
         return sessions._Entry(context, old.partition, pack_pairs(rest.items()))
 
     return [(Session, "_merged", before)]

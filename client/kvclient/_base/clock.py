@@ -69,8 +69,8 @@ class HybridClock:
         "_far",
         "_fresh_ms",
         "_last",
+        "_offsets",
         "_slept_s",
-        "_told",
         "_until",
     )
 
@@ -83,7 +83,7 @@ class HybridClock:
         self._last = 0
         self._ahead_ms = 0
         """The offset of the nodes' physical time from the local monotonic clock."""
-        self._told: dict[int, int] = {}
+        self._offsets: dict[int, int] = {}
         """The largest offset observed for each node in this period. Smaller ones were delayed in
         transit.
         """
@@ -94,13 +94,13 @@ class HybridClock:
     @property
     def is_set(self) -> bool:
         """Whether a node has reported the time at least once."""
-        return bool(self._told)
+        return bool(self._offsets)
 
     def set_max_skew(self, skew_ms: float) -> None:
         """Adopt the cluster's limit on how far a stamp may be ahead of the physical time."""
         self._far = hlc_of_ms(int(skew_ms))
 
-    def hear(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
+    def observe(self, hlc: int, wall_ms: int, now: float, node: int = 0) -> None:
         """Observe the time that a node reported.
 
         Args:
@@ -111,15 +111,15 @@ class HybridClock:
         """
         at_ms = int((now + self._slept_s()) * 1000)
         if at_ms >= self._until:
-            self._before = self._told if at_ms < self._until + self._fresh_ms else {}
-            self._told, self._until = {}, at_ms + self._fresh_ms
+            self._before = self._offsets if at_ms < self._until + self._fresh_ms else {}
+            self._offsets, self._until = {}, at_ms + self._fresh_ms
         ahead_ms = wall_ms - at_ms
-        known_ms = self._told.get(node, ahead_ms - 1)
+        known_ms = self._offsets.get(node, ahead_ms - 1)
         # Accept a much smaller offset too: network delay cannot explain it, so the clock was set
         # back.
         if ahead_ms > known_ms or hlc_of_ms(known_ms - ahead_ms) > self._far:
-            self._told[node] = ahead_ms
-            self._ahead_ms = middle_of({**self._before, **self._told}.values())
+            self._offsets[node] = ahead_ms
+            self._ahead_ms = middle_of({**self._before, **self._offsets}.values())
         latest = hlc_of_ms(at_ms + self._ahead_ms) + self._far
         if self._last > latest:
             self._last = 0  # that timestamp came from a wrong clock
@@ -135,7 +135,7 @@ class HybridClock:
 
         This reserves `count` consecutive timestamps and returns the first.
         """
-        assert self._told, "a timestamp was requested before any node reported the time"
+        assert self._offsets, "a timestamp was requested before any node reported the time"
         # Include the fraction of a millisecond, so that two clients rarely produce the same
         # timestamp.
         stamp = int((now + self._slept_s()) * _A_SECOND) + hlc_of_ms(self._ahead_ms)

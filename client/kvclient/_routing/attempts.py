@@ -31,8 +31,8 @@ from kvclient._routing.retry import (
     comes_too_late,
     error_now,
     is_in_doubt,
-    judged,
     overloaded,
+    reclassify,
 )
 from kvclient._routing.retry_budget import RetryBudget
 from kvclient._routing.router import Router
@@ -86,7 +86,7 @@ class Attempts:
     def begin_all(self, operations: Sequence[Operation], now: float) -> None:
         """Send the operations of a batch. Operations with the same owners go to the same nodes."""
         rows: dict[tuple[NodeConnection, ...], list[Operation]] = {}
-        owners, apart = self._router.owners_of, self._router.avoided | self.direct.resting(now)
+        owners, apart = self._router.owners_of, self._router.avoided | self.direct.suspended(now)
         for operation in operations:
             if operation.partition in apart:
                 self.begin(operation, now)
@@ -100,29 +100,33 @@ class Attempts:
         """Send operations that have the same owners to the nodes chosen for the first of them."""
         first, *others = operations
         self.begin(first, now)
-        lane = first.lane
-        if lane is None:
+        connection = first.connection
+        if connection is None:
             for operation in others:
                 self.begin(operation, now)
             return
         if not others:
             return
         for operation in others:
-            operation.lane, operation.sent_at, operation.direct = lane, now, first.direct
+            operation.connection, operation.sent_at, operation.direct = (
+                connection,
+                now,
+                first.direct,
+            )
             operation.attempts = operation.tries = 1
         self._metrics.attempts += len(others)
-        lane.queue_all(others, now)
+        connection.queue_all(others, now)
         self.direct.join(operations, now)
 
     def begin(self, operation: Operation, now: float) -> None:
         """Send an operation to the best available node, or schedule a retry if there is none."""
         if comes_too_late(operation, now, self._bounds):
             return
-        if (lane := self._router.choose(operation, now)) is None:
+        if (connection := self._router.choose(operation, now)) is None:
             _note_owner(operation, self._router.order(operation.partition)[0], now)
             self._begin_later(operation, self._bounds.nobody_ms / 1000, now)
         else:
-            self._send(operation, lane, now)
+            self._send(operation, connection, now)
 
     def note_time(self, answered: Sequence[Operation], now: float) -> None:
         """Record the latency of a response frame, using its first operation as the sample."""
@@ -131,8 +135,8 @@ class Attempts:
         first = answered[0]
         took_s = now - first.sent_at
         self.hedging.note(took_s)
-        if first.lane is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
-            first.lane.note_answer(took_s)
+        if first.connection is not None and len(first.value or b"") <= self._bounds.bulk_bytes:
+            first.connection.note_answer(took_s)
 
     def next_due(self) -> float:
         """Return the time at which `begin_due` must next be called."""
@@ -151,17 +155,17 @@ class Attempts:
         """Cancel all scheduled retries."""
         self._waiting.clear()
 
-    def _send(self, operation: Operation, lane: NodeConnection, now: float) -> None:
-        operation.lane = lane
+    def _send(self, operation: Operation, connection: NodeConnection, now: float) -> None:
+        operation.connection = connection
         operation.sent_at = now
         if operation.direct is not None:
             self.direct.end(operation)
         elif not (operation.attempts or operation.is_put):
-            self.direct.begin(operation, lane, now)
+            self.direct.begin(operation, connection, now)
         operation.attempts += 1
         operation.tries += 1
         self._metrics.attempts += 1
-        lane.queue(operation, now)
+        connection.queue(operation, now)
 
     def _begin_later(self, operation: Operation, at_least_s: float, now: float) -> None:
         # Add jitter to the delay that the node requested. Otherwise all the operations that it
@@ -174,26 +178,26 @@ class Attempts:
     # ---- refused, lost and slow attempts ----
 
     def on_refusal(
-        self, lane: NodeConnection, operation: Operation, refusal: Refusal, now: float
+        self, connection: NodeConnection, operation: Operation, refusal: Refusal, now: float
     ) -> KVError | None:
         """Handle a node's refusal of one attempt. Return an error if the operation has now
         failed.
         """
-        refusal = judged(operation, refusal)
-        _note(operation, lane, refusal, now)
+        refusal = reclassify(operation, refusal)
+        _note(operation, connection, refusal, now)
         if refusal.code is Code.OVERLOADED:
-            self.hedging.rest(now)
+            self.hedging.suspend(now)
             self._postpone(operation, refusal, now)
-        elif refusal.is_for_want_of_nodes:
-            self._router.avoid(operation.partition, lane, now)
-            self._router.go_across(operation, refusal.reached())
-        if operation.lane is not lane:
-            operation.others = without(operation.others, lane)
+        elif refusal.is_quorum_unreachable:
+            self._router.avoid(operation.partition, connection, now)
+            self._router.prefer_other_side(operation, refusal.reached())
+        if operation.connection is not connection:
+            operation.others = without(operation.others, connection)
             return None  # another attempt is in flight
-        operation.lane = None
-        operation.refused = (*operation.refused, lane)
+        operation.connection = None
+        operation.refused = (*operation.refused, connection)
         if (earlier := _alive(operation.others)) is not None:
-            operation.lane = earlier
+            operation.connection = earlier
             operation.others = without(operation.others, earlier)
             return None  # an earlier attempt is still in flight
         nodes = len(self._router.order(operation.partition))
@@ -222,7 +226,7 @@ class Attempts:
         The exception is an operation that an overloaded node refused to start.
         """
         asked_s = refusal.retry_after_ms / 1000
-        if refusal.is_for_want_of_nodes:
+        if refusal.is_quorum_unreachable:
             # During a network partition only another node can succeed, so that retry is free.
             is_free, rounds = self._router.has_another(operation), 1
         else:
@@ -235,74 +239,76 @@ class Attempts:
         self.budget.owe()
         return max(asked_s, self._bounds.retry_scarce_ms / 1000 * rounds)
 
-    def on_broken(self, lane: NodeConnection, reason: str, now: float, *, is_unread: bool) -> None:
+    def on_broken(
+        self, connection: NodeConnection, reason: str, now: float, *, is_unread: bool
+    ) -> None:
         """Handle the end of a stream: send its unanswered operations to other nodes at once."""
-        lane.state, lane.tells_digests = ConnectionState.DOWN, False
-        lane.why_down = reason
-        left, queued = lane.empty()
+        connection.state, connection.supports_digests = ConnectionState.DOWN, False
+        connection.why_down = reason
+        left, queued = connection.empty()
         for operation in left:
-            operation.note(lane.node, reason, now)
+            operation.note(connection.node, reason, now)
             operation.may_have_applied |= operation.is_put and not is_unread
         for operation in (*left, *queued) if is_unread else queued:
             operation.tries -= 1  # the node never read this attempt
         for operation in (*left, *queued):
-            if operation.lane is lane:
-                operation.lane = None
+            if operation.connection is connection:
+                operation.connection = None
                 self._reroute(operation, now)
             else:
-                operation.others = without(operation.others, lane)
-                self.direct.lose(operation, lane)
+                operation.others = without(operation.others, connection)
+                self.direct.lose(operation, connection)
 
-    def on_silent(self, lane: NodeConnection, now: float) -> None:
+    def on_silent(self, connection: NodeConnection, now: float) -> None:
         """Mark an unresponsive node as suspected, and send its outstanding operations to other
         nodes.
         """
         self._metrics.suspicions += 1
-        lane.state = ConnectionState.SUSPECTED
-        lane.suspected_at = now
-        for operation in lane.take_back():
-            if operation.lane is not lane:
-                self.direct.lose(operation, lane)
+        connection.state = ConnectionState.SUSPECTED
+        connection.suspected_at = now
+        for operation in connection.take_queued():
+            if operation.connection is not connection:
+                self.direct.lose(operation, connection)
                 continue
-            operation.lane = None
+            operation.connection = None
             operation.tries -= 1
             self._reroute(operation, now)
-        for operation in list(lane.unanswered.values()):
-            if operation.lane is lane:
-                self._ask_too(operation, lane, now)
+        for operation in list(connection.unanswered.values()):
+            if operation.connection is connection:
+                self._send_elsewhere(operation, connection, now)
 
     def _reroute(self, operation: Operation, now: float) -> None:
         """Replace a lost attempt with a new one, unless another attempt is still in flight."""
         if (earlier := _alive(operation.others)) is not None:
-            operation.lane = earlier
+            operation.connection = earlier
             operation.others = without(operation.others, earlier)
             return
         self._metrics.reroutes += 1
         self.begin(operation, now)
 
-    def _ask_too(self, operation: Operation, silent: NodeConnection, now: float) -> None:
+    def _send_elsewhere(self, operation: Operation, silent: NodeConnection, now: float) -> None:
         """Send the operation to another node as well. The first response wins."""
         earlier = _alive(operation.others)
         operation.others = (*without(operation.others, earlier), silent)
-        operation.lane = earlier
+        operation.connection = earlier
         if earlier is not None:
             return
         operation.note(silent.node, "pending", now)
         self._metrics.reroutes += 1
         self.begin(operation, now)
 
-    def hedge(self, lanes: Sequence[NodeConnection], now: float) -> None:
+    def hedge(self, connections: Sequence[NodeConnection], now: float) -> None:
         """Send hedged requests for operations that are slower than usual, within the budget."""
         after_s = self.hedging.after_s(now)
-        for lane in lanes:
-            for operation in lane.take_overdue(after_s, now):
-                self._hedge_one(operation, lane, now)
+        for connection in connections:
+            for operation in connection.take_overdue(after_s, now):
+                self._hedge_one(operation, connection, now)
 
-    def _hedge_one(self, operation: Operation, lane: NodeConnection, now: float) -> None:
+    def _hedge_one(self, operation: Operation, connection: NodeConnection, now: float) -> None:
         """Send one hedged request, if another node is ready and the budget allows it."""
-        if operation.is_done or operation.lane is not lane or operation.others:
+        if operation.is_done or operation.connection is not connection or operation.others:
             return
-        operation.others = (lane,)
+        operation.others = (connection,)
         other = self._router.choose(operation, now)
         if (
             other is None
@@ -311,35 +317,40 @@ class Attempts:
         ):
             operation.others = ()
             return
-        operation.note(lane.node, "slow", now)
+        operation.note(connection.node, "slow", now)
         self._metrics.hedges += 1
         self._send(operation, other, now)
 
 
 def without(
-    lanes: tuple[NodeConnection, ...], gone: NodeConnection | None
+    connections: tuple[NodeConnection, ...], gone: NodeConnection | None
 ) -> tuple[NodeConnection, ...]:
     """Return the connections without `gone`."""
-    return tuple(lane for lane in lanes if lane is not gone)
+    return tuple(connection for connection in connections if connection is not gone)
 
 
-def _alive(lanes: tuple[NodeConnection, ...]) -> NodeConnection | None:
+def _alive(connections: tuple[NodeConnection, ...]) -> NodeConnection | None:
     """Return a connection from which a response can still be expected, or None."""
-    return next((lane for lane in lanes if lane.state < ConnectionState.SUSPECTED), None)
+    return next(
+        (connection for connection in connections if connection.state < ConnectionState.SUSPECTED),
+        None,
+    )
 
 
-def _note_owner(operation: Operation, lane: NodeConnection, now: float) -> None:
+def _note_owner(operation: Operation, connection: NodeConnection, now: float) -> None:
     """Record why the first owner is down, for the error message when no node is available."""
     last = operation.replies[-1] if operation.replies else None
-    if lane.state is ConnectionState.DOWN and (last is None or last.answer != lane.why_down):
-        operation.note(lane.node, lane.why_down, now)
+    if connection.state is ConnectionState.DOWN and (
+        last is None or last.answer != connection.why_down
+    ):
+        operation.note(connection.node, connection.why_down, now)
 
 
-def _note(operation: Operation, lane: NodeConnection, refusal: Refusal, now: float) -> None:
+def _note(operation: Operation, connection: NodeConnection, refusal: Refusal, now: float) -> None:
     """Record a refusal in its operation, including whether the write may have been applied."""
     for reply in refusal.replies:
         operation.note(reply.node, reply.answer, now)
-    operation.note(lane.node, f"refused: {refusal.message}", now)
+    operation.note(connection.node, f"refused: {refusal.message}", now)
     if operation.is_put and (refusal.is_uncertain or refusal.code in EFFECT_POSSIBLE):
         operation.may_have_applied = True
     else:

@@ -32,11 +32,11 @@ from kvclient._routing.operation import ConnectionState, NodeConnection, Operati
 from kvclient._routing.router import Router
 from kvclient.results import Metrics
 
-REST_S = 1.0
+BACKOFF_S = 1.0
 """How long an owner is not asked for digests after it gave no authoritative one."""
-REST_LATE_S = 0.1
+BACKOFF_LATE_S = 0.1
 """How long an owner is not asked for digests after it responded late."""
-REST_LEAST_S = 0.01
+BACKOFF_LEAST_S = 0.01
 """How long direct reads of a partition are suspended after a digest mismatch. Repeated mismatches
 double this, up to `BACKOFF_S`.
 """
@@ -50,7 +50,7 @@ TIMES_LATE = 3.0
 """An owner is late once it lags the first owner by both `LATE_S` and this multiple of the first
 owner's latency.
 """
-_agreement_of = attrgetter("direct")
+_match_of = attrgetter("direct")
 
 
 class DigestMatch:
@@ -87,9 +87,9 @@ class DigestMatch:
         self.is_over |= not digest or self.digest not in (0, digest)
         self.digest = digest
 
-    def wants_value_of(self, lane: NodeConnection) -> bool:
+    def wants_value_of(self, connection: NodeConnection) -> bool:
         """Return whether this node is asked only for its own record, not to coordinate the read."""
-        return lane is self.lead and not self.is_over
+        return connection is self.lead and not self.is_over
 
     def may_take(self, digests: list[int], epoch: int) -> bool:
         """Return whether an owner's digests for the group match the earlier ones, in the same
@@ -98,7 +98,7 @@ class DigestMatch:
         is_alike = self.digests in ([], digests) and 0 not in digests
         return is_alike and self.epoch == epoch and not self.is_over
 
-    def part(self) -> None:
+    def split(self) -> None:
         """Split the group: give each read its own copy of the state."""
         together, self.together = self.together, ()
         digests = self.digests or [0] * len(together)
@@ -108,7 +108,7 @@ class DigestMatch:
             own.is_over, own.digest = self.is_over, digest
 
 
-class _Rest:
+class _Backoff:
     """Suspends direct reads of a partition after its owners' digests differed.
 
     The digests of a key that is written constantly differ again and again, and each mismatch
@@ -119,14 +119,14 @@ class _Rest:
     __slots__ = ("_length_s", "_settled", "until")
 
     def __init__(self, now: float) -> None:
-        self._length_s = REST_LEAST_S
+        self._length_s = BACKOFF_LEAST_S
         self._settled = 0
-        self.until = now + REST_LEAST_S
+        self.until = now + BACKOFF_LEAST_S
 
     def on_failure(self, now: float) -> None:
         """Record another digest mismatch."""
         if now >= self.until:  # otherwise the read was sent before the suspension began
-            self._length_s = min(2 * self._length_s, REST_S)
+            self._length_s = min(2 * self._length_s, BACKOFF_S)
             self._settled, self.until = 0, now + self._length_s
 
     def is_over(self) -> bool:
@@ -157,7 +157,7 @@ class DirectReads:
         digests.
         """
         self._patience_s = LATE_S
-        self._rests: dict[int, _Rest] = {}
+        self._backoffs: dict[int, _Backoff] = {}
         """The backoff state by partition, so its size is bounded by the number of partitions."""
 
     def begin(self, operation: Operation, lead: NodeConnection, now: float) -> None:
@@ -165,152 +165,160 @@ class DirectReads:
         ready.
         """
         more = (operation.quorum or self._router.r_of(operation.keyspace)) - 1
-        if more < 1 or operation.flags or not lead.tells_digests:
+        if more < 1 or operation.flags or not lead.supports_digests:
             return
-        rest = self._rests.get(operation.partition)
-        if rest is not None and rest.until > now:
+        backoff = self._backoffs.get(operation.partition)
+        if backoff is not None and backoff.until > now:
             return
         owners = self._router.first_owners(operation)
-        ready = [lane for lane in owners if lane is not lead and _is_ready(lane, now)]
+        ready = [
+            connection
+            for connection in owners
+            if connection is not lead and _is_ready(connection, now)
+        ]
         if len(ready) < more or lead not in owners:
             return
         # prefer nodes with a frame already waiting: a new frame costs more than its contents
         if len(ready) > more:
-            ready.sort(key=_has_no_company)
+            ready.sort(key=_has_empty_outbox)
         operation.direct = DigestMatch((lead, *ready[:more]), self._router.epoch)
-        for lane in operation.direct.missing:
-            lane.queue(operation, now)
+        for connection in operation.direct.missing:
+            connection.queue(operation, now)
 
-    def resting(self, now: float) -> frozenset[int]:
+    def suspended(self, now: float) -> frozenset[int]:
         """Return the partitions whose direct reads are currently suspended."""
-        return frozenset([place for place, rest in self._rests.items() if rest.until > now])
+        return frozenset(
+            [place for place, backoff in self._backoffs.items() if backoff.until > now]
+        )
 
     def join(self, operations: Sequence[Operation], now: float) -> None:
         """Group the reads with the first of them, and request their digests from the same
         owners.
         """
-        agreement: DigestMatch | None = operations[0].direct
-        if agreement is not None:
-            agreement.together, agreement.ids = operations, [each.id for each in operations]
-            for lane in agreement.missing:
-                lane.queue_all(operations[1:], now)
+        match: DigestMatch | None = operations[0].direct
+        if match is not None:
+            match.together, match.ids = operations, [each.id for each in operations]
+            for connection in match.missing:
+                connection.queue_all(operations[1:], now)
 
     def on_values(self, answered: Iterable[Operation], now: float) -> list[Operation]:
         """Handle a node's responses to gets, and return the operations that are now complete."""
         settled: list[Operation] = []
-        for agreement, group in groupby(answered, _agreement_of):
+        for match, group in groupby(answered, _match_of):
             operations = list(group)
-            if agreement is None:
+            if match is None:
                 settled += operations
-            elif not agreement.together or not self._take_values(agreement, operations, now):
-                agreement.part()
+            elif not match.together or not self._take_values(match, operations, now):
+                match.split()
                 settled += [each for each in operations if self.is_settled(each, now)]
-            elif agreement.is_over:
+            elif match.is_over:
                 settled += operations
         return settled
 
-    def _take_values(
-        self, agreement: DigestMatch, operations: Sequence[Operation], now: float
-    ) -> bool:
+    def _take_values(self, match: DigestMatch, operations: Sequence[Operation], now: float) -> bool:
         """Accept the values of a whole group. Return False if the group has to be split."""
-        lead, digests = agreement.lead, [each.digest for each in operations]
-        is_whole = [each.id for each in operations] == agreement.ids
-        is_first = {each.lane for each in operations} == {lead}
-        if not (lead and is_whole and is_first and agreement.may_take(digests, self._router.epoch)):
+        lead, digests = match.lead, [each.digest for each in operations]
+        is_whole = [each.id for each in operations] == match.ids
+        is_first = {each.connection for each in operations} == {lead}
+        if not (lead and is_whole and is_first and match.may_take(digests, self._router.epoch)):
             return False
         self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
-        agreement.lead, agreement.digests = None, digests
-        if agreement.missing:
+        match.lead, match.digests = None, digests
+        if match.missing:
             for operation in operations:
-                operation.lane = agreement.missing[0]
+                operation.connection = match.missing[0]
             self._waiting.append((now + self._patience_s, operations))
         else:
-            self._settle(agreement)
+            self._settle(match)
         return True
 
     def _take_digests(
-        self, agreement: DigestMatch, lane: NodeConnection, digests: list[int]
+        self, match: DigestMatch, connection: NodeConnection, digests: list[int]
     ) -> bool:
         """Accept one owner's digests for a whole group. Return False if the group has to be
         split.
         """
-        if not agreement.may_take(digests, self._router.epoch):
+        if not match.may_take(digests, self._router.epoch):
             return False
-        for number in agreement.ids:
-            lane.unanswered.pop(number, None)
-        agreement.missing = tuple(each for each in agreement.missing if each is not lane)
-        agreement.digests = digests
-        if agreement.lead is None and agreement.missing:
-            for operation in agreement.together:
-                operation.lane = agreement.missing[0]
-        elif agreement.lead is None:
-            self._settle(agreement)
+        for number in match.ids:
+            connection.unanswered.pop(number, None)
+        match.missing = tuple(each for each in match.missing if each is not connection)
+        match.digests = digests
+        if match.lead is None and match.missing:
+            for operation in match.together:
+                operation.connection = match.missing[0]
+        elif match.lead is None:
+            self._settle(match)
         return True
 
-    def _settle(self, agreement: DigestMatch) -> None:
-        agreement.is_over = True
-        for operation in agreement.together:
+    def _settle(self, match: DigestMatch) -> None:
+        match.is_over = True
+        for operation in match.together:
             self._note_settled(operation)
 
     def is_settled(self, operation: Operation, now: float) -> bool:
         """Handle the value for a single direct read, and return whether the read is complete."""
-        agreement: DigestMatch = operation.direct
+        match: DigestMatch = operation.direct
         if not operation.digest:  # the node coordinated the read
-            if not agreement.is_over:  # although it was asked only for its own record
+            if not match.is_over:  # although it was asked only for its own record
                 self._note_unsettled(operation, now)
             return True
-        lead, agreement.lead = agreement.lead, None
+        lead, match.lead = match.lead, None
         assert lead is not None
         self._patience_s = max(LATE_S, TIMES_LATE * lead.answer_ms / 1000)
-        agreement.take(operation.digest)
-        if operation.lane is not lead:  # it was late, and the read was sent to another node
-            operation.others = tuple(lane for lane in operation.others if lane is not lead)
+        match.take(operation.digest)
+        if operation.connection is not lead:  # it was late, and the read was sent to another node
+            operation.others = tuple(
+                connection for connection in operation.others if connection is not lead
+            )
             return False
-        is_result = self._judge(operation, agreement, now)
-        if not (is_result or agreement.is_over):
+        is_result = self._evaluate(operation, match, now)
+        if not (is_result or match.is_over):
             self._waiting.append((now + self._patience_s, (operation,)))
         return is_result
 
     def on_digests(
-        self, lane: NodeConnection, told: Iterable[tuple[int, int]], now: float
+        self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float
     ) -> list[Operation]:
         """Handle an owner's (operation id, digest) pairs, and return the reads that are now
         complete.
         """
         settled: list[Operation] = []
-        rows = [*told]
+        rows = [*pairs]
         ids, digests = [number for number, _ in rows], [digest for _, digest in rows]
         at = 0
         while at < len(ids):
-            operation = lane.unanswered.get(ids[at])
-            agreement: DigestMatch | None = None if operation is None else operation.direct
-            if agreement is not None and agreement.together:
-                end = at + len(agreement.ids)
-                together, is_whole = agreement.together, ids[at:end] == agreement.ids
-                if is_whole and self._take_digests(agreement, lane, digests[at:end]):
-                    settled += together if agreement.is_over else ()
+            operation = connection.unanswered.get(ids[at])
+            match: DigestMatch | None = None if operation is None else operation.direct
+            if match is not None and match.together:
+                end = at + len(match.ids)
+                together, is_whole = match.together, ids[at:end] == match.ids
+                if is_whole and self._take_digests(match, connection, digests[at:end]):
+                    settled += together if match.is_over else ()
                     at = end
                     continue
-                agreement.part()
-            if operation is not None and self._is_told(operation, lane, digests[at], now):
+                match.split()
+            if operation is not None and self._on_digest(operation, connection, digests[at], now):
                 settled.append(operation)
             at += 1
         return settled
 
-    def _is_told(self, operation: Operation, lane: NodeConnection, digest: int, now: float) -> bool:
+    def _on_digest(
+        self, operation: Operation, connection: NodeConnection, digest: int, now: float
+    ) -> bool:
         """Handle an owner's digest for a single read, and return whether the read is complete."""
-        agreement: DigestMatch | None = operation.direct
-        if agreement is None or lane not in agreement.missing:
+        match: DigestMatch | None = operation.direct
+        if match is None or connection not in match.missing:
             # the digest is no longer needed, and the node may now be coordinating the read
             return False
-        del lane.unanswered[operation.id]
-        agreement.missing = tuple(each for each in agreement.missing if each is not lane)
-        agreement.take(digest)
+        del connection.unanswered[operation.id]
+        match.missing = tuple(each for each in match.missing if each is not connection)
+        match.take(digest)
         if not digest:
-            lane.vouches_from = now + REST_S
-        return agreement.lead is None and self._judge(operation, agreement, now)
+            connection.digests_from = now + BACKOFF_S
+        return match.lead is None and self._evaluate(operation, match, now)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Stop waiting for digests that are overdue."""
         waiting = self._waiting
         for _ in range(len(waiting)):
@@ -324,80 +332,80 @@ class DirectReads:
 
     def _give_up(self, operation: Operation, now: float) -> None:
         """Stop waiting for a read's late digests: try a spare owner, or else a coordinated read."""
-        operation.direct.part()
-        agreement: DigestMatch = operation.direct
-        for lane in agreement.missing:
-            lane.vouches_from = now + REST_LATE_S
-        if not self._ask_another(operation, agreement, now):
-            self._ask_anew(operation, now)
+        operation.direct.split()
+        match: DigestMatch = operation.direct
+        for connection in match.missing:
+            connection.digests_from = now + BACKOFF_LATE_S
+        if not self._ask_another(operation, match, now):
+            self._restart_read(operation, now)
 
-    def lose(self, operation: Operation, lane: NodeConnection) -> None:
+    def lose(self, operation: Operation, connection: NodeConnection) -> None:
         """Handle the loss of a digest request, after which the direct read cannot succeed."""
-        agreement = _own(operation)
-        if agreement is not None and lane in agreement.missing:
-            agreement.missing = tuple(each for each in agreement.missing if each is not lane)
-            agreement.is_over = True
+        match = _own(operation)
+        if match is not None and connection in match.missing:
+            match.missing = tuple(each for each in match.missing if each is not connection)
+            match.is_over = True
 
     def end(self, operation: Operation) -> None:
         """Stop waiting for a read's digests, because it has finished or is now coordinated by a
         node.
         """
-        agreement: DigestMatch | None = operation.direct
-        if agreement is None or (agreement.is_over and not agreement.missing):
+        match: DigestMatch | None = operation.direct
+        if match is None or (match.is_over and not match.missing):
             return  # the common case
-        agreement = _own(operation)
-        assert agreement is not None
-        agreement.is_over = True
-        for lane in agreement.missing:
-            _excuse(lane, operation)
-            operation.others = tuple(each for each in operation.others if each is not lane)
-        agreement.missing = ()
+        match = _own(operation)
+        assert match is not None
+        match.is_over = True
+        for connection in match.missing:
+            _cancel_digest(connection, operation)
+            operation.others = tuple(each for each in operation.others if each is not connection)
+        match.missing = ()
 
-    def _judge(self, operation: Operation, agreement: DigestMatch, now: float) -> bool:
+    def _evaluate(self, operation: Operation, match: DigestMatch, now: float) -> bool:
         """Return whether the value that has arrived is the result. After a mismatch, restart the
         read.
         """
-        if agreement.is_over or agreement.epoch != self._router.epoch:
+        if match.is_over or match.epoch != self._router.epoch:
             self._note_unsettled(operation, now)
-            self._ask_anew(operation, now)
+            self._restart_read(operation, now)
             return False
-        if not agreement.missing:
+        if not match.missing:
             self._note_settled(operation)
             return True
-        operation.lane = agreement.missing[0]
+        operation.connection = match.missing[0]
         return False
 
     def _note_unsettled(self, operation: Operation, now: float) -> None:
         """Record a failed direct read, which suspends direct reads of its partition."""
-        if (rest := self._rests.get(operation.partition)) is None:
-            self._rests[operation.partition] = _Rest(now)
+        if (backoff := self._backoffs.get(operation.partition)) is None:
+            self._backoffs[operation.partition] = _Backoff(now)
         else:
-            rest.on_failure(now)
+            backoff.on_failure(now)
 
     def _note_settled(self, operation: Operation) -> None:
         """Record a successful direct read. Enough of them clear the partition's backoff."""
         self._metrics.direct += 1
-        rest = self._rests.get(operation.partition)
-        if rest is not None and rest.is_over():
-            del self._rests[operation.partition]
+        backoff = self._backoffs.get(operation.partition)
+        if backoff is not None and backoff.is_over():
+            del self._backoffs[operation.partition]
 
-    def _ask_another(self, operation: Operation, agreement: DigestMatch, now: float) -> bool:
+    def _ask_another(self, operation: Operation, match: DigestMatch, now: float) -> bool:
         """Request the digest from a spare owner instead of a late one. Return whether that was
         possible.
         """
-        asked, owners = agreement.asked, self._router.first_owners(operation)
+        asked, owners = match.asked, self._router.first_owners(operation)
         spare = next((o for o in owners if o not in asked and _is_ready(o, now)), None)
-        if spare is None or len(agreement.missing) > 1:
+        if spare is None or len(match.missing) > 1:
             return False
-        _excuse(agreement.missing[0], operation)
-        agreement.asked = (*asked, spare)
-        agreement.missing, operation.lane = (spare,), spare
+        _cancel_digest(match.missing[0], operation)
+        match.asked = (*asked, spare)
+        match.missing, operation.connection = (spare,), spare
         spare.queue(operation, now)
         self._waiting.append((now + self._patience_s, (operation,)))
         return True
 
-    def _ask_anew(self, operation: Operation, now: float) -> None:
-        operation.lane = None
+    def _restart_read(self, operation: Operation, now: float) -> None:
+        operation.connection = None
         self.end(operation)
         self._begin(operation, now)
 
@@ -405,29 +413,33 @@ class DirectReads:
 def _own(operation: Operation) -> DigestMatch | None:
     """Split the read's group, if it has one, and return the read's own `DigestMatch`."""
     if operation.direct is not None:
-        operation.direct.part()
-    agreement: DigestMatch | None = operation.direct
-    return agreement
+        operation.direct.split()
+    match: DigestMatch | None = operation.direct
+    return match
 
 
 def _is_open(operation: Operation) -> bool:
     """Return whether a read is still waiting for digests."""
-    agreement: DigestMatch = operation.direct
-    return not (operation.is_done or agreement.is_over) and bool(agreement.missing)
+    match: DigestMatch = operation.direct
+    return not (operation.is_done or match.is_over) and bool(match.missing)
 
 
-def _excuse(lane: NodeConnection, operation: Operation) -> None:
+def _cancel_digest(connection: NodeConnection, operation: Operation) -> None:
     """Cancel the digest request that an operation has on a connection."""
-    if lane.unanswered.pop(operation.id, None) is None:
-        lane.call_back(operation)
+    if connection.unanswered.pop(operation.id, None) is None:
+        connection.unqueue(operation)
 
 
-def _is_ready(lane: NodeConnection, now: float) -> bool:
+def _is_ready(connection: NodeConnection, now: float) -> bool:
     """Return whether a node can be asked for a digest. Starts to connect if the node is idle."""
-    if lane.state is ConnectionState.IDLE:
-        lane.dial()
-    return lane.state is ConnectionState.READY and lane.tells_digests and lane.vouches_from <= now
+    if connection.state is ConnectionState.IDLE:
+        connection.dial()
+    return (
+        connection.state is ConnectionState.READY
+        and connection.supports_digests
+        and connection.digests_from <= now
+    )
 
 
-def _has_no_company(lane: NodeConnection) -> bool:
-    return not lane.outbox
+def _has_empty_outbox(connection: NodeConnection) -> bool:
+    return not connection.outbox

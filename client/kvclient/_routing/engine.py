@@ -77,23 +77,23 @@ class Engine:
         self.metrics = Metrics()
         self.pending: dict[int, Operation] = {}
         self.bytes_in_flight = 0
-        self.lanes: list[NodeConnection] = []
-        self._preparing = OperationPreparer(
+        self.connections: list[NodeConnection] = []
+        self._preparer = OperationPreparer(
             self.router, self.clock, session=session, random_bytes=random_bytes
         )
         self._alarm = alarm
         self._suspect = suspect
         self._bounds = bounds
-        self._silence = FailureDetector(bounds)
+        self._detector = FailureDetector(bounds)
         self._attempts = Attempts(
             self.router, self.metrics, rng=rng, bounds=bounds, wake_at=lambda _: self._set_alarm()
         )
         self._losses = LostWrites(self.router, bounds, ask_for_hints=ask_for_hints, on_loss=on_loss)
-        self._counting = IncrementQueue(self, self.router, self.clock, random_bytes)
+        self._increments = IncrementQueue(self, self.router, self.clock, random_bytes)
         self._next_id = 1
         self._alarm_at = math.inf
         self._sweep_at = math.inf
-        self._look_at = math.inf
+        self._poll_at = math.inf
         self._is_stuck = False
         """Whether any connection's outbox was stuck at the last poll."""
         self._is_closed = False
@@ -114,7 +114,10 @@ class Engine:
             return
         if self._is_full(operation, is_of_many=is_of_many):
             self.metrics.overloaded += 1
-            message = f"{len(self.pending):,} operations of this client are unanswered"
+            message = (
+                f"client overloaded: {len(self.pending):,} operations are in flight; reduce "
+                "concurrency or retry later"
+            )
             self._end(operation, Overloaded(message, retry_after=0.01))
             return
         self.metrics.operations += 1
@@ -124,12 +127,12 @@ class Engine:
         self._next_id += 1
         self.pending[operation.id] = operation
         self.bytes_in_flight += operation.size
-        self._preparing.prepare(operation, self.session, now)
+        self._preparer.prepare(operation, self.session, now)
         if operation.by is None:
             self._attempts.begin(operation, now)
         else:
-            self._counting.join(operation, now)
-        if operation.deadline < self._sweep_at or self._look_at == math.inf:
+            self._increments.join(operation, now)
+        if operation.deadline < self._sweep_at or self._poll_at == math.inf:
             self._watch(operation.deadline, now)
 
     def submit_all(self, operations: Sequence[Operation], now: float) -> None:
@@ -150,7 +153,7 @@ class Engine:
             self.pending[number] = operation
         self._next_id += len(operations)
         self.bytes_in_flight += size
-        self._preparing.prepare_all(operations, self.session, now)
+        self._preparer.prepare_all(operations, self.session, now)
         self._attempts.begin_all(operations, now)
         self._watch(deadline, now)
 
@@ -182,26 +185,30 @@ class Engine:
 
     # ---- events from the nodes ----
 
-    def on_frame(self, lane: NodeConnection, now: float, *, hlc: int = 0, wall_ms: int = 0) -> None:
+    def on_frame(
+        self, connection: NodeConnection, now: float, *, hlc: int = 0, wall_ms: int = 0
+    ) -> None:
         """Record that a node sent a frame, and observe its hybrid and physical time if it has
         them.
         """
-        self._silence.on_heard(lane, now)
-        if lane.state is ConnectionState.SUSPECTED:
-            lane.state = ConnectionState.READY
+        self._detector.on_frame(connection, now)
+        if connection.state is ConnectionState.SUSPECTED:
+            connection.state = ConnectionState.READY
         if hlc and wall_ms:
-            self.clock.hear(hlc, wall_ms, now, lane.number)
+            self.clock.observe(hlc, wall_ms, now, connection.number)
 
     def on_gets(self, answered: Sequence[Operation], now: float) -> None:
         """Handle a node's responses to gets."""
         self._attempts.note_time(answered, now)
         self._end_all(self._attempts.direct.on_values(answered, now))
         for operation in self._losses.take_found():
-            self._ask_anew(operation, now)
+            self._restart_read(operation, now)
 
-    def on_digests(self, lane: NodeConnection, told: Iterable[tuple[int, int]], now: float) -> None:
+    def on_digests(
+        self, connection: NodeConnection, pairs: Iterable[tuple[int, int]], now: float
+    ) -> None:
         """Handle an owner's digests, given as (operation id, digest) pairs."""
-        self._end_all(self._attempts.direct.on_digests(lane, told, now))
+        self._end_all(self._attempts.direct.on_digests(connection, pairs, now))
 
     def on_puts(self, answered: Sequence[Operation], now: float) -> None:
         """Handle a node's acknowledgements of puts."""
@@ -214,7 +221,7 @@ class Engine:
             else:
                 done.append(operation)
         self._end_all(done)
-        self._counting.go_on(now)
+        self._increments.send_waiting(now)
 
     def _must_restamp(self, operation: Operation) -> bool:
         """Return whether an acknowledged put has to be redone with a new timestamp."""
@@ -238,22 +245,22 @@ class Engine:
         """Return whether nodes discarded a put as a late duplicate because this client's state was
         rolled back, for example to a snapshot, and gave the put an outdated write id.
         """
-        ids = self._preparing.ids_of(operation.session)
+        ids = self._preparer.ids_of(operation.session)
         return not operation.is_explicit and ids.disown(operation.write_id, operation.latest)
 
     def on_refusal(
-        self, lane: NodeConnection, operation: Operation, refusal: Refusal, now: float
+        self, connection: NodeConnection, operation: Operation, refusal: Refusal, now: float
     ) -> None:
         """Handle a refused attempt. The caller has already removed it from
         `connection.unanswered`.
         """
-        error = self._attempts.on_refusal(lane, operation, refusal, now)
+        error = self._attempts.on_refusal(connection, operation, refusal, now)
         if error is not None:
             self.finish(operation, error)
         elif not operation.is_put and (operation.context or operation.watermark):
             owners = [owner.node for owner in self.router.owners(operation)]
             self._losses.on_refusal(operation, refusal, owners)
-        self._counting.go_on(now)
+        self._increments.send_waiting(now)
 
     def on_hints(self, now: float, *, are_kept: bool) -> None:
         """Handle the result of `ask_for_hints`. A member that did not respond counts as holding
@@ -263,19 +270,19 @@ class Engine:
             self.submit(read, now)
 
     def on_broken(
-        self, lane: NodeConnection, reason: str, now: float, *, is_unread: bool = False
+        self, connection: NodeConnection, reason: str, now: float, *, is_unread: bool = False
     ) -> None:
         """Handle the end of a stream: send its unanswered operations to other nodes at once.
 
         `is_unread` means that the node read nothing from the stream, so no write can have been
         applied.
         """
-        self._attempts.on_broken(lane, reason, now, is_unread=is_unread)
+        self._attempts.on_broken(connection, reason, now, is_unread=is_unread)
 
-    def on_connected(self, lane: NodeConnection, now: float) -> None:
+    def on_connected(self, connection: NodeConnection, now: float) -> None:
         """Mark a node as ready, because its stream has opened."""
-        lane.state = ConnectionState.READY
-        lane.heard_at = now
+        connection.state = ConnectionState.READY
+        connection.heard_at = now
 
     # ---- timers ----
 
@@ -286,22 +293,22 @@ class Engine:
         self._attempts.begin_due(now)
         if now >= self._sweep_at:
             self._sweep(now)
-        if now >= self._look_at:
-            self._look(now, late_s)
-        self._counting.go_on(now)
+        if now >= self._poll_at:
+            self._poll(now, late_s)
+        self._increments.send_waiting(now)
         self._set_alarm()
 
     def _watch(self, deadline: float, now: float) -> None:
         """Schedule the alarm for a deadline and for the next poll for slow nodes."""
         if deadline < self._sweep_at:
             self._sweep_at = deadline
-        if self._look_at == math.inf:
-            self._look_at = now + self._bounds.tick_ms / 1000
-        if self._sweep_at < self._alarm_at or self._look_at < self._alarm_at:
+        if self._poll_at == math.inf:
+            self._poll_at = now + self._bounds.tick_ms / 1000
+        if self._sweep_at < self._alarm_at or self._poll_at < self._alarm_at:
             self._set_alarm()
 
     def _set_alarm(self) -> None:
-        when = min(self._sweep_at, self._look_at, self._attempts.next_due())
+        when = min(self._sweep_at, self._poll_at, self._attempts.next_due())
         if when < self._alarm_at:
             self._alarm_at = when
             self._alarm(when)
@@ -315,18 +322,20 @@ class Engine:
         earliest = min((o.deadline for o in self.pending.values()), default=math.inf)
         self._sweep_at = max(earliest, now + _SWEEP_GAP_S)
 
-    def _look(self, now: float, late_s: float) -> None:
+    def _poll(self, now: float, late_s: float) -> None:
         """Check for slow and unresponsive nodes."""
-        self._look_at = now + self._bounds.tick_ms / 1000 if self.pending else math.inf
-        for lane in self._silence.fallen(self.lanes, now, late_s):
-            self._suspect(lane)
-            self._attempts.on_silent(lane, now)
+        self._poll_at = now + self._bounds.tick_ms / 1000 if self.pending else math.inf
+        for connection in self._detector.timed_out(self.connections, now, late_s):
+            self._suspect(connection)
+            self._attempts.on_silent(connection, now)
         # Computed here and not in `submit`, where it took a seventh of the CPU time with a thousand
         # operations in flight.
-        self._is_stuck = bool(self.pending) and any(lane.is_stuck(now) for lane in self.lanes)
-        self._attempts.direct.look(now)
+        self._is_stuck = bool(self.pending) and any(
+            connection.is_stuck(now) for connection in self.connections
+        )
+        self._attempts.direct.poll(now)
         # With nothing pending, every sent frame has been answered and can be forgotten.
-        self._attempts.hedge(self.lanes, now if self.pending else math.inf)
+        self._attempts.hedge(self.connections, now if self.pending else math.inf)
 
     # ---- starting operations ----
 
@@ -341,17 +350,19 @@ class Engine:
             return True
         return self.bytes_in_flight + operation.size > bounds.bytes_in_flight
 
-    def _ask_anew(self, operation: Operation, now: float) -> None:
+    def _restart_read(self, operation: Operation, now: float) -> None:
         """Restart a read with the current context of its session."""
-        self._rename(operation)
-        self._preparing.prepare(operation, self.session, now)
-        operation.refused = operation.beside = ()
+        self._assign_new_id(operation)
+        self._preparer.prepare(operation, self.session, now)
+        operation.refused = operation.same_side = ()
         self._attempts.begin(operation, now)
 
-    def _rename(self, operation: Operation) -> None:
+    def _assign_new_id(self, operation: Operation) -> None:
         """Give an operation a new id, so that responses to its earlier attempts are ignored."""
-        for lane in filter(None, (operation.lane, *operation.others)):
-            lane.call_back(operation)  # otherwise the queued attempt would be sent under the new id
+        for connection in filter(None, (operation.connection, *operation.others)):
+            connection.unqueue(
+                operation
+            )  # otherwise the queued attempt would be sent under the new id
         self._withdraw(operation)
         del self.pending[operation.id]
         operation.id = self._next_id
@@ -363,10 +374,10 @@ class Engine:
         earlier write.
         """
         self.metrics.restamps += 1
-        self._rename(operation)
+        self._assign_new_id(operation)
         stamp = self.clock.tick(now, above=operation.newer)
-        operation.begin_anew(self._preparing.ids_of(operation.session).draw(stamp), stamp)
-        self._preparing.stamp_expiry(operation, now)
+        operation.restart_write(self._preparer.ids_of(operation.session).draw(stamp), stamp)
+        self._preparer.stamp_expiry(operation, now)
         self._attempts.begin(operation, now)
 
     # ---- finishing operations ----
@@ -383,7 +394,7 @@ class Engine:
         """Finish successful operations: update their sessions and notify their waiters."""
         for session, group in groupby(answered, attrgetter("session")):
             if session is not None:
-                session.remember_all(map(_told, group))
+                session.remember_all(map(_session_answer, group))
         for operation in answered:
             self._release(operation)
         for waiter, group in groupby(answered, _waiter_of):
@@ -402,10 +413,10 @@ class Engine:
 
     def _withdraw(self, operation: Operation) -> None:
         """Stop waiting for responses. An attempt that is still in an outbox will not be sent."""
-        if operation.lane is not None:
-            operation.lane.unanswered.pop(operation.id, None)
-        for lane in operation.others:
-            lane.unanswered.pop(operation.id, None)
+        if operation.connection is not None:
+            operation.connection.unanswered.pop(operation.id, None)
+        for connection in operation.others:
+            connection.unanswered.pop(operation.id, None)
         operation.others = ()
         if operation.direct is not None:
             self._attempts.direct.end(operation)
@@ -423,12 +434,12 @@ class Engine:
     def _check(self) -> None:
         assert all(not operation.is_done for operation in self.pending.values())
         assert self.bytes_in_flight == sum(o.size for o in self.pending.values())
-        for lane in self.lanes:
-            lane.check()
-            assert lane.unanswered.keys() <= self.pending.keys()
+        for connection in self.connections:
+            connection.check()
+            assert connection.unanswered.keys() <= self.pending.keys()
 
 
-def _told(operation: Operation) -> Answer:
+def _session_answer(operation: Operation) -> Answer:
     """Return the parts of a response that the session records."""
     sent = operation.context, b"" if operation.is_put else operation.watermark
     name = operation.keyspace, operation.key

@@ -28,11 +28,11 @@ from collections.abc import Sequence
 from kvclient._routing.operation import ConnectionState, NodeConnection
 from kvclient.bounds import Bounds
 
-PACES = 2.0
+GAP_FACTOR = 2.0
 """A node is suspected after this multiple of the longest recent gap between frames."""
-PACE_HALVES_S = 2.0
+GAP_HALF_LIFE_S = 2.0
 """The half-life of an observed gap, so that a node's brief pause is soon forgotten."""
-MOST_PATIENCE = 5.0
+MAX_TIMEOUT_FACTOR = 5.0
 """The maximum multiple of the configured timeout. It also applies when all nodes are quiet, so that
 there is no better node to use.
 """
@@ -43,7 +43,7 @@ class FailureDetector:
 
     def __init__(self, bounds: Bounds) -> None:
         self._silence_s = bounds.silence_ms / 1000
-        self._longest_s = self._silence_s * MOST_PATIENCE / PACES
+        self._longest_s = self._silence_s * MAX_TIMEOUT_FACTOR / GAP_FACTOR
         self._gap_s = 0.0
         self._gap_at = 0.0
         self._spared: set[NodeConnection] = set()
@@ -51,72 +51,76 @@ class FailureDetector:
         from.
         """
 
-    def on_heard(self, lane: NodeConnection, now: float) -> None:
+    def on_frame(self, connection: NodeConnection, now: float) -> None:
         """Record that a node sent a frame of any kind."""
-        lane.voice_at = now
-        self._on_sign(lane, now)
+        connection.main_stream_at = now
+        self._on_activity(connection, now)
 
-    def _on_sign(self, lane: NodeConnection, at: float) -> None:
+    def _on_activity(self, connection: NodeConnection, at: float) -> None:
         if self._spared:
-            self._spared.discard(lane)
-        if lane.owes:
-            gap_s = min(at - lane.heard_at, self._longest_s)
-            if gap_s > self._pace_s(at):
+            self._spared.discard(connection)
+        if connection.has_outstanding:
+            gap_s = min(at - connection.heard_at, self._longest_s)
+            if gap_s > self._recent_gap_s(at):
                 self._gap_s, self._gap_at = gap_s, at
-        lane.heard_at = at
+        connection.heard_at = at
 
-    def _listen(self, lane: NodeConnection, now: float) -> None:
+    def _listen(self, connection: NodeConnection, now: float) -> None:
         """Check for signs of life other than complete frames."""
-        own_at, beside_at = lane.listen(now)
-        lane.voice_at = max(lane.voice_at, own_at)
-        if lane.owes_small:
+        own_at, bulk_at = connection.listen(now)
+        connection.main_stream_at = max(connection.main_stream_at, own_at)
+        if connection.has_outstanding_small:
             # Progress on the bulk stream does not help small operations that wait for a stopped
             # node.
-            beside_at = min(beside_at, lane.voice_at + self._silence_s * MOST_PATIENCE)
-        if (at := max(own_at, beside_at)) > lane.heard_at:
-            self._on_sign(lane, at)
+            bulk_at = min(bulk_at, connection.main_stream_at + self._silence_s * MAX_TIMEOUT_FACTOR)
+        if (at := max(own_at, bulk_at)) > connection.heard_at:
+            self._on_activity(connection, at)
 
-    def fallen(
-        self, lanes: Sequence[NodeConnection], now: float, late_s: float
+    def timed_out(
+        self, connections: Sequence[NodeConnection], now: float, late_s: float
     ) -> list[NodeConnection]:
         """Return the nodes that have timed out since the last poll. `late_s` is this poll's
         delay.
         """
-        for lane in lanes:
-            if lane.owes and lane.state < ConnectionState.SUSPECTED:
-                self._listen(lane, now)
+        for connection in connections:
+            if connection.has_outstanding and connection.state < ConnectionState.SUSPECTED:
+                self._listen(connection, now)
         if late_s > self._silence_s / 2:
-            self._spare(lanes, now)
-        patience = self._patience(lanes, now)
+            self._spare(connections, now)
+        factor = self._timeout_factor(connections, now)
         return [
-            lane
-            for lane in lanes
-            if lane.state < ConnectionState.SUSPECTED and lane.is_silent(now, patience)
+            connection
+            for connection in connections
+            if connection.state < ConnectionState.SUSPECTED and connection.is_silent(now, factor)
         ]
 
-    def _spare(self, lanes: Sequence[NodeConnection], now: float) -> None:
+    def _spare(self, connections: Sequence[NodeConnection], now: float) -> None:
         """Restart the timeouts after this process was stalled, since responses may be waiting
         unread.
         """
-        for lane in lanes:
-            if lane.owes and lane not in self._spared:
-                self._spared.add(lane)
-                lane.heard_at = now
+        for connection in connections:
+            if connection.has_outstanding and connection not in self._spared:
+                self._spared.add(connection)
+                connection.heard_at = now
 
-    def _patience(self, lanes: Sequence[NodeConnection], now: float) -> float:
+    def _timeout_factor(self, connections: Sequence[NodeConnection], now: float) -> float:
         """Return the factor by which to stretch the timeout, given how slow the nodes currently
         are.
         """
-        quiet = [lane.is_silent(now, 0.5) for lane in lanes if lane.owes]
-        if len(quiet) > 1 and all(quiet) and not any(map(_is_free, lanes)):
-            return MOST_PATIENCE
-        return max(1.0, PACES * self._pace_s(now) / self._silence_s)
+        quiet = [
+            connection.is_silent(now, 0.5)
+            for connection in connections
+            if connection.has_outstanding
+        ]
+        if len(quiet) > 1 and all(quiet) and not any(map(_is_free, connections)):
+            return MAX_TIMEOUT_FACTOR
+        return max(1.0, GAP_FACTOR * self._recent_gap_s(now) / self._silence_s)
 
-    def _pace_s(self, now: float) -> float:
+    def _recent_gap_s(self, now: float) -> float:
         """Return the longest recent gap between frames, decayed by its age."""
-        return self._gap_s * math.exp2((self._gap_at - now) / PACE_HALVES_S)
+        return self._gap_s * math.exp2((self._gap_at - now) / GAP_HALF_LIFE_S)
 
 
-def _is_free(lane: NodeConnection) -> bool:
+def _is_free(connection: NodeConnection) -> bool:
     """Return whether a node is ready and has no outstanding requests."""
-    return lane.state is ConnectionState.READY and not lane.owes
+    return connection.state is ConnectionState.READY and not connection.has_outstanding

@@ -53,24 +53,24 @@ class Hedging:
 
     def __init__(self, bounds: Bounds) -> None:
         self.budget = RetryBudget(bounds.hedge_share, bounds.hedge_burst)
-        self._usual = LatencyEstimate()
+        self._latency = LatencyEstimate()
         self._least_s = bounds.hedge_least_ms / 1000
-        self._rest_s = bounds.hedge_rest_ms / 1000
-        self._rests_until = 0.0
+        self._suspension_s = bounds.hedge_rest_ms / 1000
+        self._suspended_until = 0.0
 
     def note(self, seconds: float) -> None:
         """Add a latency sample."""
-        self._usual.note(seconds)
+        self._latency.note(seconds)
 
-    def rest(self, now: float) -> None:
+    def suspend(self, now: float) -> None:
         """Suspend hedging for a while, because a node is overloaded."""
-        self._rests_until = now + self._rest_s
+        self._suspended_until = now + self._suspension_s
 
     def after_s(self, now: float) -> float | None:
         """Return the latency after which to hedge an operation, or None if hedging is off for
         now.
         """
-        tail_s = self._usual.tail_s()
-        if tail_s is None or now < self._rests_until:
+        tail_s = self._latency.tail_s()
+        if tail_s is None or now < self._suspended_until:
             return None
         return max(self._least_s, TIMES_TAIL * tail_s)

@@ -59,8 +59,8 @@ class IncrementQueue:
         self._router = router
         self._clock = clock
         self._random_bytes = random_bytes
-        self._tallies: CounterWriters[Operation] = CounterWriters(most=TALLIES)
-        self._back: list[CounterWriter[Operation]] = []
+        self._writers: CounterWriters[Operation] = CounterWriters(most=TALLIES)
+        self._finished: list[CounterWriter[Operation]] = []
         """The writers whose carrier has finished."""
         self._refused: deque[Operation] = deque()
         """Increments to send again, because their keyspace was dropped and created again."""
@@ -74,31 +74,31 @@ class IncrementQueue:
         # A keyspace that is not known yet has no generation to check. Its total is used only until
         # the next topology arrives, which is with the first answer.
         scope = increment.generation or -self._router.epoch
-        tally = self._tallies.of((increment.keyspace, scope, increment.key))
-        tally.waiting.append((increment.by, increment))
-        self._leave(tally, now)
+        writer = self._writers.of((increment.keyspace, scope, increment.key))
+        writer.waiting.append((increment.by, increment))
+        self._send_next(writer, now)
 
-    def go_on(self, now: float) -> None:
+    def send_waiting(self, now: float) -> None:
         """Send the increments that were waiting for a carrier that has now finished."""
         while self._refused:
             self.join(self._refused.popleft(), now)
-        while self._back:
-            tally = self._back.pop()
-            if tally.under_way is None:
-                self._leave(tally, now)
+        while self._finished:
+            writer = self._finished.pop()
+            if writer.under_way is None:
+                self._send_next(writer, now)
             else:  # nodes know a later write under this writer id, which this client never made
                 wall_ms = self._clock.wall_ms(now)
-                self._carry(tally, tally.leave_anew(wall_ms, self._random_bytes), now)
+                self._carry(writer, writer.leave_anew(wall_ms, self._random_bytes), now)
 
-    def _leave(self, tally: CounterWriter[Operation], now: float) -> None:
+    def _send_next(self, writer: CounterWriter[Operation], now: float) -> None:
         # Drop increments that timed out or were cancelled before being sent.
-        tally.waiting = [(by, each) for by, each in tally.waiting if not each.is_done]
-        leaving = tally.leave(self._clock.wall_ms(now), self._random_bytes)
+        writer.waiting = [(by, each) for by, each in writer.waiting if not each.is_done]
+        leaving = writer.leave(self._clock.wall_ms(now), self._random_bytes)
         if leaving is not None:
-            self._carry(tally, leaving, now)
+            self._carry(writer, leaving, now)
 
     def _carry(
-        self, tally: CounterWriter[Operation], leaving: PendingIncrement[Operation], now: float
+        self, writer: CounterWriter[Operation], leaving: PendingIncrement[Operation], now: float
     ) -> None:
         first = leaving.riders[0]
         carrier = Operation(
@@ -112,22 +112,22 @@ class IncrementQueue:
         carrier.write_id, carrier.generation = leaving.write_id, first.generation
         carrier.deadline = max(increment.deadline for increment in leaving.riders)
         carrier.session = first.session
-        carrier.waiter = _Arrival(partial(self._on_over, tally))
+        carrier.waiter = _Arrival(partial(self._on_over, writer))
         for increment in leaving.riders:
             increment.may_have_applied = True
         self._engine.submit(carrier, now)
 
-    def _on_over(self, tally: CounterWriter[Operation], carrier: Operation) -> None:
+    def _on_over(self, writer: CounterWriter[Operation], carrier: Operation) -> None:
         error = carrier.error
-        self._back.append(tally)
+        self._finished.append(writer)
         if error is None and carrier.latest:
             return
         if isinstance(error, UnknownKeyspace) and self._is_for_dropped_keyspace(carrier):
-            for increment in tally.end(may_count=False):
+            for increment in writer.end(may_count=False):
                 increment.may_have_applied = False
                 self._refused.append(increment)
             return
-        for increment in tally.end(may_count=error is None or error.outcome == "uncertain"):
+        for increment in writer.end(may_count=error is None or error.outcome == "uncertain"):
             if not increment.is_done:
                 increment.seen, increment.shown = carrier.seen, carrier.shown
                 increment.detail, increment.timestamp = carrier.detail, carrier.timestamp

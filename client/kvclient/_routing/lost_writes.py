@@ -69,7 +69,7 @@ class LostWrites:
     def on_refusal(self, operation: Operation, refusal: Refusal, owners: Iterable[str]) -> None:
         """Handle a refused read: poll for hints if all owners responded and it still failed."""
         answered = {reply.node for reply in refusal.replies if reply.answer in ANSWERED}
-        if refusal.is_for_want_of_nodes and answered.issuperset(owners):
+        if refusal.is_quorum_unreachable and answered.issuperset(owners):
             self._refused[operation.id] = operation
             self._ask()
 
@@ -107,7 +107,7 @@ class LostWrites:
 
     def _on_witness(self, epoch: int, operation: Operation, witness: Operation) -> None:
         session = operation.session
-        if session is not None and epoch == self._router.epoch and _has_heard_all(witness):
+        if session is not None and epoch == self._router.epoch and _all_owners_answered(witness):
             place = operation.keyspace, operation.key, operation.partition
             unmet = operation.context, operation.watermark
             if session.renounce(*place, unmet=unmet, found=witness.seen):
@@ -135,7 +135,7 @@ class _Witnessed:
         self._then(self._operation, witness)
 
 
-def _has_heard_all(witness: Operation) -> bool:
+def _all_owners_answered(witness: Operation) -> bool:
     """Return whether all owners reported their record and all of them are proven."""
     detail: pb.Detail | None = witness.detail
     if witness.error is not None or detail is None:

@@ -60,9 +60,9 @@ class Operation:
     __slots__ = (
         "attempts",
         "began",
-        "beside",
         "by",
         "confidence",
+        "connection",
         "context",
         "deadline",
         "detail",
@@ -78,7 +78,6 @@ class Operation:
         "is_put",
         "key",
         "keyspace",
-        "lane",
         "latest",
         "may_have_applied",
         "newer",
@@ -88,6 +87,7 @@ class Operation:
         "quorum",
         "refused",
         "replies",
+        "same_side",
         "seen",
         "sent_at",
         "session",
@@ -138,12 +138,12 @@ class Operation:
         self.attempts = self.tries = self.confidence = self.digest = 0
         """`tries` counts the attempts under the current write id that may have been applied."""
         self.is_done = self.may_have_applied = False
-        self.lane: NodeConnection | None = None
+        self.connection: NodeConnection | None = None
         self.direct: Any = None  # the `DigestMatch` of a direct read
         self.others: tuple[NodeConnection, ...] = ()
         """The connections other than `connection` on which an attempt is unanswered."""
         self.refused: tuple[NodeConnection, ...] = ()
-        self.beside: tuple[NodeConnection, ...] = ()
+        self.same_side: tuple[NodeConnection, ...] = ()
         """The nodes that were reachable from the last coordinator that could not reach a quorum."""
         self.replies: tuple[Reply, ...] = ()
         self.failure: Any = None
@@ -170,12 +170,12 @@ class Operation:
         """Whether this is a counter increment, which keeps the write id that its writer gave it."""
         return bool(self.flags & PUT_INCREMENT)
 
-    def begin_anew(self, write_id: bytes, timestamp: int) -> None:
+    def restart_write(self, write_id: bytes, timestamp: int) -> None:
         """Turn this into a new write of the same value, with the previous response's context."""
         self.write_id, self.timestamp, self.context = write_id, timestamp, self.seen
         self.newer = self.tries = 0
         self.may_have_applied = True
-        self.refused = self.beside = ()
+        self.refused = self.same_side = ()
 
     def note(self, node: str, answer: str, now: float) -> None:
         """Record a node's reply for a later error message. Only the last 32 replies are kept."""
@@ -196,26 +196,26 @@ class NodeConnection:
     """
 
     __slots__ = (
-        "_apart",
         "_bounds",
+        "_bulk_ids",
         "_sent",
         "address",
         "answer_ms",
         "bulk",
         "dial",
+        "digests_from",
+        "has_bulk_stream",
         "heard_at",
-        "is_apart",
         "listen",
+        "main_stream_at",
         "node",
         "number",
         "outbox",
         "queued_at",
         "state",
+        "supports_digests",
         "suspected_at",
-        "tells_digests",
         "unanswered",
-        "voice_at",
-        "vouches_from",
         "waiting",
         "wake",
         "wake_bulk",
@@ -249,12 +249,12 @@ class NodeConnection:
         """Queued operations that are large enough to delay small ones. They go on the bulk
         stream.
         """
-        self.is_apart = True
+        self.has_bulk_stream = True
         """Whether a bulk stream is open or can be opened."""
         self._sent: deque[list[Operation]] = deque()
         """Frames sent on the main stream that have not yet been checked for hedging."""
         self.unanswered: dict[int, Operation] = {}
-        self._apart: set[int] = set()
+        self._bulk_ids: set[int] = set()
         """The ids of the unanswered operations on the bulk stream. They are slow, so they are
         ignored when deciding how long a frame waits.
         """
@@ -262,30 +262,30 @@ class NodeConnection:
         self.answer_ms = 0.0
         """The moving average of the node's latency."""
         self.heard_at = 0.0
-        self.voice_at = 0.0
+        self.main_stream_at = 0.0
         """When the node was last active on the main stream, or last had no small operations
         outstanding.
         """
         self.suspected_at = 0.0
         self.waiting = 0
         """The number of operations that the node last reported as queued and not started."""
-        self.tells_digests = False
+        self.supports_digests = False
         """Whether the node can be asked for digests, from the time `digests_from` on."""
-        self.vouches_from = 0.0
+        self.digests_from = 0.0
         self._bounds = bounds
 
     def queue(self, operation: Operation, now: float) -> None:
         """Queue an operation for sending."""
-        if not self.owes:
+        if not self.has_outstanding:
             self.heard_at = now  # the timeout starts with the first outstanding request
-        if operation.size > self._bounds.bulk_bytes and self.is_apart:
+        if operation.size > self._bounds.bulk_bytes and self.has_bulk_stream:
             self.bulk.append(operation)
             self.wake_bulk()
             return
         if not self.outbox:
             self.queued_at = now
-            if len(self.unanswered) <= len(self._apart):
-                self.voice_at = now
+            if len(self.unanswered) <= len(self._bulk_ids):
+                self.main_stream_at = now
         self.outbox.append(operation)
         self.wake()
 
@@ -336,11 +336,11 @@ class NodeConnection:
             operation = self.bulk.popleft()
             if not operation.is_done:
                 self.unanswered[operation.id] = operation
-                self._apart.add(operation.id)
+                self._bulk_ids.add(operation.id)
                 return [operation]
         return []
 
-    def call_back(self, operation: Operation) -> None:
+    def unqueue(self, operation: Operation) -> None:
         """Remove an operation that has not been sent yet. The cost is linear in the queue
         length.
         """
@@ -348,7 +348,7 @@ class NodeConnection:
             if operation in queue:
                 queue.remove(operation)
 
-    def take_back(self) -> list[Operation]:
+    def take_queued(self) -> list[Operation]:
         """Remove and return all operations that have not been sent yet."""
         queued = [operation for operation in self.outbox if not operation.is_done]
         queued += [operation for operation in self.bulk if not operation.is_done]
@@ -374,7 +374,7 @@ class NodeConnection:
         left = [operation for operation in self.unanswered.values() if not operation.is_done]
         self.unanswered.clear()
         self._sent.clear()
-        return left, self.take_back()
+        return left, self.take_queued()
 
     def is_stuck(self, now: float) -> bool:
         """Return whether operations have been queued for too long although the node is ready."""
@@ -383,28 +383,31 @@ class NodeConnection:
         return now - self.queued_at > self._bounds.queue_ms / 1000
 
     @property
-    def owes(self) -> bool:
+    def has_outstanding(self) -> bool:
         """Whether any operation is queued or unanswered."""
         return bool(self.unanswered or self.outbox or self.bulk)
 
     @property
-    def owes_small(self) -> bool:
+    def has_outstanding_small(self) -> bool:
         """Whether any small operation is queued or unanswered."""
         return bool(self.outbox) or self._small_unanswered() > 0
 
     @property
-    def owes_large(self) -> bool:
+    def has_outstanding_large(self) -> bool:
         """Whether any large operation is queued or unanswered."""
         return bool(self.bulk) or self._small_unanswered() < len(self.unanswered)
 
     def _small_unanswered(self) -> int:
-        if self._apart:
-            self._apart &= self.unanswered.keys()
-        return len(self.unanswered) - len(self._apart)
+        if self._bulk_ids:
+            self._bulk_ids &= self.unanswered.keys()
+        return len(self.unanswered) - len(self._bulk_ids)
 
     def is_silent(self, now: float, patience: float = 1.0) -> bool:
         """Return whether the node has outstanding requests and has sent nothing for too long."""
-        return self.owes and now - self.heard_at >= self._bounds.silence_ms / 1000 * patience
+        return (
+            self.has_outstanding
+            and now - self.heard_at >= self._bounds.silence_ms / 1000 * patience
+        )
 
     def _frame_length(self) -> int:
         size = 0

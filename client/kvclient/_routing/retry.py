@@ -64,7 +64,7 @@ says.
 """
 
 WAS_CLOSED = "the client was closed"
-OLDER = "its version of kvnode knows of no collections, counters or touches: upgrade it"
+OLDER = "the node's version of kvnode does not support collections, counters or touch: upgrade it"
 
 REACHED = frozenset({"record", "absent", "keeps nothing", "acknowledged"})
 """The per-replica answers which show that the coordinator could reach that replica."""
@@ -81,7 +81,7 @@ class Refusal:
     replies: tuple[Reply, ...] = ()
 
     @property
-    def is_for_want_of_nodes(self) -> bool:
+    def is_quorum_unreachable(self) -> bool:
         """Whether the coordinator failed only because too few replicas were reachable.
 
         This is no sign of overload, and another coordinator may be able to reach them.
@@ -98,7 +98,7 @@ class Refusal:
         return frozenset(reply.node for reply in self.replies if reply.answer in REACHED)
 
 
-def judged(operation: Operation, refusal: Refusal) -> Refusal:
+def reclassify(operation: Operation, refusal: Refusal) -> Refusal:
     """Turn an old node's rejection of an unknown flag into a retryable refusal.
 
     A node whose version has no collections, counters or touch rejects their flags as invalid.
@@ -165,7 +165,7 @@ def comes_too_late(operation: Operation, now: float, bounds: Bounds) -> bool:
 def error_at_deadline(operation: Operation) -> KVError:
     """Return the error for an operation whose deadline has passed."""
     refusal: Refusal | None = operation.failure
-    waits = operation.lane is not None and operation.id in operation.lane.unanswered
+    waits = operation.connection is not None and operation.id in operation.connection.unanswered
     pending = waits or bool(operation.others)
     may_apply = operation.is_put and (operation.may_have_applied or pending)
     if refusal is not None and refusal.code in FINAL and not may_apply:
@@ -173,16 +173,18 @@ def error_at_deadline(operation: Operation) -> KVError:
         return FINAL[refusal.code](refusal.message, replies=operation.replies)
     if operation.is_put:
         if may_apply:
-            return _uncertain(operation, refusal.message if refusal else "no answer in time")
+            return _uncertain(
+                operation, refusal.message if refusal else "timed out waiting for a response"
+            )
         return _known(operation, refusal)
     if pending or (refusal is not None and refusal.code is Code.TIMEOUT):
-        message = refusal.message if refusal else "no answer in time"
+        message = refusal.message if refusal else "timed out waiting for a response"
         return errors.Timeout(message, replies=operation.replies)
     return _known(operation, refusal)
 
 
 def error_unsent(
-    operation: Operation, why: str = "its time was over before it could be sent"
+    operation: Operation, why: str = "timed out before the request could be sent"
 ) -> KVError:
     """Return the error for an operation that was never sent."""
     kind = errors.Unavailable if operation.is_put else errors.Timeout
@@ -203,13 +205,13 @@ def _known(operation: Operation, refusal: Refusal | None) -> KVError:
     """Return the error for an expired operation that certainly had no effect."""
     if (
         refusal is None
-        and operation.lane is not None
-        and operation.lane.state is ConnectionState.READY
+        and operation.connection is not None
+        and operation.connection.state is ConnectionState.READY
     ):
         return error_unsent(operation)
     if refusal is None:
         last = "".join(f"; {reply.node}: {reply.answer}" for reply in operation.replies[-1:])
-        message = f"no node could be reached in time{last}"
+        message = f"no node could be reached before the timeout{last}"
         return errors.Unavailable(message, replies=operation.replies)
     if refusal.code in ELSEWHERE:
         return _refused_everywhere(operation, refusal)

@@ -106,30 +106,33 @@ class Router:
         """For each partition, the avoided nodes and the time until which they are avoided."""
         self._n_of: dict[str, int] = {}
         self._r_of: dict[str, int] = {}
-        self._lanes: Mapping[int, NodeConnection] = {}
+        self._connections: Mapping[int, NodeConnection] = {}
         self._walks: Sequence[tuple[int, ...]] = ()
         self.owners_of: Sequence[tuple[NodeConnection, ...]] = ()
         """For each partition, the connections to its owners in any keyspace."""
         self._shift = TOKEN_BITS
 
-    def install(self, topology: Topology, lanes: Mapping[int, NodeConnection]) -> None:
+    def install(self, topology: Topology, connections: Mapping[int, NodeConnection]) -> None:
         """Start routing by a topology. `connections` maps each member's number to its connection.
 
         Avoided nodes stay avoided, because the topology changes constantly during rebalancing.
         """
         self.topology = topology
         self._shift = TOKEN_BITS - topology.partition_bits
-        here = frozenset(lanes.values())
+        here = frozenset(connections.values())
         self._avoided = {
-            partition: {lane: until for lane, until in avoided.items() if lane in here}
+            partition: {
+                connection: until for connection, until in avoided.items() if connection in here
+            }
             for partition, avoided in self._avoided.items()
         }
         self._n_of = {name: settings.n for name, settings in topology.keyspaces.items()}
         self._r_of = {name: settings.r for name, settings in topology.keyspaces.items()}
-        self._lanes = lanes
+        self._connections = connections
         self._walks = topology.walks or ((),) * topology.partitions
         self.owners_of = [
-            tuple([lanes[number] for number in walk if number in lanes]) or self.order(partition)
+            tuple([connections[number] for number in walk if number in connections])
+            or self.order(partition)
             for partition, walk in enumerate(self._walks)
         ]
 
@@ -142,18 +145,20 @@ class Router:
         """The partitions for which some node is avoided."""
         return self._avoided.keys()
 
-    def avoid(self, partition: int, lane: NodeConnection, now: float) -> None:
+    def avoid(self, partition: int, connection: NodeConnection, now: float) -> None:
         """Prefer other nodes for a while, because this one cannot reach a quorum for the
         partition.
         """
-        self._avoided.setdefault(partition, {})[lane] = now + self._avoid_s
+        self._avoided.setdefault(partition, {})[connection] = now + self._avoid_s
 
-    def go_across(self, operation: Operation, reached: Collection[str]) -> None:
+    def prefer_other_side(self, operation: Operation, reached: Collection[str]) -> None:
         """Make the operation try the `reached` nodes last: they are on the failed coordinator's
         side of a network partition.
         """
         order = self.order(operation.partition)
-        operation.beside = tuple(lane for lane in order if lane.node in reached)
+        operation.same_side = tuple(
+            connection for connection in order if connection.node in reached
+        )
 
     def choose(self, operation: Operation, now: float) -> NodeConnection | None:
         """Return the connection for the next attempt, or None if no node is available.
@@ -163,30 +168,30 @@ class Router:
         is_avoiding = operation.partition in self._avoided
         owners = self.owners_of[operation.partition]
         if owners and owners[0].state is _READY and not operation.attempts and not is_avoiding:
-            return self._in_company(owners, operation)  # the common case
+            return self._prefer_open_frame(owners, operation)  # the common case
         order = self.order(operation.partition)
         if is_avoiding:
             order = self._avoided_last(operation.partition, order, now)
-        if operation.beside:
-            order = tuple(sorted(order, key=operation.beside.__contains__))
-        lane = _first_ready(order, operation) or _least_bad(order, operation)
-        if lane is None and operation.refused:
-            operation.refused = operation.beside = ()  # all nodes were tried: start over
-            lane = _first_ready(order, operation) or _least_bad(order, operation)
-        return lane
+        if operation.same_side:
+            order = tuple(sorted(order, key=operation.same_side.__contains__))
+        connection = _first_ready(order, operation) or _least_bad(order, operation)
+        if connection is None and operation.refused:
+            operation.refused = operation.same_side = ()  # all nodes were tried: start over
+            connection = _first_ready(order, operation) or _least_bad(order, operation)
+        return connection
 
     def _avoided_last(
         self, partition: int, order: tuple[NodeConnection, ...], now: float
     ) -> tuple[NodeConnection, ...]:
         avoided = self._avoided[partition]
-        for lane in [lane for lane, until in avoided.items() if until <= now]:
-            del avoided[lane]
+        for connection in [connection for connection, until in avoided.items() if until <= now]:
+            del avoided[connection]
         if not avoided:
             del self._avoided[partition]
             return order
         return tuple(sorted(order, key=avoided.__contains__))
 
-    def _in_company(
+    def _prefer_open_frame(
         self, owners: tuple[NodeConnection, ...], operation: Operation
     ) -> NodeConnection:
         """Return the first owner's connection, or that of another owner whose next frame has room.
@@ -196,9 +201,13 @@ class Router:
         count as owners even if they are down, as they do on the nodes.
         """
         if not owners[0].outbox and len(owners[0].unanswered) < _MUCH:
-            for lane in owners[1 : self._n_of.get(operation.keyspace, 1)]:
-                if lane.outbox and lane.state is _READY and len(lane.outbox) < self._company:
-                    return lane
+            for connection in owners[1 : self._n_of.get(operation.keyspace, 1)]:
+                if (
+                    connection.outbox
+                    and connection.state is _READY
+                    and len(connection.outbox) < self._company
+                ):
+                    return connection
         return owners[0]
 
     def has_another(self, operation: Operation) -> bool:
@@ -209,7 +218,7 @@ class Router:
         """
         order = self.order(operation.partition)
         first = order[: 2 * self._n_of.get(operation.keyspace, 1)]
-        return any(lane not in operation.refused for lane in first)
+        return any(connection not in operation.refused for connection in first)
 
     def owners(self, operation: Operation) -> tuple[NodeConnection, ...]:
         """Return the connections to the owners of an operation's key."""
@@ -236,45 +245,45 @@ class Router:
 
     def order(self, partition: int) -> tuple[NodeConnection, ...]:
         """Return all connections in order of preference for a partition. Costs 0.1 us per node."""
-        return _order(self._walks[partition], self._lanes, start=partition)
+        return _order(self._walks[partition], self._connections, start=partition)
 
 
 def _order(
-    walk: Iterable[int], lanes: Mapping[int, NodeConnection], *, start: int
+    walk: Iterable[int], connections: Mapping[int, NodeConnection], *, start: int
 ) -> tuple[NodeConnection, ...]:
     """Return the partition's owners, then the other nodes, rotated by partition to spread the
     load.
     """
-    own = [lanes[number] for number in walk if number in lanes]
-    rest = [lane for lane in lanes.values() if lane not in own]
+    own = [connections[number] for number in walk if number in connections]
+    rest = [connection for connection in connections.values() if connection not in own]
     turn = start % len(rest) if rest else 0
     return (*own, *rest[turn:], *rest[:turn])
 
 
 def _first_ready(order: tuple[NodeConnection, ...], operation: Operation) -> NodeConnection | None:
-    for lane in order:
-        if lane.state is _READY:
-            if lane not in operation.others and lane not in operation.refused:
-                return lane
-        elif lane.state is ConnectionState.IDLE:
-            lane.dial()
+    for connection in order:
+        if connection.state is _READY:
+            if connection not in operation.others and connection not in operation.refused:
+                return connection
+        elif connection.state is ConnectionState.IDLE:
+            connection.dial()
     return None
 
 
 def _least_bad(order: tuple[NodeConnection, ...], operation: Operation) -> NodeConnection | None:
     """Choose a node when none is ready, preferring one that is connecting to a suspected one."""
     candidates = [
-        lane
-        for lane in order
-        if lane.state is not ConnectionState.DOWN
-        and lane not in operation.others
-        and lane not in operation.refused
+        connection
+        for connection in order
+        if connection.state is not ConnectionState.DOWN
+        and connection not in operation.others
+        and connection not in operation.refused
     ]
     return min(candidates, key=_badness, default=None)
 
 
-def _badness(lane: NodeConnection) -> int:
-    return lane.state
+def _badness(connection: NodeConnection) -> int:
+    return connection.state
 
 
 def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
@@ -287,13 +296,13 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     parts = [_text(part) for part in (seeds.split(",") if isinstance(seeds, str) else seeds)]
     addresses = tuple(dict.fromkeys(_address(part) for part in parts if part))
     if not addresses:
-        raise InvalidRequest("no seed given: say where one node is, as host:port")
+        raise InvalidRequest("no seed given: pass the address of at least one node as host:port")
     return addresses
 
 
 def _text(seed: object) -> str:
     if not isinstance(seed, str):
-        raise TypeError(f"a seed must be a str, host:port, got {type(seed).__name__}")
+        raise TypeError(f"a seed must be a str of the form host:port, got {type(seed).__name__}")
     return seed.strip()
 
 

@@ -61,12 +61,12 @@ _NOTHING_SEEN = b"", b""
 class _Entry(NamedTuple):
     context: bytes
     partition: int
-    beside: bytes  # pairs from concurrent responses that the context does not cover
+    extra: bytes  # pairs from concurrent responses that the context does not cover
 
 
 def _seen(item: tuple[tuple[str, Name], _Entry]) -> SeenVersions:
     name, entry = item
-    return SeenVersions(*name, entry.context, entry.beside)
+    return SeenVersions(*name, entry.context, entry.extra)
 
 
 def pairs_of(context: bytes) -> Pairs | None:
@@ -188,7 +188,7 @@ class Session(ForkAware):
         with self._lock:
             entry = self._entries.get((keyspace, key))
             if entry is not None:
-                return entry.context, entry.beside
+                return entry.context, entry.extra
             return self._recall_unknown(partition)
 
     def recall_all(self, keys: Sequence[tuple[str, Name, int]]) -> Sequence[tuple[bytes, bytes]]:
@@ -198,7 +198,7 @@ class Session(ForkAware):
                 return [_NOTHING_SEEN] * len(keys)
             found = [self._entries.get((keyspace, key)) for keyspace, key, _ in keys]
             return [
-                self._recall_unknown(partition) if entry is None else (entry.context, entry.beside)
+                self._recall_unknown(partition) if entry is None else (entry.context, entry.extra)
                 for entry, (_, _, partition) in zip(found, keys, strict=True)
             ]
 
@@ -229,10 +229,10 @@ class Session(ForkAware):
                     continue
                 old = entries.get(name)
                 if old is None:
-                    beside = self._beside(partition, context, watermark)
-                    entries[name] = _Entry(context, partition, beside)
-                elif old.beside or old.context != context:
-                    if old.context == sent and old.beside == watermark:
+                    extra = self._extra_pairs(partition, context, watermark)
+                    entries[name] = _Entry(context, partition, extra)
+                elif old.extra or old.context != context:
+                    if old.context == sent and old.extra == watermark:
                         entries[name] = _Entry(context, partition, b"")
                     else:
                         entries[name] = self._merged(old, context)
@@ -275,7 +275,7 @@ class Session(ForkAware):
             contents = TokenContents(self.cluster_id, self._partition_bits, keys, marks)
         return encoded(contents)
 
-    def _beside(self, partition: int, context: bytes, covered: bytes) -> bytes:
+    def _extra_pairs(self, partition: int, context: bytes, covered: bytes) -> bytes:
         """Return the watermark pairs that a new entry must keep because its context does not cover
         them.
         """
@@ -290,16 +290,16 @@ class Session(ForkAware):
         context is kept instead if that requires fewer writes that the session never saw.
         """
         if pairs_of(context) is None or pairs_of(old.context) is None:
-            return _Entry(context, old.partition, old.beside)
+            return _Entry(context, old.partition, old.extra)
         if not lacking(context, old.context):
-            return _Entry(old.context, old.partition, old.beside)
+            return _Entry(old.context, old.partition, old.extra)
         lead, other = context, old.context
         if _overreach(other, lead) > _overreach(lead, other):
             lead, other = other, lead
-        beside = _beyond(_PAIR.iter_unpack(old.beside), seen_in(lead)[0])
+        extra = _beyond(_PAIR.iter_unpack(old.extra), seen_in(lead)[0])
         for actor, counter in lacking(other, lead).items():
-            beside[actor] = max(counter, beside.get(actor, 0))
-        rest = sorted(beside.items())
+            extra[actor] = max(counter, extra.get(actor, 0))
+        rest = sorted(extra.items())
         self.forgotten += max(0, len(rest) - self._partition_bound)
         return _Entry(lead, old.partition, pack_pairs(rest[-self._partition_bound :]))
 
@@ -315,7 +315,7 @@ class Session(ForkAware):
         if pairs is None:
             self.forgotten += 1
             return
-        self._raise_mark(entry.partition, _PAIR.iter_unpack(entry.beside))
+        self._raise_mark(entry.partition, _PAIR.iter_unpack(entry.extra))
         # Actor ids grow over time, so sorting makes a key's oldest actor the first to be dropped.
         self._raise_mark(entry.partition, sorted(pairs.items()))
 
@@ -368,11 +368,11 @@ class Session(ForkAware):
 
     def _load(self, contents: TokenContents) -> None:
         self.cluster_id, self._partition_bits, keys, marks = contents
-        for keyspace, key, context, beside in keys:
+        for keyspace, key, context, extra in keys:
             hashed = key if isinstance(key, bytes) else key.collection
             partition = partition_of(token(keyspace, hashed), self._partition_bits)
-            _PAIR.iter_unpack(beside)
-            self._entries[keyspace, key] = _Entry(context, partition, beside)
+            _PAIR.iter_unpack(extra)
+            self._entries[keyspace, key] = _Entry(context, partition, extra)
             if len(self._entries) > self._bounds.session_keys:
                 self._evict()
         for partition, packed in marks:

@@ -34,7 +34,7 @@ class SeenVersions(NamedTuple):
     keyspace: str
     key: Name
     context: bytes
-    beside: bytes
+    extra: bytes
 
 
 class TokenContents(NamedTuple):
@@ -54,7 +54,7 @@ def encoded(contents: TokenContents) -> str:
     parts = [_HEAD.pack(form, cluster_id.ljust(16, b"\0"), bits, len(keys), len(marks))]
     for seen in keys:
         name = _packed(seen.key)[_COLLECTION.size if is_plain else 0 :]
-        fields = (seen.keyspace.encode(), name, seen.context, seen.beside)
+        fields = (seen.keyspace.encode(), name, seen.context, seen.extra)
         parts += (_LENGTHS.pack(*map(len, fields)), *fields)
     for partition, pairs in marks:
         parts += (_MARK.pack(partition, len(pairs)), pairs)
@@ -84,13 +84,13 @@ def decoded(exported: str, most: int) -> TokenContents:
 
 def size_of(seen: SeenVersions) -> int:
     """Return an upper bound on the uncompressed size of one key's entry."""
-    fields = seen.keyspace.encode(), _packed(seen.key), seen.context, seen.beside
+    fields = seen.keyspace.encode(), _packed(seen.key), seen.context, seen.extra
     return _LENGTHS.size + sum(map(len, fields))
 
 
 def _seen(fields: Iterator[bytes], *, is_plain: bool) -> SeenVersions:
-    keyspace, name, context, beside = fields
-    return SeenVersions(keyspace.decode(), name if is_plain else _unpacked(name), context, beside)
+    keyspace, name, context, extra = fields
+    return SeenVersions(keyspace.decode(), name if is_plain else _unpacked(name), context, extra)
 
 
 def _packed(key: Name) -> bytes:

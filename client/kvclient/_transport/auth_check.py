@@ -1,9 +1,8 @@
-"""Whether the nodes of a cluster will have a client at all.
+"""Fails operations quickly when the cluster rejects the client's credentials.
 
-Laws: once none will, its operations fail at once, and say so, rather than wait for nodes that
-answer; what may have had an effect stays in doubt.
-Tests: tests/unit/client/transport/test_auth_check.py, tests/cluster/test_users.py. Source:
-docs/security.md.
+Once a node has rejected the client and no node accepts it, pending operations fail at once with
+that error instead of waiting for their deadlines. A write that may have been applied stays
+uncertain. See docs/security.md.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from kvclient.errors import KVError, Unauthenticated
 
 
 class Rejection:
-    """Whether the nodes will have a client at all."""
+    """Tracks whether the nodes reject this client."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -23,15 +22,19 @@ class Rejection:
         self._kind: type[KVError] = Unauthenticated
 
     def refused(self, why: str, kind: type[KVError] = Unauthenticated) -> None:
-        """A node does not know who is calling, or lets this caller open no stream."""
+        """Record that a node rejected the client's credentials, or denied it permission to open a
+        stream.
+        """
         self._why, self._kind = why, kind
-        self.look()
+        self.fail_pending()
 
-    def look(self) -> None:
-        """End what waits, unless any node takes it."""
+    def fail_pending(self) -> None:
+        """Fail the pending operations if the client was rejected and no node is ready."""
         if not self._why:
-            return  # nearly always
-        if any(lane.state is ConnectionState.READY for lane in self._engine.lanes):
+            return  # the common case
+        if any(
+            connection.state is ConnectionState.READY for connection in self._engine.connections
+        ):
             self._why = ""
             return
         for operation in list(self._engine.pending.values()):

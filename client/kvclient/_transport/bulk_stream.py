@@ -54,7 +54,7 @@ class BulkStream:
 
     def __init__(
         self,
-        lane: NodeConnection,
+        connection: NodeConnection,
         open_stream: Callable[[], Awaitable[ClientEnd]],
         *,
         hello: bytes,
@@ -63,7 +63,7 @@ class BulkStream:
         on_frame: Callable[[pb.PipelineResponse], None],
         on_end: Callable[[bool], None],
     ) -> None:
-        self._lane = lane
+        self._connection = connection
         self._open_stream = open_stream
         self._hello = hello
         self._large_bytes = large_bytes
@@ -72,9 +72,9 @@ class BulkStream:
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._has_work = asyncio.Event()
-        self._has_heard = self._is_refused = False
-        self._signs: TransferProgress | None = None
-        self._task = self._loop.create_task(self._run(), name=f"kvclient bulk {lane.node}")
+        self._has_received = self._is_refused = False
+        self._progress: TransferProgress | None = None
+        self._task = self._loop.create_task(self._run(), name=f"kvclient bulk {connection.node}")
 
     def wake(self) -> None:
         """Wake the writer, because an operation was queued."""
@@ -82,7 +82,7 @@ class BulkStream:
 
     def last_sign_at(self, now: float) -> float:
         """Return the time of the node's last activity on this stream."""
-        return 0.0 if self._signs is None else self._signs.last_at(now)
+        return 0.0 if self._progress is None else self._progress.last_at(now)
 
     async def close(self) -> None:
         """Close the stream without calling `on_end`."""
@@ -92,30 +92,30 @@ class BulkStream:
 
     async def _run(self) -> None:
         try:
-            await self._converse()
+            await self._serve()
         except (StreamEnded, DecodeError, *codec.DECODE_ERRORS) as error:
             if isinstance(error, StreamEnded):
                 code = error.status.code
-                self._is_refused = not self._has_heard and code not in _LOST
+                self._is_refused = not self._has_received and code not in _LOST
                 if code is Code.PERMISSION_DENIED:
                     # The node belongs to another cluster. The main stream gets the same status, and
                     # then knows that nothing was applied. Ending it from here would make its writes
                     # uncertain.
                     self._on_end = lambda _: None
             # The main stream ends too, and reports the failure to the affected operations.
-            log.debug("bulk_ended", extra={"node": self._lane.node, "why": str(error)})
+            log.debug("bulk_ended", extra={"node": self._connection.node, "why": str(error)})
         except Exception:
-            log.exception("bulk_failed", extra={"node": self._lane.node})
+            log.exception("bulk_failed", extra={"node": self._connection.node})
         finally:
             self._on_end(self._is_refused)
 
-    async def _converse(self) -> None:
+    async def _serve(self) -> None:
         stream = await self._open_stream()
-        self._signs = TransferProgress(stream, large_bytes=self._large_bytes)
-        writer = self._loop.create_task(self._write(stream, self._signs.write))
+        self._progress = TransferProgress(stream, large_bytes=self._large_bytes)
+        writer = self._loop.create_task(self._write(stream, self._progress.write))
         try:
             while (data := await stream.read()) is not None:
-                self._has_heard = True
+                self._has_received = True
                 self._on_frame(pb.PipelineResponse.FromString(data))
                 del data  # free it while waiting for the next frame
         finally:
@@ -129,7 +129,7 @@ class BulkStream:
             await write(self._hello)
             while True:
                 self._has_work.clear()
-                while operations := self._lane.take_bulk():
+                while operations := self._connection.take_bulk():
                     now = self._loop.time()
                     frame = codec.encode_frame(
                         operations, epoch=self._epoch(), now=now, slept_s=slept_s()

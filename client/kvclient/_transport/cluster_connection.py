@@ -75,7 +75,7 @@ class ClusterConnection:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._rediscovery: asyncio.TimerHandle | None = None
-        self._asks_for_hints_at = self._tells_of_loss_at = 0.0
+        self._asks_for_hints_at = self._next_loss_warning_at = 0.0
         self._search: asyncio.Task[None] | None = None
         """The running search for members that did not respond at their known address. Callers share
         it.
@@ -87,12 +87,12 @@ class ClusterConnection:
             random_bytes=os.urandom,
             alarm=self._set_alarm,
             suspect=self._on_suspected,
-            ask_for_hints=self._on_doubt,
+            ask_for_hints=self._start_hint_poll,
             on_loss=self._on_loss,
             slept_s=slept_s,
             bounds=bounds,
         )
-        self.stranger = Rejection(self.engine)
+        self.rejection = Rejection(self.engine)
 
     @property
     def topology(self) -> Topology:
@@ -133,10 +133,10 @@ class ClusterConnection:
             status = await self._first(others, self._ask_time, left_s, is_patient=True)
         number = {each.id: each.number for each in topology.members}.get(status.node, 0)
         self.engine.clock.set_max_skew(status.limits.get("max_skew_ms", self.bounds.skew_ms))
-        self.engine.clock.hear(status.hlc, status.wall_ms, self._loop.time(), number)
+        self.engine.clock.observe(status.hlc, status.wall_ms, self._loop.time(), number)
         self._install(topology_of(topology))
         for stream in self._streams.values():
-            if stream.lane.address == address:
+            if stream.connection.address == address:
                 stream.dial()
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
@@ -164,14 +164,14 @@ class ClusterConnection:
     async def _ask_own_seed(self, address: str, timeout_s: float) -> Seat:
         seat = await self.asker.seat(address, timeout_s)
         if seat[0].cluster_id != self.cluster_id:
-            raise StreamEnded(Code.PERMISSION_DENIED, "of another cluster")
+            raise StreamEnded(Code.PERMISSION_DENIED, "the node belongs to another cluster")
         return seat
 
     async def _ask_time(self, address: str, timeout_s: float) -> pb.Status:
         asked = pb.GetStatusRequest()
         status = await self.asker.ask(address, "GetStatus", asked, pb.Status, timeout_s)
         if not status.hlc:
-            raise StreamEnded(Code.UNAVAILABLE, "its clock seems wrong")
+            raise StreamEnded(Code.UNAVAILABLE, "the node's clock seems wrong")
         return status
 
     def on_topology(self, message: pb.Topology) -> None:
@@ -188,7 +188,9 @@ class ClusterConnection:
             log.warning("topology_refused", extra={"epoch": message.epoch, "reason": str(error)})
             return
         if topology.cluster_id != self.topology.cluster_id:
-            log.warning("topology_refused", extra={"reason": "of another cluster"})
+            log.warning(
+                "topology_refused", extra={"reason": "the topology belongs to another cluster"}
+            )
             return
         if topology != self.topology:
             self._install(topology)
@@ -200,7 +202,7 @@ class ClusterConnection:
         old, self._streams = self._streams, {}
         for member in topology.members:
             stream = old.get(member.number)
-            if stream is not None and stream.lane.address == member.address:
+            if stream is not None and stream.connection.address == member.address:
                 self._streams[member.number] = old.pop(member.number)
                 continue
             self._streams[member.number] = NodeStream(
@@ -210,15 +212,15 @@ class ClusterConnection:
                 address=member.address,
                 bounds=self.bounds,
             )
-        lanes = {number: stream.lane for number, stream in self._streams.items()}
-        self.engine.lanes = list(lanes.values())
-        self.engine.router.install(topology, lanes)
+        connections = {number: stream.connection for number, stream in self._streams.items()}
+        self.engine.connections = list(connections.values())
+        self.engine.router.install(topology, connections)
         for stream in old.values():
             self._spawn(self._retire(stream))
 
     async def _retire(self, stream: NodeStream) -> None:
         """Close the stream to a node that left or moved, and reroute its outstanding operations."""
-        self.engine.on_broken(stream.lane, "left the cluster", self._loop.time())
+        self.engine.on_broken(stream.connection, "left the cluster", self._loop.time())
         await stream.close()
 
     # ---- operations ----
@@ -235,14 +237,14 @@ class ClusterConnection:
     def submit(self, operation: Operation) -> None:
         """Start one operation."""
         self.engine.submit(operation, self._loop.time())
-        self.stranger.look()
+        self.rejection.fail_pending()
         if self._rediscovery is None:
             self._plan_rediscovery()
 
     def submit_all(self, operations: Sequence[Operation]) -> None:
         """Start several operations of a batch together."""
         self.engine.submit_all(operations, self._loop.time())
-        self.stranger.look()
+        self.rejection.fail_pending()
         if self._rediscovery is None:
             self._plan_rediscovery()
 
@@ -257,7 +259,7 @@ class ClusterConnection:
         self._rediscovery = None
         if not self.engine.pending or self.is_closed:
             return
-        if all(lane.state is ConnectionState.DOWN for lane in self.engine.lanes):
+        if all(connection.state is ConnectionState.DOWN for connection in self.engine.connections):
             self._spawn(self._rediscover())
         else:
             self._plan_rediscovery()
@@ -281,7 +283,10 @@ class ClusterConnection:
         """Return each node's status, or None for a node that does not respond."""
         asked = pb.GetStatusRequest()
         answers = await self.ask_members("GetStatus", asked, pb.Status, timeout_s)
-        return {node: None if said is None else status_of(said) for node, said in answers.items()}
+        return {
+            node: None if response is None else status_of(response)
+            for node, response in answers.items()
+        }
 
     async def ask_members(
         self, method: str, request: Any, answer: type[T], timeout_s: float
@@ -302,17 +307,17 @@ class ClusterConnection:
         members = self.topology.members
         asked = (self._ask_where_it_is(each, question, deadline) for each in members)
         answers = await asyncio.gather(*asked)
-        return {member.id: said for member, said in zip(members, answers, strict=True)}
+        return {member.id: response for member, response in zip(members, answers, strict=True)}
 
     async def _ask_where_it_is(
         self, member: Member, question: Callable[[str, float], Awaitable[T | None]], deadline: float
     ) -> T | None:
-        said, stream = None, self._streams.get(member.number)
+        response, stream = None, self._streams.get(member.number)
         if stream is None or not stream.is_foreign:
-            said = await question(member.address, deadline - self._loop.time())
+            response = await question(member.address, deadline - self._loop.time())
         left_s = deadline - self._loop.time()
-        if said is not None or left_s < LEAST_S:
-            return said
+        if response is not None or left_s < LEAST_S:
+            return response
         if self._search is None or self._search.done():
             self._search = self._spawn(self._find_members(left_s))
         await asyncio.wait((self._search,), timeout=left_s)
@@ -322,7 +327,7 @@ class ClusterConnection:
             return None
         return await question(place, left_s)
 
-    def _on_doubt(self) -> None:
+    def _start_hint_poll(self) -> None:
         self._spawn(self._ask_for_hints())
 
     async def _ask_for_hints(self) -> None:
@@ -334,17 +339,19 @@ class ClusterConnection:
         self._asks_for_hints_at = self._loop.time() + HINTS_PAUSE_S
         try:
             asked = pb.GetStatusRequest()
-            said = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
+            response = await self.ask_members("GetStatus", asked, pb.Status, HINTS_S)
             # Ignore a node of another cluster that has taken over a member's address.
-            own = [each for each in said.values() if each and each.cluster_id == self.cluster_id]
+            own = [
+                each for each in response.values() if each and each.cluster_id == self.cluster_id
+            ]
             keeps = any(each.pending_hints or each.holds_unread for each in own)
-            are_kept = keeps or len(own) < len(said)
+            are_kept = keeps or len(own) < len(response)
         finally:
             self.engine.on_hints(self._loop.time(), are_kept=are_kept)
 
     def _on_loss(self, operation: Operation) -> None:
-        if self._loop.time() >= self._tells_of_loss_at:
-            self._tells_of_loss_at = self._loop.time() + LOSSES_S
+        if self._loop.time() >= self._next_loss_warning_at:
+            self._next_loss_warning_at = self._loop.time() + LOSSES_S
             log.warning("seen_writes_are_gone", extra={"keyspace": operation.keyspace})
 
     async def refresh(self, timeout_s: float) -> None:
@@ -403,9 +410,9 @@ class ClusterConnection:
         self._timer = None
         self.engine.on_alarm(self._loop.time())
 
-    def _on_suspected(self, lane: NodeConnection) -> None:
-        stream = self._streams.get(lane.number)
-        if stream is not None and stream.lane is lane:
+    def _on_suspected(self, connection: NodeConnection) -> None:
+        stream = self._streams.get(connection.number)
+        if stream is not None and stream.connection is connection:
             stream.suspect()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -74,7 +74,7 @@ def encode_frame(
     epoch: int,
     now: float,
     slept_s: float = 0.0,
-    lane: NodeConnection | None = None,
+    connection: NodeConnection | None = None,
 ) -> bytes:
     """Encode operations as one PipelineRequest.
 
@@ -91,9 +91,9 @@ def encode_frame(
     for operation in operations:
         table.setdefault(operation.keyspace, len(table))
     gets = [operation for operation in operations if not operation.is_put]
-    digests = [o for o in gets if o.direct is not None and lane in o.direct.missing]
+    digests = [o for o in gets if o.direct is not None and connection in o.direct.missing]
     if digests:
-        gets = [o for o in gets if o.direct is None or lane not in o.direct.missing]
+        gets = [o for o in gets if o.direct is None or connection not in o.direct.missing]
     puts = [operation for operation in operations if operation.is_put]
     values = [operation.value or b"" for operation in puts]
     is_large = len(values) == 1 and len(values[0]) >= LARGE_BYTES
@@ -101,7 +101,7 @@ def encode_frame(
         format=WIRE_FORMAT,
         epoch=epoch,
         keyspaces=list(table),
-        gets=_gets(gets, table, now, lane) if gets else None,
+        gets=_gets(gets, table, now, connection) if gets else None,
         puts=_puts(puts, () if is_large else values, table, now) if puts else None,
         sent_ms=int((now + slept_s) * 1000),
         digests=_digests(digests, table) if digests else None,
@@ -123,12 +123,17 @@ def _digests(operations: list[Operation], table: dict[str, int]) -> pb.Digests:
 
 
 def _gets(
-    operations: list[Operation], table: dict[str, int], now: float, lane: NodeConnection | None
+    operations: list[Operation],
+    table: dict[str, int],
+    now: float,
+    connection: NodeConnection | None,
 ) -> pb.Gets:
     keys, collections, flags = _names(operations)
-    if lane is not None:
+    if connection is not None:
         flags = [
-            flag if o.direct is None or not o.direct.wants_value_of(lane) else flag | GET_DIRECT
+            flag
+            if o.direct is None or not o.direct.wants_value_of(connection)
+            else flag | GET_DIRECT
             for flag, o in zip(flags, operations, strict=True)
         ]
     return pb.Gets(

@@ -22,8 +22,10 @@ from kvclient.bounds import Bounds
 from kvclient.errors import Reply, Unavailable
 from kvproto.tls import TLS
 
-OTHER_LOOP = "this client belongs to another event loop; make one for each"
-LOST = "an AsyncClient was lost without being closed: use `async with`, or await its `close`"
+OTHER_LOOP = "this client belongs to another event loop; create one client per event loop"
+LOST = (
+    "an AsyncClient was garbage-collected without being closed: use `async with`, or await close()"
+)
 
 
 async def connect(
@@ -92,7 +94,7 @@ class Connector:
         began = loop.time()
         self._require_open()
         while self.cluster is None:
-            attempt, ends_at = self._under_way(deadline)
+            attempt, ends_at = self._in_flight(deadline)
             await self._wait_for(attempt, None if ends_at <= deadline else deadline - loop.time())
             self._require_open()
             if attempt.cancelled() or not attempt.done():
@@ -146,7 +148,7 @@ class Connector:
         if self._home() not in (None, loop):
             raise RuntimeError(OTHER_LOOP)
 
-    def _under_way(self, deadline: float) -> tuple[asyncio.Task[None], float]:
+    def _in_flight(self, deadline: float) -> tuple[asyncio.Task[None], float]:
         """Return the running attempt, starting one if necessary, and its deadline."""
         loop = asyncio.get_running_loop()
         with self._beginning:

@@ -39,13 +39,16 @@ def make_tls(tls: TLSOption, user: str | None, password: str | None) -> TLS | No
 def _choose(tls: TLSOption, user: str | None, password: str | None) -> TLS | None:
     if isinstance(tls, TLS):
         if user is not None or password is not None:
-            raise InvalidRequest("tls= says already who is calling: leave user= and password= out")
+            raise InvalidRequest("tls= already contains the credentials: omit user= and password=")
         return tls
     if tls is None and user is None and password is None:
         return usual()
     folder = tls or os.environ.get("KVNODE_CERTS")
     if not folder:
-        raise InvalidRequest("users are known by TLS: name the certificates (tls=), too")
+        raise InvalidRequest(
+            "authentication requires TLS: pass the certificate directory as tls=, or set "
+            "KVNODE_CERTS"
+        )
     if password == "":
         raise InvalidRequest(f"the password of user {user or ADMIN} is empty")
     return TLS.of(folder, user, password)

@@ -28,11 +28,12 @@ T = TypeVar("T")
 
 CLOSED = "this client is closed"
 ENDED = (
-    "the program has ended, and its clients with it: save what is to be saved in an atexit handler"
+    "the client cannot be used while the interpreter is shutting down: make final calls in "
+    "an atexit handler"
 )
 INSIDE = (
-    "a client cannot wait in its own background thread, where callbacks run, and a __del__ may:"
-    " have another thread make this call"
+    "a blocking call cannot run in the client's background thread (in a callback or "
+    "__del__): make the call from another thread"
 )
 
 
@@ -144,7 +145,7 @@ class LoopThread:
             while not waiter.wait(GRACE_S + (timeout_s or 0.0)):
                 self._require_loop()
                 if timeout_s is not None:
-                    raise RuntimeError("the client's thread does not answer")
+                    raise RuntimeError("the client's background thread is not responding")
         except BaseException:
             with suppress(RuntimeError):  # if the loop has ended, so has the work
                 self.post(abandon)

@@ -44,7 +44,7 @@ class Owner(Protocol):
     engine: Engine
     tls: TLS | None
     """The credentials to present to nodes; None for plaintext."""
-    stranger: Rejection
+    rejection: Rejection
 
     @property
     def epoch(self) -> int:
@@ -80,15 +80,15 @@ class NodeStream:
         self._task: asyncio.Task[None] | None = None
         self._probe: asyncio.Task[None] | None = None
         self._stream: ClientEnd | None = None
-        self._signs: TransferProgress | None = None
+        self._progress: TransferProgress | None = None
         self._asked_at = 0.0
         self._bulk: BulkStream | None = None
         self._pair = b""
         """The id by which the node links this stream to its bulk stream. Each connection gets a new
         one.
         """
-        self._has_heard = False
-        self._has_met = False
+        self._has_received = False
+        self._has_connected = False
         """Whether a stream to the node has been opened before."""
         self.is_foreign = False
         """Whether the last node that responded at this address belongs to another cluster."""
@@ -99,7 +99,7 @@ class NodeStream:
         """Set once the first connection attempt has succeeded or failed."""
         self._wake: asyncio.Future[None] = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
-        self.lane = NodeConnection(
+        self.connection = NodeConnection(
             node,
             number=number,
             address=address,
@@ -113,14 +113,16 @@ class NodeStream:
     def dial(self) -> None:
         """Start connecting, and reconnect whenever the stream ends. Idempotent."""
         if self._task is None:
-            self.lane.state = ConnectionState.CONNECTING
-            self._task = self._loop.create_task(self._run(), name=f"kvclient {self.lane.node}")
+            self.connection.state = ConnectionState.CONNECTING
+            self._task = self._loop.create_task(
+                self._run(), name=f"kvclient {self.connection.node}"
+            )
 
     def suspect(self) -> None:
         """Ping the suspected node until it responds, and reconnect if it does not."""
         if self._probe is None or self._probe.done():
-            name = f"kvclient probe {self.lane.node}"
-            self._probe = self._loop.create_task(self._probe_until_heard(), name=name)
+            name = f"kvclient probe {self.connection.node}"
+            self._probe = self._loop.create_task(self._probe_until_responsive(), name=name)
 
     def stop(self) -> None:
         """Cancel the stream and its tasks without waiting."""
@@ -141,12 +143,12 @@ class NodeStream:
     async def _run(self) -> None:
         wait_s = 0.0
         while not await self._is_closed_within(wait_s):
-            self._has_heard = False
-            reason = await self._connect_and_converse()
+            self._has_received = False
+            reason = await self._connect_and_serve()
             now, is_unread = self._loop.time(), self.is_foreign or self._is_rejected
-            self._engine.on_broken(self.lane, reason, now, is_unread=is_unread)
+            self._engine.on_broken(self.connection, reason, now, is_unread=is_unread)
             self.is_settled.set()
-            if self._has_heard:
+            if self._has_received:
                 wait_s = 0.0
             first, most = self._bounds.reconnect_first_ms, self._bounds.reconnect_most_ms
             wait_s = min(max(wait_s * 2, first / 1000), most / 1000)
@@ -157,45 +159,45 @@ class NodeStream:
                 await asyncio.wait_for(self._closing.wait(), wait_s)
         return self._closing.is_set()
 
-    async def _connect_and_converse(self) -> str:
+    async def _connect_and_serve(self) -> str:
         """Open a stream and serve it until it ends. Return the reason why it ended."""
         try:
             self._stream = stream = await self._open()
-            self._signs = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
+            self._progress = TransferProgress(stream, large_bytes=self._bounds.bulk_bytes)
             self._pair = os.urandom(16)
             if not (self.is_foreign or self._is_rejected):  # Otherwise wait for its first frame.
-                self._engine.on_connected(self.lane, self._loop.time())
+                self._engine.on_connected(self.connection, self._loop.time())
             self.is_settled.set()
             self._on_wake()
-            if self.lane.bulk:
+            if self.connection.bulk:
                 self._on_wake_bulk()
-            return await self._converse(stream)
+            return await self._serve(stream)
         except StreamEnded as ended:
             if ended.status.code is Code.UNAUTHENTICATED:
-                self._is_rejected = not self._has_heard
+                self._is_rejected = not self._has_received
                 # Deferred until this connection is marked down and its operations are rerouted.
-                self._loop.call_soon(self._owner.stranger.refused, str(ended))
+                self._loop.call_soon(self._owner.rejection.refused, str(ended))
             is_refused = ended.status.code is Code.PERMISSION_DENIED
             if is_denial(ended.status):
-                self._loop.call_soon(self._owner.stranger.refused, str(ended), PermissionDenied)
+                self._loop.call_soon(self._owner.rejection.refused, str(ended), PermissionDenied)
             else:
                 self.is_foreign |= is_refused
             return f"{'refused' if is_refused else 'unreached'}: {ended}"
         except DecodeError:
-            return "sent something that is no frame"
+            return "sent a message that is not a valid frame"
         except codec.DECODE_ERRORS as error:
-            return f"sent a frame that contradicts itself: {error}"
+            return f"sent an inconsistent frame: {error}"
         finally:
             if self._stream is not None:
                 self._stream.cancel()
-                self._stream = self._signs = None
+                self._stream = self._progress = None
             await self._close_bulk()
 
     async def _open(self) -> ClientEnd:
         """Open a stream on a new network connection, or raise StreamEnded."""
         bounds = self._bounds
         return await dial(
-            self.lane.address,
+            self.connection.address,
             PIPELINE,
             timeout_s=bounds.reset_ms / 1000,
             quiet_s=bounds.quiet_ms / 1000,
@@ -204,9 +206,9 @@ class NodeStream:
 
     # ---- frames ----
 
-    async def _converse(self, stream: ClientEnd) -> str:
-        assert self._signs is not None
-        writer = self._loop.create_task(self._write(stream, self._signs.write))
+    async def _serve(self, stream: ClientEnd) -> str:
+        assert self._progress is not None
+        writer = self._loop.create_task(self._write(stream, self._progress.write))
         try:
             while (data := await stream.read()) is not None:
                 response = pb.PipelineResponse.FromString(data)
@@ -222,9 +224,9 @@ class NodeStream:
 
     def _on_waiting(self, count: int) -> None:
         """Record the number of this client's operations that the node reports as queued."""
-        if count != self.lane.waiting:
-            self._engine.metrics.waiting += count - self.lane.waiting
-            self.lane.waiting = count
+        if count != self.connection.waiting:
+            self._engine.metrics.waiting += count - self.connection.waiting
+            self.connection.waiting = count
 
     async def _write(self, stream: ClientEnd, write: Callable[[bytes], Awaitable[None]]) -> None:
         """Send frames as they become due. The stream is cancelled when this ends."""
@@ -233,28 +235,28 @@ class NodeStream:
             with suppress(StreamEnded):
                 await self._write_frames(write)
         except Exception:
-            log.exception("writer_failed", extra={"node": self.lane.node})
+            log.exception("writer_failed", extra={"node": self.connection.node})
         finally:
             stream.cancel()
 
     async def _write_frames(self, write: Callable[[bytes], Awaitable[None]]) -> None:
-        lane, loop, metrics = self.lane, self._loop, self._engine.metrics
+        connection, loop, metrics = self.connection, self._loop, self._engine.metrics
         # After a reconnect, request the topology with epoch 0: members may have new addresses.
-        wants_topology = self._has_met or self._is_rejected
+        wants_topology = self._has_connected or self._is_rejected
         await write(self._hello(epoch=0 if wants_topology else self._owner.epoch))
-        self._has_met = True
+        self._has_connected = True
         while True:
-            wait_s = lane.wait_s(loop.time())
+            wait_s = connection.wait_s(loop.time())
             if wait_s is None or wait_s > 0:
                 await self._sleep(wait_s)
                 continue
-            if operations := lane.take():
+            if operations := connection.take():
                 frame = codec.encode_frame(
                     operations,
                     epoch=self._owner.epoch,
                     now=loop.time(),
                     slept_s=slept_s(),
-                    lane=lane,
+                    connection=connection,
                 )
                 metrics.frames_sent += 1
                 await write(frame)
@@ -282,35 +284,35 @@ class NodeStream:
             self._wake.set_result(None)
 
     def _on_frame(self, response: pb.PipelineResponse) -> None:
-        engine, lane, now = self._engine, self.lane, self._loop.time()
+        engine, connection, now = self._engine, self.connection, self._loop.time()
         engine.metrics.frames_received += 1
-        self._has_heard = True
+        self._has_received = True
         if self.is_foreign or self._is_rejected:
             self.is_foreign = self._is_rejected = False
-            engine.on_connected(lane, now)
-        engine.on_frame(lane, now, hlc=response.hlc, wall_ms=response.wall_ms)
+            engine.on_connected(connection, now)
+        engine.on_frame(connection, now, hlc=response.hlc, wall_ms=response.wall_ms)
         if response.HasField("topology"):
             self._owner.on_topology(response.topology)
         if response.wants_bulk:
             self._on_wake_bulk()
-        if response.draining and lane.state < ConnectionState.DRAINING:
-            lane.state = ConnectionState.DRAINING
-        lane.tells_digests = response.node == lane.number != 0
+        if response.draining and connection.state < ConnectionState.DRAINING:
+            connection.state = ConnectionState.DRAINING
+        connection.supports_digests = response.node == connection.number != 0
         if response.HasField("digests"):
-            told = zip(response.digests.id, response.digests.digest, strict=True)
-            engine.on_digests(lane, told, now)
+            pairs = zip(response.digests.id, response.digests.digest, strict=True)
+            engine.on_digests(connection, pairs, now)
         if response.HasField("gets"):
-            engine.on_gets(codec.read_gets(response.gets, lane.unanswered), now)
+            engine.on_gets(codec.read_gets(response.gets, connection.unanswered), now)
         if response.HasField("puts"):
-            engine.on_puts(codec.read_puts(response.puts, lane.unanswered), now)
+            engine.on_puts(codec.read_puts(response.puts, connection.unanswered), now)
         is_behind = response.epoch < self._owner.epoch
         for failure in response.failures:
-            operation = lane.unanswered.pop(failure.id, None)
+            operation = connection.unanswered.pop(failure.id, None)
             if operation is not None:
                 engine.on_refusal(
-                    lane, operation, codec.refusal_of(failure, is_behind=is_behind), now
+                    connection, operation, codec.refusal_of(failure, is_behind=is_behind), now
                 )
-        if lane.outbox:
+        if connection.outbox:
             self._on_wake()
 
     # ---- large values ----
@@ -321,9 +323,9 @@ class NodeStream:
         """
         if self._bulk is not None:
             self._bulk.wake()
-        elif self._stream is not None and self.lane.is_apart:
+        elif self._stream is not None and self.connection.has_bulk_stream:
             self._bulk = BulkStream(
-                self.lane,
+                self.connection,
                 self._open,
                 hello=self._hello(epoch=self._owner.epoch, is_bulk=True),
                 large_bytes=self._bounds.bulk_bytes,
@@ -337,7 +339,7 @@ class NodeStream:
         rerouted.
         """
         if is_refused:
-            self.lane.is_apart = False  # send large values on the main stream
+            self.connection.has_bulk_stream = False  # send large values on the main stream
         if self._stream is not None:
             self._stream.cancel()
 
@@ -354,23 +356,23 @@ class NodeStream:
         While only the bulk stream is active, or a large operation is outstanding, this also pings
         the node on the main stream, where it might otherwise send no heartbeat.
         """
-        if self._stream is None or self._signs is None:
+        if self._stream is None or self._progress is None:
             return 0.0, 0.0
-        own_at = self._signs.last_at(now)
-        beside_at = 0.0 if self._bulk is None else self._bulk.last_sign_at(now)
+        own_at = self._progress.last_at(now)
+        bulk_at = 0.0 if self._bulk is None else self._bulk.last_sign_at(now)
         latest_asked_at = now - self._bounds.silence_ms / 2000
-        is_beside = beside_at > own_at or self.lane.owes_large
-        if is_beside and max(own_at, self._asked_at) <= latest_asked_at:
+        is_bulk_active = bulk_at > own_at or self.connection.has_outstanding_large
+        if is_bulk_active and max(own_at, self._asked_at) <= latest_asked_at:
             self._asked_at = now
             self._stream.nudge()
-        return own_at, beside_at
+        return own_at, bulk_at
 
-    async def _probe_until_heard(self) -> None:
+    async def _probe_until_responsive(self) -> None:
         began = self._loop.time()
         pause_s = self._bounds.probe_ms / 1000
-        while self.lane.state is ConnectionState.SUSPECTED:
+        while self.connection.state is ConnectionState.SUSPECTED:
             if await self._answers(pause_s):
-                self._engine.on_frame(self.lane, self._loop.time())
+                self._engine.on_frame(self.connection, self._loop.time())
             elif self._loop.time() - began >= self._bounds.reset_ms / 1000:
                 await self._reset()
             elif await self._is_closed_within(pause_s):
@@ -395,5 +397,5 @@ class NodeStream:
         if task is not None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-        self._engine.on_broken(self.lane, "pending", self._loop.time())
-        self._task = self._loop.create_task(self._run(), name=f"kvclient {self.lane.node}")
+        self._engine.on_broken(self.connection, "pending", self._loop.time())
+        self._task = self._loop.create_task(self._run(), name=f"kvclient {self.connection.node}")

@@ -42,7 +42,7 @@ class PageStreams:
             async with asyncio.timeout(left_s):
                 return await stream.ask(request)
         except TimeoutError as exc:
-            raise StreamEnded(Code.DEADLINE_EXCEEDED, "no answer in time") from exc
+            raise StreamEnded(Code.DEADLINE_EXCEEDED, "timed out waiting for a response") from exc
 
     def stop(self) -> None:
         """Cancel all streams without waiting."""
@@ -104,7 +104,7 @@ class _PageStream:
                 page = pb.ListResponse.FromString(data)
                 if (answer := self._waiting.get(page.id)) is not None and not answer.done():
                     answer.set_result(page)
-            why = StreamEnded(Code.UNAVAILABLE, "the node has ended the stream")
+            why = StreamEnded(Code.UNAVAILABLE, "the node closed the stream")
         except StreamEnded as ended:
             why = ended
         finally:

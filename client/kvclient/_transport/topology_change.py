@@ -68,8 +68,8 @@ _NOWHERE = {
 """Codes which mean that the node did not start the change, or did not get far enough for another
 node to complete it.
 """
-OLD = "its version cannot change a cluster that runs: upgrade it first"
-_TOO_LATE = Status(Code.UNAVAILABLE, "not asked any more")
+OLD = "this node's version does not support topology changes: upgrade it first"
+_TOO_LATE = Status(Code.UNAVAILABLE, "not tried: too little time was left")
 
 
 async def make(
@@ -97,8 +97,8 @@ async def make(
         answer = await first_answer(
             places(cluster), asked.of, timeout_s, stagger_s=SILENT_S, pauses_s=PAUSES_S
         )
-    except Unavailable as nobody:
-        raise asked.failure(told(cluster, nobody.replies)) from None
+    except Unavailable as unavailable:
+        raise asked.failure(told(cluster, unavailable.replies)) from None
     except PermissionDenied as denial:
         if asked.is_in_doubt:
             raise denied_in_doubt(str(denial), denial.replies) from None
@@ -115,8 +115,13 @@ async def make(
 
 def places(cluster: ClusterConnection) -> list[str]:
     """Return the addresses to try: connected members first, then other members, then the seeds."""
-    lanes = sorted(cluster.engine.lanes, key=lambda lane: lane.state is not ConnectionState.READY)
-    return list(dict.fromkeys((*(lane.address for lane in lanes), *cluster.seeds)))
+    connections = sorted(
+        cluster.engine.connections,
+        key=lambda connection: connection.state is not ConnectionState.READY,
+    )
+    return list(
+        dict.fromkeys((*(connection.address for connection in connections), *cluster.seeds))
+    )
 
 
 def told(cluster: ClusterConnection, replies: tuple[Reply, ...]) -> tuple[Reply, ...]:
@@ -140,7 +145,7 @@ class _Asked:
         self._wanted = wanted
         self._asker = asker
         self._may_be_made = False
-        self._under_way = 0
+        self._in_flight = 0
         """The number of requests without a response, including those cancelled at the timeout."""
         self._refusals: dict[str, Status] = {}
 
@@ -157,13 +162,13 @@ class _Asked:
             raise StreamEnded(*self._refusals.get(address, _TOO_LATE))
         # so that the node's response arrives before the deadline
         left_s = time_left_ms(left_s) / 1000
-        self._under_way += 1
+        self._in_flight += 1
         try:
             made = await self._asker.ask(
                 address, "ChangeTopology", self._wanted, pb.ChangeTopologyResponse, left_s
             )
         except StreamEnded as ended:
-            self._under_way -= 1
+            self._in_flight -= 1
             code, details = ended.status
             if isinstance(ended, Unanswered) or code not in {*_FINAL, *_NOWHERE}:
                 self._may_be_made = True
@@ -183,7 +188,7 @@ class _Asked:
                 return None
             raise
         if known.epoch < made.epoch:
-            raise StreamEnded(Code.UNAVAILABLE, f"does not know epoch {made.epoch} yet")
+            raise StreamEnded(Code.UNAVAILABLE, f"has not applied epoch {made.epoch} yet")
         return known
 
     def _use_new_password(self) -> None:
@@ -203,7 +208,7 @@ class _Asked:
     @property
     def is_in_doubt(self) -> bool:
         """Whether a node may have made the change."""
-        return self._may_be_made or bool(self._under_way)
+        return self._may_be_made or bool(self._in_flight)
 
     def failure(self, replies: tuple[Reply, ...]) -> KVError:
         """Return the error for a change that no node has confirmed."""

@@ -11,10 +11,13 @@ def topology_of(message: pb.Topology) -> Topology:
     """Convert a `Topology` message for routing, or raise ValueError if it is inconsistent."""
     partitions, length = message.partitions, message.walk_length
     if partitions < 1 or partitions & (partitions - 1):
-        raise ValueError(f"{partitions} partitions are not a power of two")
+        raise ValueError(f"the number of partitions must be a power of two, got {partitions}")
     walk = list(message.walk)
     if len(walk) != partitions * length:
-        raise ValueError(f"{len(walk)} places in walks of {length} for {partitions} partitions")
+        raise ValueError(
+            f"the preference lists have {len(walk)} entries, expected {length} for each of "
+            f"{partitions} partitions"
+        )
     return Topology(
         cluster_id=message.cluster_id,
         name=message.name,

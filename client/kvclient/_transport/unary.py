@@ -1,10 +1,10 @@
-"""Questions about the cluster: to one node, or to several until the first has answered.
+"""Unary calls about the cluster, sent to one node or to several until one responds.
 
-Laws: nobody is waited for beyond the time-out; whoever is still being asked when an answer is there
-is left alone; who may only be starting is asked again, who is something else is not; that nobody
-answered says who was tried.
-Tests: tests/unit/client/test_seeds.py and test_aio.py.
-Source: docs/client.md. Left out: what is asked, and what follows from it (`cluster`).
+Invariants:
+- No call waits beyond its timeout.
+- When one node responds, the requests to the others are cancelled.
+- A node that may only be starting is retried. A node that failed for another reason is not.
+- If no node responds, the error lists the addresses that were tried.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ CONFLICTS_A_PAGE = 500
 T = TypeVar("T")
 
 Seat: TypeAlias = "tuple[pb.Topology, pb.Status, str]"
-"""What a seed answered, and its address."""
+"""A seed's topology, status and address."""
 Question: TypeAlias = Callable[[str, float], Coroutine[Any, Any, T]]
-"""Asks an address, for so many seconds at most."""
+"""Sends a request to an address, with a timeout in seconds."""
 
-_PASSING = (
+_TRANSIENT = (
     Code.UNAVAILABLE,
     Code.DEADLINE_EXCEEDED,
     Code.CANCELLED,
     Code.RESOURCE_EXHAUSTED,
 )
-"""How a node fails that may only be starting, or a name that nobody has yet."""
+"""Transient failures: the node may still be starting, or its host name may not resolve yet."""
 
 
 async def first_answer(
@@ -47,19 +47,21 @@ async def first_answer(
     stagger_s: float,
     pauses_s: tuple[float, float] | None = None,
 ) -> T:
-    """Return what the first of several nodes says; the next is asked when one is slow.
+    """Return the first response from several nodes, trying the next one when a node is slow or
+    fails.
 
     Args:
-        addresses: whom to ask, in this order.
-        question: asks one.
-        timeout_s: for all of it.
-        stagger_s: how long one that is slow has to itself.
-        pauses_s: who is not there, or not ready, is asked again after the first, then after twice
-            as long each time, up to the second; None: never.
+        addresses: The nodes to try, in order.
+        question: Sends the request to one node.
+        timeout_s: The timeout for the whole call.
+        stagger_s: How long to wait for a slow node before also trying the next.
+        pauses_s: The first and the maximum backoff for retrying a node that is unreachable or not
+            ready. The backoff doubles each time. None disables retries.
 
-    Raises: Unavailable, saying what was tried: when the time is over, or nobody is left to ask;
-    Unauthenticated, if any of them does not know who is asking; PermissionDenied, if one denies the
-    request and none answers it.
+    Raises:
+        Unavailable: The timeout passed, or every node failed. The message lists the nodes tried.
+        Unauthenticated: A node rejected the credentials, and no node answered the request.
+        PermissionDenied: A node denied the request, and no node answered it.
     """
     race = _Race(addresses, question, timeout_s, stagger_s=stagger_s, pauses_s=pauses_s)
     try:
@@ -69,7 +71,7 @@ async def first_answer(
 
 
 class _Race(Generic[T]):
-    """Nodes that are being asked; the first to answer wins."""
+    """One request to several nodes. The first response wins."""
 
     def __init__(
         self,
@@ -87,8 +89,8 @@ class _Race(Generic[T]):
         self._began = self._loop.time()
         self._ends_at = self._began + timeout_s
         self._fresh = deque(addresses)
-        self._away: dict[str, float] = {}
-        """Those that are to be asked again, and when."""
+        self._retry_at: dict[str, float] = {}
+        """The addresses to retry, with the time of each retry."""
         self._paused_s: dict[str, float] = {}
         self._asked: dict[asyncio.Task[T], str] = {}
         self._replies: dict[str, Reply] = {}
@@ -98,38 +100,38 @@ class _Race(Generic[T]):
         """Why a node denied the request; empty if none did."""
 
     async def winner(self) -> T:
-        """Return the first answer. Raises: Unavailable, Unauthenticated, PermissionDenied."""
+        """Return the first response, or raise the errors listed in `first_answer`."""
         while (now := self._loop.time()) < self._ends_at:
             self._ask_next(now)
             is_final = self._login_failure or self._denial
-            if not self._asked and (is_final or not self._away) and not self._fresh:
+            if not self._asked and (is_final or not self._retry_at) and not self._fresh:
                 break
             if (winner := await self._first(self._next_at(now) - now)) is not None:
                 return winner.result()
-        raise self._nobody()
+        raise self._failure()
 
     async def close(self) -> None:
-        """Ask nobody any more."""
+        """Cancel the outstanding requests."""
         for task in self._asked:
             task.cancel()
         await asyncio.gather(*self._asked, return_exceptions=True)
 
     def _ask_next(self, now: float) -> None:
-        due = [address for address, at in self._away.items() if at <= now]
+        due = [address for address, at in self._retry_at.items() if at <= now]
         if self._fresh:
             due.append(self._fresh.popleft())
         for address in due:
-            self._away.pop(address, None)
+            self._retry_at.pop(address, None)
             question = self._question(address, self._ends_at - now)
             self._asked[self._loop.create_task(question)] = address
 
     def _next_at(self, now: float) -> float:
-        """Return when somebody is to be asked whatever happens until then, or all is over."""
+        """Return the time of the next scheduled request, or the deadline if that is earlier."""
         next_at = now + self._stagger_s if self._fresh else math.inf
-        return min(self._ends_at, next_at, *self._away.values())
+        return min(self._ends_at, next_at, *self._retry_at.values())
 
     async def _first(self, wait_s: float) -> asyncio.Task[T] | None:
-        """Return the winner; None when one failed or the wait is over."""
+        """Return the first successful request, or None if a request failed or `wait_s` passed."""
         if not self._asked:
             await asyncio.sleep(wait_s)
             return None
@@ -154,14 +156,14 @@ class _Race(Generic[T]):
             self._denial = error.status.details
             # The others get one chance each: this node may not know a right that was just granted.
             self._ends_at = min(self._ends_at, now + self._stagger_s * (len(self._fresh) + 1))
-        is_passing = code in _PASSING
-        if self._pauses_s is not None and is_passing:
+        is_transient = code in _TRANSIENT
+        if self._pauses_s is not None and is_transient:
             first_s, most_s = self._pauses_s
             pause_s = min(max(2 * self._paused_s.get(address, 0.0), first_s), most_s)
             self._paused_s[address] = pause_s
-            self._away[address] = now + pause_s
+            self._retry_at[address] = now + pause_s
 
-    def _nobody(self) -> KVError:
+    def _failure(self) -> KVError:
         after_ms = round((self._loop.time() - self._began) * 1000, 1)
         for address in (*self._asked.values(), *self._fresh):
             self._replies.setdefault(address, Reply(address, "pending", after_ms))
@@ -175,13 +177,15 @@ class _Race(Generic[T]):
 
 
 class UnaryCaller:
-    """Asks nodes about their cluster, each question over a connection of its own."""
+    """Makes unary calls to nodes, each on a new connection."""
 
     def __init__(self, tls: TLS | None) -> None:
-        """Args: `tls` is what nodes are shown; None: all is said in clear."""
+        """Use the credentials `tls`, or plaintext if it is None."""
         self.tls = tls
         self.cluster_id = b""
-        """Once it is known, nodes of other clusters refuse the questions."""
+        """The id sent with each call once it is known, so that nodes of other clusters refuse the
+        call.
+        """
 
     async def ask(
         self,
@@ -193,18 +197,22 @@ class UnaryCaller:
         *,
         service: str = "Cluster",
     ) -> T:
-        """Return what a node answers. Raises: StreamEnded."""
+        """Call a method on one node and return its response, or raise StreamEnded."""
         path, data = f"/kvnode.v1.{service}/{method}", request.SerializeToString()
         data = await ask(
             address, path, data, timeout_s=timeout_s, tls=self.tls, cluster_id=self.cluster_id
         )
-        said: T = answer.FromString(data)  # type: ignore[attr-defined]
-        return said
+        response: T = answer.FromString(data)  # type: ignore[attr-defined]
+        return response
 
     async def said_by(
         self, address: str, method: str, request: Any, answer: Callable[..., T], timeout_s: float
     ) -> T | None:
-        """Return what a node says; None if it does not answer. Raises: PermissionDenied."""
+        """Like `ask`, but return None if the node does not respond.
+
+        Raises:
+            PermissionDenied: The node denied the request.
+        """
         try:
             return await self.ask(address, method, request, answer, timeout_s)
         except StreamEnded as ended:
@@ -213,7 +221,7 @@ class UnaryCaller:
             return None
 
     async def seat(self, address: str, timeout_s: float) -> Seat:
-        """Return what a seed says of its cluster and of itself. Raises: StreamEnded."""
+        """Return a seed's topology, status and address, or raise StreamEnded."""
         topology = asyncio.create_task(
             self.ask(address, "GetTopology", pb.GetTopologyRequest(), pb.Topology, timeout_s)
         )
@@ -223,7 +231,7 @@ class UnaryCaller:
         try:
             await asyncio.gather(topology, status)
         finally:
-            # Where one has failed, the other would go on alone.
+            # If one call failed, cancel the other.
             topology.cancel()
             status.cancel()
             await asyncio.gather(topology, status, return_exceptions=True)
@@ -232,7 +240,7 @@ class UnaryCaller:
     async def conflicts_at(
         self, address: str, timeout_s: float, *, keyspace: str, state: str, most: int
     ) -> list[pb.Conflict] | None:
-        """Return the conflicts that a node lists; None unless it answers each page in time."""
+        """Return the conflicts that a node lists, or None if the request for any page fails."""
         found: list[pb.Conflict] = []
         asked = pb.ListConflictsRequest(keyspace=keyspace, state=state, limit=CONFLICTS_A_PAGE)
         while len(found) < most:

@@ -26,6 +26,6 @@ def test_routing_benchmark_uses_a_ring_whose_replicas_are_reachable() -> None:
     for key in (b"a", b"b", b"c"):
         operation = Operation("default", key, is_put=False)
         operation.partition = router.partition("default", key)
-        lane = router.choose(operation, 0.0)
-        assert lane is not None
-        assert lane.number == owners[operation.partition][0]
+        connection = router.choose(operation, 0.0)
+        assert connection is not None
+        assert connection.number == owners[operation.partition][0]

@@ -523,13 +523,13 @@ class Bench:
             rng=Random(7),
             random_bytes=Random(8).randbytes,
             alarm=self.alarms.append,
-            suspect=lambda lane: self.suspected.append(lane.node),
+            suspect=lambda connection: self.suspected.append(connection.node),
             slept_s=lambda: self.slept_s,
             bounds=self.bounds,
         )
-        self.lanes = [self._lane(number) for number in range(1, self.count + 1)]
-        self.engine.lanes = list(self.lanes)
-        walk = tuple(lane.number for lane in self.lanes)
+        self.connections = [self._connection(number) for number in range(1, self.count + 1)]
+        self.engine.connections = list(self.connections)
+        walk = tuple(connection.number for connection in self.connections)
         topology = Topology(
             cluster_id=b"c" * 16,
             name="bench",
@@ -539,20 +539,22 @@ class Bench:
             keyspaces={"default": KeyspaceSettings("default", n=self.n, r=1, w=1)},
             walks=(walk,),
         )
-        self.engine.router.install(topology, {lane.number: lane for lane in self.lanes})
-        self.engine.clock.hear(EPOCH_HLC, EPOCH_HLC >> 16, self.now)
+        self.engine.router.install(
+            topology, {connection.number: connection for connection in self.connections}
+        )
+        self.engine.clock.observe(EPOCH_HLC, EPOCH_HLC >> 16, self.now)
 
-    def _lane(self, number: int) -> NodeConnection:
+    def _connection(self, number: int) -> NodeConnection:
         node = f"n{number}"
-        lane = NodeConnection(
+        connection = NodeConnection(
             node,
             number=number,
             wake=lambda: None,
             dial=lambda: self.dialled.append(node),
             bounds=self.bounds,
         )
-        lane.state = ConnectionState.READY
-        return lane
+        connection.state = ConnectionState.READY
+        return connection
 
     def put(
         self,
@@ -588,7 +590,7 @@ class Bench:
 
     def acknowledge(
         self,
-        lane: NodeConnection,
+        connection: NodeConnection,
         operation: Operation,
         *,
         context: bytes = b"",
@@ -596,7 +598,7 @@ class Bench:
         latest: int = 0,
     ) -> None:
         """The node of a lane answers a put."""
-        if lane.unanswered.pop(operation.id, None) is not None:
+        if connection.unanswered.pop(operation.id, None) is not None:
             operation.seen, operation.newer, operation.detail = context, newer, b""
             operation.latest = latest
             self.engine.on_puts([operation], self.now)
@@ -608,13 +610,13 @@ class Bench:
         while self.alarms and min(self.alarms) <= end:
             self.now = max(self.now, min(self.alarms))
             self.alarms.clear()
-            for lane in heard:
-                lane.heard_at = self.now
+            for connection in heard:
+                connection.heard_at = self.now
             self.engine.on_alarm(self.now)
             self.engine._check()
         self.now = end
 
     def holder(self, operation: Operation) -> NodeConnection:
         """Return the one lane that an operation is queued or unanswered on."""
-        assert operation.lane is not None
-        return operation.lane
+        assert operation.connection is not None
+        return operation.connection

@@ -177,7 +177,7 @@ def test_a_change_on_older_nodes_fails_with_a_message_about_their_version(
     db: kvclient.Client, cluster: FakeCluster
 ) -> None:
     refuse(cluster, grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-    with pytest.raises(kvclient.Unavailable, match="n1: its version cannot change a cluster"):
+    with pytest.raises(kvclient.Unavailable, match="n1: this node's version does not support"):
         db.create_keyspace("carts", timeout=1)
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvclient._routing.direct_reads import REST_LEAST_S, REST_S, TIMES_WORTH
+from kvclient._routing.direct_reads import BACKOFF_LEAST_S, BACKOFF_S, TIMES_WORTH
 from kvclient._routing.operation import GET_EXPLAIN, ConnectionState, NodeConnection, Operation
 from kvclient._routing.retry import Code, Refusal
 from kvclient._transport import codec
@@ -25,42 +25,44 @@ def bench() -> Bench:
 def bench_of(owners: int) -> Bench:
     """Return so many of them."""
     made = Bench(count=owners, n=owners)
-    for lane in made.lanes:
-        lane.tells_digests = True
+    for connection in made.connections:
+        connection.supports_digests = True
     return made
 
 
 def read(bench: Bench, *, quorum: int = 2, **options: object) -> Operation:
     """Begin a get of two owners, or of more; what is asked leaves."""
     operation = bench.get(quorum=quorum, **options)  # type: ignore[arg-type]
-    for lane in bench.lanes:
-        lane.take()
+    for connection in bench.connections:
+        connection.take()
     return operation
 
 
-def tell_value(bench: Bench, lane: NodeConnection, operation: Operation, digest: int) -> None:
+def tell_value(bench: Bench, connection: NodeConnection, operation: Operation, digest: int) -> None:
     """A node answers a get: for itself alone, with a digest, or as a coordinator, with 0."""
-    assert lane.unanswered.pop(operation.id) is operation
+    assert connection.unanswered.pop(operation.id) is operation
     operation.value, operation.digest = b"v", digest
     bench.engine.on_gets([operation], bench.now)
     bench.engine._check()
 
 
-def tell_digest(bench: Bench, lane: NodeConnection, operation: Operation, digest: int) -> None:
-    bench.engine.on_digests(lane, [(operation.id, digest)], bench.now)
+def tell_digest(
+    bench: Bench, connection: NodeConnection, operation: Operation, digest: int
+) -> None:
+    bench.engine.on_digests(connection, [(operation.id, digest)], bench.now)
     bench.engine._check()
 
 
-def asked(lane: NodeConnection) -> pb.PipelineRequest:
+def asked(connection: NodeConnection) -> pb.PipelineRequest:
     """Return the next frame to a node."""
     return pb.PipelineRequest.FromString(
-        codec.encode_frame(lane.take(), epoch=1, now=0.0, lane=lane)
+        codec.encode_frame(connection.take(), epoch=1, now=0.0, connection=connection)
     )
 
 
 def test_one_owner_is_asked_for_the_value_and_another_for_a_digest(bench: Bench) -> None:
     operation = bench.get(quorum=2)
-    first, second, third = map(asked, bench.lanes)
+    first, second, third = map(asked, bench.connections)
     assert (list(first.gets.id), list(first.gets.flags)) == ([operation.id], [pb.GET_DIRECT])
     assert (list(second.digests.id), list(second.digests.key)) == ([operation.id], [b"k"])
     assert not (first.digests.id or second.gets.id or third.gets.id or third.digests.id)
@@ -69,7 +71,7 @@ def test_one_owner_is_asked_for_the_value_and_another_for_a_digest(bench: Bench)
 @pytest.mark.parametrize("is_value_first", [True, False])
 def test_it_is_settled_once_both_have_told_the_same(bench: Bench, is_value_first: bool) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     if is_value_first:
         tell_value(bench, first, operation, 5)
         assert not operation.is_done
@@ -83,7 +85,7 @@ def test_it_is_settled_once_both_have_told_the_same(bench: Bench, is_value_first
 
 def test_with_r_of_three_all_must_tell_the_same(bench: Bench) -> None:
     operation = read(bench, quorum=3)
-    first, second, third = bench.lanes
+    first, second, third = bench.connections
     tell_value(bench, first, operation, 5)
     tell_digest(bench, third, operation, 5)
     assert not operation.is_done
@@ -97,7 +99,7 @@ def test_what_differs_or_is_not_vouched_for_is_read_by_a_coordinator(
     bench: Bench, told: int, is_value_first: bool
 ) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     if is_value_first:
         tell_value(bench, first, operation, 5)
         tell_digest(bench, second, operation, told)
@@ -113,7 +115,7 @@ def test_what_differs_or_is_not_vouched_for_is_read_by_a_coordinator(
 
 def test_an_owner_that_has_coordinated_the_read_is_the_last_word(bench: Bench) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     tell_value(bench, first, operation, 0)
     assert operation.is_done
     tell_digest(bench, second, operation, 6)  # too late to matter
@@ -122,7 +124,7 @@ def test_an_owner_that_has_coordinated_the_read_is_the_last_word(bench: Bench) -
 
 def differ(bench: Bench) -> None:
     """Two owners tell of a key what differs, and a coordinator answers."""
-    operation, (first, second, _) = read(bench), bench.lanes
+    operation, (first, second, _) = read(bench), bench.connections
     assert operation.id in second.unanswered, "not asked for a digest"
     tell_value(bench, first, operation, 5)
     tell_digest(bench, second, operation, 6)
@@ -131,7 +133,7 @@ def differ(bench: Bench) -> None:
 
 
 def agree(bench: Bench) -> None:
-    operation, (first, second, _) = read(bench), bench.lanes
+    operation, (first, second, _) = read(bench), bench.connections
     tell_value(bench, first, operation, 5)
     tell_digest(bench, second, operation, 5)
     assert operation.is_done
@@ -140,8 +142,8 @@ def agree(bench: Bench) -> None:
 def rest_s(bench: Bench) -> float:
     """Return for how long the reads of the key's partition are coordinated from now on."""
     began = bench.now
-    while bench.engine._attempts.direct.resting(bench.now):
-        bench.now += REST_LEAST_S / 4
+    while bench.engine._attempts.direct.suspended(bench.now):
+        bench.now += BACKOFF_LEAST_S / 4
     return bench.now - began
 
 
@@ -153,7 +155,7 @@ def test_the_rest_after_owners_have_differed_doubles_unless_reads_were_settled_s
         for _ in range(settled):
             agree(bench)
         differ(bench)
-        rests.append(round(rest_s(bench) / REST_LEAST_S))
+        rests.append(round(rest_s(bench) / BACKOFF_LEAST_S))
     assert rests == [1, 2, 4, 1, 2]
 
 
@@ -161,40 +163,40 @@ def test_it_lasts_a_second_at_most(bench: Bench) -> None:
     for _ in range(9):
         differ(bench)
         rested_s = rest_s(bench)
-    assert REST_S <= rested_s < REST_S + REST_LEAST_S
+    assert BACKOFF_S <= rested_s < BACKOFF_S + BACKOFF_LEAST_S
 
 
 def test_an_owner_that_had_rather_coordinated_is_soon_asked_for_that_alone(bench: Bench) -> None:
-    tell_value(bench, bench.lanes[0], read(bench), 0)
+    tell_value(bench, bench.connections[0], read(bench), 0)
     bench.get(quorum=2)
-    assert not asked(bench.lanes[1]).digests.id
+    assert not asked(bench.connections[1]).digests.id
 
 
 def test_owners_that_told_the_same_by_another_topology_settle_nothing(bench: Bench) -> None:
     operation = read(bench)
     router = bench.engine.router
     assert router.topology is not None
-    tell_value(bench, bench.lanes[0], operation, 5)
-    lanes = {lane.number: lane for lane in bench.lanes}
-    router.install(replace(router.topology, epoch=2), lanes)
-    tell_digest(bench, bench.lanes[1], operation, 5)
+    tell_value(bench, bench.connections[0], operation, 5)
+    connections = {connection.number: connection for connection in bench.connections}
+    router.install(replace(router.topology, epoch=2), connections)
+    tell_digest(bench, bench.connections[1], operation, 5)
     assert not operation.is_done
 
 
 def test_an_owner_that_does_not_vouch_is_left_out_for_a_while(bench: Bench) -> None:
     operation = read(bench)
-    tell_digest(bench, bench.lanes[1], operation, 0)
+    tell_digest(bench, bench.connections[1], operation, 0)
     bench.get(b"other", quorum=2)
-    assert not asked(bench.lanes[1]).digests.id
-    assert asked(bench.lanes[2]).digests.id
+    assert not asked(bench.connections[1]).digests.id
+    assert asked(bench.connections[2]).digests.id
     bench.now += 1.1
     bench.get(b"later", quorum=2)
-    assert asked(bench.lanes[1]).digests.id
+    assert asked(bench.connections[1]).digests.id
 
 
 def test_another_owner_is_asked_in_the_place_of_one_that_is_late(bench: Bench) -> None:
     operation = read(bench)
-    first, second, third = bench.lanes
+    first, second, third = bench.connections
     tell_value(bench, first, operation, 5)
     bench.advance(0.012, heard=(second,))
     assert list(asked(third).digests.id) == [operation.id]
@@ -212,21 +214,23 @@ def test_no_owner_that_has_told_is_asked_in_the_place_of_one_that_is_late(
 ) -> None:
     bench = bench_of(owners)
     operation = read(bench, quorum=3)
-    first, second, third, *spare = bench.lanes
+    first, second, third, *spare = bench.connections
     if is_value_first:
         tell_value(bench, first, operation, 5)
     tell_digest(bench, second, operation, 5)
     if not is_value_first:
         tell_value(bench, first, operation, 5)
     bench.advance(0.012, heard=(third,))
-    assert [lane for lane in bench.lanes if lane.outbox] == (spare or [first])
+    assert [connection for connection in bench.connections if connection.outbox] == (
+        spare or [first]
+    )
     (asked_now,) = spare or [first]
     assert bool(asked(asked_now).digests.id) == bool(spare)
 
 
 def test_an_owner_that_is_late_is_waited_for_no_longer(bench: Bench) -> None:
     operation = read(bench)
-    first, second, third = bench.lanes
+    first, second, third = bench.connections
     third.state = ConnectionState.DOWN
     tell_value(bench, first, operation, 5)
     assert not first.outbox
@@ -238,7 +242,7 @@ def test_an_owner_that_is_late_is_waited_for_no_longer(bench: Bench) -> None:
 
 def test_where_the_first_owner_is_late_another_node_coordinates(bench: Bench) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     bench.advance(0.3, heard=(second,))
     assert first.state is ConnectionState.SUSPECTED
     assert second.outbox == [operation]
@@ -254,7 +258,7 @@ def test_a_broken_stream_to_the_other_owner_has_the_read_coordinated(
     bench: Bench, has_value: bool
 ) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     if has_value:
         tell_value(bench, first, operation, 5)
     bench.engine.on_broken(second, "unreached", bench.now)
@@ -265,14 +269,14 @@ def test_a_broken_stream_to_the_other_owner_has_the_read_coordinated(
     assert operation.is_done
 
 
-def _left(lane: NodeConnection) -> NodeConnection:
-    lane.take()
-    return lane
+def _left(connection: NodeConnection) -> NodeConnection:
+    connection.take()
+    return connection
 
 
 def test_a_refusal_of_the_first_owner_has_the_read_coordinated_elsewhere(bench: Bench) -> None:
     operation = read(bench)
-    first, second, _ = bench.lanes
+    first, second, _ = bench.connections
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
     bench.advance(0.1, heard=(second,))
@@ -282,10 +286,10 @@ def test_a_refusal_of_the_first_owner_has_the_read_coordinated_elsewhere(bench: 
 
 def test_what_nobody_answers_in_time_is_a_time_out(bench: Bench) -> None:
     operation = read(bench, timeout_s=0.008)
-    tell_value(bench, bench.lanes[0], operation, 5)
+    tell_value(bench, bench.connections[0], operation, 5)
     bench.advance(0.009)
     assert isinstance(operation.error, Timeout)
-    assert not any(lane.unanswered for lane in bench.lanes)
+    assert not any(connection.unanswered for connection in bench.connections)
 
 
 @pytest.mark.parametrize("options", [{"quorum": 1}, {"quorum": 2, "flags": GET_EXPLAIN}])
@@ -293,21 +297,21 @@ def test_what_one_owner_may_answer_or_all_must_is_coordinated(
     bench: Bench, options: dict[str, int]
 ) -> None:
     bench.get(**options)
-    assert [len(lane.outbox) for lane in bench.lanes] == [1, 0, 0]
+    assert [len(connection.outbox) for connection in bench.connections] == [1, 0, 0]
 
 
 def test_where_too_few_owners_tell_digests_all_is_as_before(bench: Bench) -> None:
-    for lane in bench.lanes[1:]:
-        lane.tells_digests = False
+    for connection in bench.connections[1:]:
+        connection.supports_digests = False
     bench.get(quorum=2)
-    assert [len(lane.outbox) for lane in bench.lanes] == [1, 0, 0]
-    assert not asked(bench.lanes[0]).gets.flags
+    assert [len(connection.outbox) for connection in bench.connections] == [1, 0, 0]
+    assert not asked(bench.connections[0]).gets.flags
 
 
 def test_an_abandoned_read_is_owed_by_nobody(bench: Bench) -> None:
     operation = read(bench)
     bench.engine.abandon(operation)
-    assert not any(lane.unanswered for lane in bench.lanes)
+    assert not any(connection.unanswered for connection in bench.connections)
 
 
 # --- of a batch -----------------------------------------------------------------------------------
@@ -329,14 +333,14 @@ def read_together(bench: Bench, count: int = 4) -> tuple[list[Operation], BatchW
         gets.append(get)
     bench.engine.submit_all(gets, bench.now)
     bench.engine._check()
-    for lane in bench.lanes:
-        lane.take()
+    for connection in bench.connections:
+        connection.take()
     return gets, crowd
 
 
 def tell_values(bench: Bench, gets: Sequence[Operation], digests: Sequence[int]) -> None:
     for get, digest in zip(gets, digests, strict=True):
-        assert bench.lanes[0].unanswered.pop(get.id) is get
+        assert bench.connections[0].unanswered.pop(get.id) is get
         get.value, get.digest = get.key, digest
     bench.engine.on_gets(gets, bench.now)
     bench.engine._check()
@@ -344,7 +348,7 @@ def tell_values(bench: Bench, gets: Sequence[Operation], digests: Sequence[int])
 
 def tell_digests(bench: Bench, gets: Sequence[Operation], digests: Sequence[int]) -> None:
     told = [(get.id, digest) for get, digest in zip(gets, digests, strict=True)]
-    bench.engine.on_digests(bench.lanes[1], told, bench.now)
+    bench.engine.on_digests(bench.connections[1], told, bench.now)
     bench.engine._check()
 
 
@@ -358,7 +362,7 @@ def test_keys_that_are_asked_for_together_are_settled_together(
     assert not crowd.results
     tells[1](bench, gets, [1, 2, 3, 4])
     assert (crowd.results, bench.engine.metrics.direct) == (gets, 4)
-    assert not any(lane.unanswered or lane.outbox for lane in bench.lanes)
+    assert not any(connection.unanswered or connection.outbox for connection in bench.connections)
 
 
 @pytest.mark.parametrize("told", [9, 0])
@@ -375,7 +379,7 @@ def test_one_that_differs_is_coordinated_and_the_others_are_settled(
         tell_values(bench, gets, [1, 2, 3, 4])
     left = gets.pop(1)
     assert crowd.results == gets
-    assert [lane.outbox for lane in bench.lanes] == [[left], [], []]
+    assert [connection.outbox for connection in bench.connections] == [[left], [], []]
 
 
 def test_those_that_are_told_of_in_several_frames_are_settled_all_the_same(bench: Bench) -> None:
@@ -389,7 +393,7 @@ def test_those_that_are_told_of_in_several_frames_are_settled_all_the_same(bench
 
 def test_where_an_owner_is_late_another_one_tells_of_each(bench: Bench) -> None:
     gets, crowd = read_together(bench)
-    first, second, third = bench.lanes
+    first, second, third = bench.connections
     tell_values(bench, gets, [1, 2, 3, 4])
     bench.advance(0.012, heard=(second,))
     assert list(asked(third).digests.id) == [get.id for get in gets]

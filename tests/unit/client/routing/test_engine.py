@@ -14,16 +14,16 @@ from kvclient.errors import Overloaded, Timeout, Unavailable, Uncertain
 from tests.unit.client.fakes import EPOCH_HLC, Bench, FakeWaiter, context_of
 
 
-def state(lane: NodeConnection) -> ConnectionState:
+def state(connection: NodeConnection) -> ConnectionState:
     """Read anew: a type checker takes it for unchanged otherwise."""
-    return lane.state
+    return connection.state
 
 
 def test_a_broken_stream_costs_nothing_but_another_attempt_with_the_same_write_id(
     bench: Bench,
 ) -> None:
     operation = bench.put()
-    first, second = bench.lanes[:2]
+    first, second = bench.connections[:2]
     before = first.take()[0].write_id, operation.timestamp
     bench.engine.on_broken(first, "unreached", bench.now)
     assert second.outbox == [operation]
@@ -36,7 +36,7 @@ def test_a_broken_stream_costs_nothing_but_another_attempt_with_the_same_write_i
 
 def test_an_acknowledged_put_is_finished_once_whoever_answers_late(bench: Bench) -> None:
     operation = bench.put()
-    first, second = bench.lanes[:2]
+    first, second = bench.connections[:2]
     first.take()
     bench.advance(0.3)
     assert second.take() == [operation]
@@ -47,7 +47,7 @@ def test_an_acknowledged_put_is_finished_once_whoever_answers_late(bench: Bench)
 
 def test_a_silent_node_is_suspected_and_its_operations_are_asked_elsewhere(bench: Bench) -> None:
     operation = bench.get()
-    first, second = bench.lanes[:2]
+    first, second = bench.connections[:2]
     first.take()
     bench.advance(0.19)
     assert state(first) is ConnectionState.READY
@@ -61,7 +61,7 @@ def test_a_silent_node_is_suspected_and_its_operations_are_asked_elsewhere(bench
 
 def test_a_node_that_speaks_is_not_suspected_however_long_one_answer_takes(bench: Bench) -> None:
     bench.get()
-    first = bench.lanes[0]
+    first = bench.connections[0]
     first.take()
     bench.advance(1.0, heard=(first,))
     assert first.state is ConnectionState.READY
@@ -69,7 +69,7 @@ def test_a_node_that_speaks_is_not_suspected_however_long_one_answer_takes(bench
 
 def test_nobody_is_suspected_when_this_loop_itself_was_held_up(bench: Bench) -> None:
     bench.get()
-    bench.lanes[0].take()
+    bench.connections[0].take()
     bench.alarms.clear()
     bench.engine.on_alarm(bench.now + 3.0)
     assert bench.suspected == []
@@ -80,15 +80,15 @@ def test_what_waits_in_the_outbox_of_a_silent_node_moves_without_becoming_uncert
 ) -> None:
     operation = bench.put(timeout_s=0.5)
     bench.advance(0.3)
-    assert bench.lanes[0].outbox == []
-    assert bench.lanes[1].outbox == [operation]
+    assert bench.connections[0].outbox == []
+    assert bench.connections[1].outbox == [operation]
     bench.advance(1.0)
     assert isinstance(operation.error, Unavailable)
 
 
 def test_a_put_that_no_node_can_have_seen_fails_unavailable(bench: Bench) -> None:
-    for lane in bench.lanes:
-        lane.state = ConnectionState.DOWN
+    for connection in bench.connections:
+        connection.state = ConnectionState.DOWN
     operation = bench.put(timeout_s=1.0)
     bench.advance(2.0)
     assert isinstance(operation.error, Unavailable)
@@ -98,18 +98,18 @@ def test_a_put_that_no_node_can_have_seen_fails_unavailable(bench: Bench) -> Non
 def test_an_unanswered_put_is_uncertain_and_a_get_timed_out_at_the_deadline(bench: Bench) -> None:
     put, get = bench.put(timeout_s=1.0), bench.get(timeout_s=1.0)
     for _ in range(20):
-        for lane in bench.lanes:
-            lane.take()
+        for connection in bench.connections:
+            connection.take()
         bench.advance(0.1)
     assert isinstance(put.error, Uncertain)
     assert isinstance(get.error, Timeout)
     assert put.error.replies
-    assert not any(lane.unanswered for lane in bench.lanes)
+    assert not any(connection.unanswered for connection in bench.connections)
 
 
 def test_a_put_broken_off_and_then_refused_is_uncertain_not_unavailable(bench: Bench) -> None:
     operation = bench.put(timeout_s=1.0)
-    first, second, third = bench.lanes
+    first, second, third = bench.connections
     first.take()
     bench.engine.on_broken(first, "unreached", bench.now)
     third.state = ConnectionState.DOWN
@@ -143,7 +143,7 @@ def test_while_operations_cannot_leave_more_are_refused_at_once() -> None:
     bench = Bench(bounds=Bounds(frame_operations=4, queue_ms=1_000.0))
     for number in range(9):
         bench.get(b"k%d" % number)
-    first = bench.lanes[0]
+    first = bench.connections[0]
     bench.advance(0.9, heard=(first,))
     assert bench.get(b"early").error is None
     bench.advance(0.2, heard=(first,))
@@ -160,7 +160,7 @@ def test_operations_of_a_batch_may_wait_while_others_are_refused() -> None:
     bench = Bench(bounds=Bounds(frame_operations=4, queue_ms=1_000.0))
     for number in range(9):
         bench.get(b"k%d" % number)
-    bench.advance(1.1, heard=(bench.lanes[0],))
+    bench.advance(1.1, heard=(bench.connections[0],))
     alone, of_many = (Operation("default", b"late", is_put=False) for _ in range(2))
     for operation in (alone, of_many):
         operation.waiter, operation.deadline = FakeWaiter(), bench.now + 5
@@ -177,11 +177,11 @@ def test_the_bytes_in_flight_are_bounded() -> None:
 
 def test_a_put_over_something_newer_is_redone_as_a_new_write_above_it(bench: Bench) -> None:
     operation = bench.put()
-    lane = bench.lanes[0]
-    lane.take()
+    connection = bench.connections[0]
+    connection.take()
     before, stamp, number = operation.write_id, operation.timestamp, operation.id
     newer = stamp + (5_000 << 16)
-    bench.acknowledge(lane, operation, context=context_of((1, 1)), newer=newer)
+    bench.acknowledge(connection, operation, context=context_of((1, 1)), newer=newer)
     assert operation.id in bench.engine.pending
     assert operation.write_id != before
     assert operation.timestamp > newer
@@ -189,8 +189,8 @@ def test_a_put_over_something_newer_is_redone_as_a_new_write_above_it(bench: Ben
     assert operation.flags & PUT_EXPLICIT == 0
     assert operation.id != number
     assert bench.engine.metrics.restamps == 1
-    lane.take()
-    bench.acknowledge(lane, operation, context=context_of((1, 2)))
+    connection.take()
+    bench.acknowledge(connection, operation, context=context_of((1, 2)))
     assert operation.is_done
     assert operation.error is None
 
@@ -198,10 +198,10 @@ def test_a_put_over_something_newer_is_redone_as_a_new_write_above_it(bench: Ben
 def test_a_put_is_redone_once_whatever_comes_meanwhile(bench: Bench) -> None:
     """Where many write one key something newer always has."""
     operation = bench.put()
-    lane = bench.lanes[0]
+    connection = bench.connections[0]
     for _ in range(2):
-        lane.take()
-        bench.acknowledge(lane, operation, newer=operation.timestamp + 1)
+        connection.take()
+        bench.acknowledge(connection, operation, newer=operation.timestamp + 1)
     assert operation.is_done
     assert operation.error is None
     assert bench.engine.metrics.restamps == 1
@@ -209,23 +209,23 @@ def test_a_put_is_redone_once_whatever_comes_meanwhile(bench: Bench) -> None:
 
 def test_a_put_with_an_explicit_context_is_never_restamped(bench: Bench) -> None:
     operation = bench.put(flags=PUT_EXPLICIT, context=context_of((1, 1)))
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], operation, newer=EPOCH_HLC * 2)
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], operation, newer=EPOCH_HLC * 2)
     assert operation.is_done
     assert operation.context == context_of((1, 1))
 
 
 def test_a_put_still_being_restamped_at_the_deadline_is_uncertain(bench: Bench) -> None:
     operation = bench.put(timeout_s=0.1)
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], operation, newer=operation.timestamp + 1)
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], operation, newer=operation.timestamp + 1)
     bench.advance(0.2)
     assert isinstance(operation.error, Uncertain)
 
 
 def test_a_put_that_was_also_sent_elsewhere_is_not_restamped(bench: Bench) -> None:
     operation = bench.put()
-    first, second = bench.lanes[:2]
+    first, second = bench.connections[:2]
     first.take()
     bench.advance(0.3)
     assert second.outbox == [operation]
@@ -237,7 +237,7 @@ def test_a_put_that_was_also_sent_elsewhere_is_not_restamped(bench: Bench) -> No
 
 def test_a_put_whose_earlier_attempt_was_certainly_not_applied_is_restamped(bench: Bench) -> None:
     operation = bench.put()
-    first, second = bench.lanes[:2]
+    first, second = bench.connections[:2]
     first.take()
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
@@ -251,13 +251,13 @@ def test_a_put_that_is_nowhere_is_not_sent_again_when_no_answer_could_come_in_ti
     bench: Bench,
 ) -> None:
     operation = bench.put(timeout_s=0.1)
-    first = bench.lanes[0]
+    first = bench.connections[0]
     first.take()
     bench.advance(0.085, heard=(first,))
     del first.unanswered[operation.id]
     bench.engine.on_refusal(first, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
     bench.advance(0.014)
-    assert [lane.outbox for lane in bench.lanes] == [[]] * len(bench.lanes)
+    assert [connection.outbox for connection in bench.connections] == [[]] * len(bench.connections)
     assert not operation.is_done
     bench.advance(0.01)
     assert type(operation.error) is Unavailable
@@ -266,8 +266,8 @@ def test_a_put_that_is_nowhere_is_not_sent_again_when_no_answer_could_come_in_ti
 def test_a_sessions_context_travels_with_the_next_operation_on_the_key() -> None:
     bench = Bench(session=Session())
     operation = bench.put()
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], operation, context=context_of((1, 1)))
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     assert bench.get().context == context_of((1, 1))
     assert bench.get(b"other").context == b""
 
@@ -276,8 +276,8 @@ def test_sessions_of_one_client_know_nothing_of_each_other() -> None:
     bench, mine, yours = Bench(session=Session()), Session(), Session()
     for number, session in enumerate((None, mine, yours)):
         operation = bench.put(session=session)
-        bench.lanes[0].take()
-        bench.acknowledge(bench.lanes[0], operation, context=context_of((1, 1 + number)))
+        bench.connections[0].take()
+        bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1 + number)))
     assert bench.get(session=mine).context == context_of((1, 2))
     assert bench.get(session=yours).context == context_of((1, 3))
     assert bench.get().context == context_of((1, 1))
@@ -300,7 +300,7 @@ def test_a_client_that_is_put_back_to_a_snapshot_uses_no_write_id_twice() -> Non
     bench, restored = Bench(), Bench()  # of one seed: the same memory, as it was then
     before = [bench.put().write_id for _ in range(10)]
     restored.now += 0.01
-    restored.engine.clock.hear(EPOCH_HLC, (EPOCH_HLC >> 16) + 60_000, restored.now)
+    restored.engine.clock.observe(EPOCH_HLC, (EPOCH_HLC >> 16) + 60_000, restored.now)
     after = [restored.put().write_id for _ in range(10)]
     assert before[0][:CLIENT_BYTES] == after[0][:CLIENT_BYTES]
     assert after == sorted(after)
@@ -310,25 +310,25 @@ def test_a_client_that_is_put_back_to_a_snapshot_uses_no_write_id_twice() -> Non
 def test_puts_that_nodes_took_for_late_attempts_since_a_snapshot_is_back_are_done_anew() -> None:
     bench = Bench()
     puts = [bench.put(), bench.put()]
-    bench.lanes[0].take()
+    bench.connections[0].take()
     unknown = puts[1].timestamp + 5_000
     for operation in puts:
         stale = operation.write_id
-        bench.acknowledge(bench.lanes[0], operation, latest=unknown)
+        bench.acknowledge(bench.connections[0], operation, latest=unknown)
         assert not operation.is_done
         assert operation.write_id[:CLIENT_BYTES] != stale[:CLIENT_BYTES]
         assert operation.timestamp > unknown
-    bench.lanes[0].take()
+    bench.connections[0].take()
     for operation in puts:
-        bench.acknowledge(bench.lanes[0], operation)
+        bench.acknowledge(bench.connections[0], operation)
         assert operation.is_done
 
 
 def test_a_put_that_a_later_one_of_its_client_had_replaced_is_done() -> None:
     bench = Bench()
     early, late = bench.put(), bench.put()
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], early, latest=late.timestamp)
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], early, latest=late.timestamp)
     assert early.is_done
 
 
@@ -337,7 +337,7 @@ def test_a_client_whose_clock_is_set_back_writes_under_another_name() -> None:
     bench = Bench()
     ahead = bench.put().write_id
     bench.now += 30.0
-    bench.engine.clock.hear(EPOCH_HLC, (EPOCH_HLC >> 16) - 300_000, bench.now)
+    bench.engine.clock.observe(EPOCH_HLC, (EPOCH_HLC >> 16) - 300_000, bench.now)
     behind = bench.put().write_id
     assert behind[CLIENT_BYTES:] < ahead[CLIENT_BYTES:]
     assert behind[:CLIENT_BYTES] != ahead[:CLIENT_BYTES]
@@ -346,12 +346,12 @@ def test_a_client_whose_clock_is_set_back_writes_under_another_name() -> None:
 def test_a_put_that_is_redone_stays_its_sessions() -> None:
     bench, mine = Bench(session=Session()), Session()
     operation = bench.put(session=mine)
-    first = bench.lanes[0].take()[0].write_id
-    bench.acknowledge(bench.lanes[0], operation, newer=EPOCH_HLC + 5)
+    first = bench.connections[0].take()[0].write_id
+    bench.acknowledge(bench.connections[0], operation, newer=EPOCH_HLC + 5)
     assert operation.write_id[:CLIENT_BYTES] == first[:CLIENT_BYTES]
     assert operation.write_id > first
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], operation, context=context_of((1, 1)))
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     assert bench.get(session=mine).context == context_of((1, 1))
     assert bench.get().context == b""
 
@@ -359,8 +359,8 @@ def test_a_put_that_is_redone_stays_its_sessions() -> None:
 def test_an_explicit_context_is_sent_instead_of_the_sessions() -> None:
     bench = Bench(session=Session())
     operation = bench.put()
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], operation, context=context_of((1, 1)))
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], operation, context=context_of((1, 1)))
     given = context_of((2, 2))
     assert bench.put(flags=PUT_EXPLICIT, context=given).context == given
 
@@ -368,15 +368,15 @@ def test_an_explicit_context_is_sent_instead_of_the_sessions() -> None:
 def test_expiry_is_stamped_once_by_the_clusters_clock(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
-    bench.lanes[0].take()
+    bench.connections[0].take()
     bench.now += 0.1
-    bench.engine.on_broken(bench.lanes[0], "unreached", bench.now)
+    bench.engine.on_broken(bench.connections[0], "unreached", bench.now)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
 
 
 def test_expiry_goes_by_physical_time_however_far_ahead_stamps_are(bench: Bench) -> None:
     wall_ms = EPOCH_HLC >> 16
-    bench.engine.clock.hear(EPOCH_HLC + (50_000 << 16), wall_ms, bench.now)
+    bench.engine.clock.observe(EPOCH_HLC + (50_000 << 16), wall_ms, bench.now)
     operation = bench.put(ttl_ms=1500)
     assert operation.timestamp >> 16 == wall_ms + 50_000
     assert operation.expires_ms == wall_ms + 1500
@@ -385,13 +385,13 @@ def test_expiry_goes_by_physical_time_however_far_ahead_stamps_are(bench: Bench)
 def test_an_abandoned_operation_that_has_not_left_never_leaves(bench: Bench) -> None:
     operation = bench.put()
     bench.engine.abandon(operation)
-    assert bench.lanes[0].take() == []
+    assert bench.connections[0].take() == []
     assert not bench.engine.pending
 
 
 def test_closing_finishes_everything_with_what_may_be_concluded(bench: Bench) -> None:
     left = bench.put()
-    bench.lanes[0].take()
+    bench.connections[0].take()
     queued = bench.put(b"other")
     bench.engine.close()
     assert isinstance(left.error, Uncertain)
@@ -403,13 +403,13 @@ def test_closing_finishes_everything_with_what_may_be_concluded(bench: Bench) ->
 def test_a_refused_operation_waits_before_it_is_asked_again(bench: Bench, attempts: int) -> None:
     operation = bench.get()
     for _ in range(attempts):
-        lane = bench.holder(operation)
-        lane.take()
-        del lane.unanswered[operation.id]
-        bench.engine.on_refusal(lane, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
-        assert operation.lane is None
+        connection = bench.holder(operation)
+        connection.take()
+        del connection.unanswered[operation.id]
+        bench.engine.on_refusal(connection, operation, Refusal(Code.UNAVAILABLE, "no"), bench.now)
+        assert operation.connection is None
         bench.advance(0.2)
-        assert bench.holder(operation) is not lane
+        assert bench.holder(operation) is not connection
     assert bench.engine.metrics.retries == attempts
 
 
@@ -419,19 +419,19 @@ def test_how_long_a_large_value_takes_says_nothing_of_small_ones(
 ) -> None:
     value = b"v" * (100_000 if is_large else 100)
     operation = bench.submit(Operation("default", b"k", is_put=True, value=value), 5.0, None)
-    lane = bench.lanes[0]
-    assert (lane.take() or lane.take_bulk()) == [operation]
+    connection = bench.connections[0]
+    assert (connection.take() or connection.take_bulk()) == [operation]
     bench.advance(0.1)
-    bench.acknowledge(lane, operation)
-    assert (lane.answer_ms == 0) is is_large
+    bench.acknowledge(connection, operation)
+    assert (connection.answer_ms == 0) is is_large
 
 
 def test_a_put_that_is_stamped_again_lives_as_long_as_asked_from_then_on(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
-    lane = bench.holder(operation)
-    lane.take()
+    connection = bench.holder(operation)
+    connection.take()
     bench.slept_s = 60.0
-    bench.acknowledge(lane, operation, newer=EPOCH_HLC + (5_000 << 16))
+    bench.acknowledge(connection, operation, newer=EPOCH_HLC + (5_000 << 16))
     assert operation.expires_ms == (operation.timestamp >> 16) + 1500
     assert operation.expires_ms >= (EPOCH_HLC >> 16) + 6500
 
@@ -464,10 +464,12 @@ def test_a_late_attempt_under_an_earlier_name_is_not_done_anew() -> None:
     """It would come back above the later put that had replaced it."""
     bench = Bench()
     early, late, other = bench.put(), bench.put(), bench.put(b"other")
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], late)
-    bench.acknowledge(bench.lanes[0], other, latest=other.timestamp + 5_000)  # it gets a new name
-    bench.acknowledge(bench.lanes[0], early, latest=late.timestamp)
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], late)
+    bench.acknowledge(
+        bench.connections[0], other, latest=other.timestamp + 5_000
+    )  # it gets a new name
+    bench.acknowledge(bench.connections[0], early, latest=late.timestamp)
     assert early.is_done
 
 
@@ -475,15 +477,15 @@ def test_a_put_that_had_expired_before_it_began_is_stamped_anew() -> None:
     """Its machine had stood still for an hour, and learns of it with the answer."""
     bench = Bench()
     put = bench.put(ttl_ms=600_000)
-    bench.lanes[0].take()
+    bench.connections[0].take()
     expired_ms = put.expires_ms
     hour_ms = 3_600_000
-    bench.engine.clock.hear(EPOCH_HLC, (EPOCH_HLC >> 16) + hour_ms, bench.now)
-    bench.acknowledge(bench.lanes[0], put)
+    bench.engine.clock.observe(EPOCH_HLC, (EPOCH_HLC >> 16) + hour_ms, bench.now)
+    bench.acknowledge(bench.connections[0], put)
     assert not put.is_done
     assert put.expires_ms == expired_ms + hour_ms
-    bench.lanes[0].take()
-    bench.acknowledge(bench.lanes[0], put)
+    bench.connections[0].take()
+    bench.acknowledge(bench.connections[0], put)
     assert put.is_done
 
 
@@ -493,15 +495,20 @@ def test_a_read_that_begins_anew_leaves_once_though_its_last_attempt_was_still_q
     read = bench.get()
     first = bench.holder(read)
     assert first.outbox == [read]
-    bench.engine._ask_anew(read, bench.now)
-    queued = [lane.number for lane in bench.lanes for one in lane.outbox if one is read]
+    bench.engine._restart_read(read, bench.now)
+    queued = [
+        connection.number
+        for connection in bench.connections
+        for one in connection.outbox
+        if one is read
+    ]
     assert queued == [bench.holder(read).number]
 
 
 def test_keys_that_were_asked_for_together_hold_each_other_no_more() -> None:
     bench = Bench(n=3)
-    for lane in bench.lanes:
-        lane.tells_digests = True
+    for connection in bench.connections:
+        connection.supports_digests = True
     gets = [Operation("default", b"%d" % each, is_put=False, quorum=2) for each in range(3)]
     for get in gets:
         get.waiter, get.deadline = FakeWaiter(), bench.now + 5.0

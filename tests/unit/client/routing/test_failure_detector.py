@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvclient._routing.failure_detector import MOST_PATIENCE, FailureDetector
+from kvclient._routing.failure_detector import MAX_TIMEOUT_FACTOR, FailureDetector
 from kvclient._routing.operation import ConnectionState, NodeConnection, Operation
 from kvclient.bounds import Bounds
 
 SILENCE_S = Bounds().silence_ms / 1000
 
 
-def lane(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
+def connection(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
     made = NodeConnection(name, wake=lambda: None, dial=lambda: None)
     made.state = ConnectionState.READY
     if owes_since is not None:
@@ -22,10 +22,10 @@ def lane(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
     return made
 
 
-def large(name: str, *, beside_at: list[float]) -> NodeConnection:
+def large(name: str, *, bulk_at: list[float]) -> NodeConnection:
     """Return a lane on which one large operation is on its way, and signs come beside."""
     made = NodeConnection(
-        name, wake=lambda: None, dial=lambda: None, listen=lambda _: (0.0, beside_at[-1])
+        name, wake=lambda: None, dial=lambda: None, listen=lambda _: (0.0, bulk_at[-1])
     )
     made.state = ConnectionState.READY
     operation = Operation("default", b"k", is_put=True, value=bytes(Bounds().bulk_bytes))
@@ -35,64 +35,64 @@ def large(name: str, *, beside_at: list[float]) -> NodeConnection:
     return made
 
 
-def names(lanes: list[NodeConnection]) -> list[str]:
-    return [one.node for one in lanes]
+def names(connections: list[NodeConnection]) -> list[str]:
+    return [one.node for one in connections]
 
 
 def test_who_owes_and_says_nothing_for_so_long_is_silent_and_nobody_else() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("dead"), lane("idle", owes_since=None), lane("alive")]
-    silence.on_heard(lanes[2], 0.06)
-    silence.on_heard(lanes[2], 0.12)
-    silence.on_heard(lanes[2], 0.18)
-    assert silence.fallen(lanes, SILENCE_S - 0.01, 0.0) == []
-    assert names(silence.fallen(lanes, SILENCE_S, 0.0)) == ["dead"]
+    connections = [connection("dead"), connection("idle", owes_since=None), connection("alive")]
+    silence.on_frame(connections[2], 0.06)
+    silence.on_frame(connections[2], 0.12)
+    silence.on_frame(connections[2], 0.18)
+    assert silence.timed_out(connections, SILENCE_S - 0.01, 0.0) == []
+    assert names(silence.timed_out(connections, SILENCE_S, 0.0)) == ["dead"]
 
 
 def test_nodes_that_speak_every_tenth_of_a_second_win_nobody_more_time() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("dead"), lane("alive")]
+    connections = [connection("dead"), connection("alive")]
     for beat in range(1, 11):
-        silence.on_heard(lanes[1], beat / 10)
-    lanes[0].heard_at = 0.8
-    assert names(silence.fallen(lanes, 0.81 + SILENCE_S, 0.0)) == ["dead"]
+        silence.on_frame(connections[1], beat / 10)
+    connections[0].heard_at = 0.8
+    assert names(silence.timed_out(connections, 0.81 + SILENCE_S, 0.0)) == ["dead"]
 
 
 def test_who_is_suspected_already_is_not_found_again() -> None:
-    silence, dead = FailureDetector(Bounds()), lane("dead")
+    silence, dead = FailureDetector(Bounds()), connection("dead")
     dead.state = ConnectionState.SUSPECTED
-    assert silence.fallen([dead], 9.0, 0.0) == []
+    assert silence.timed_out([dead], 9.0, 0.0) == []
 
 
 def test_nobody_is_silent_when_this_program_itself_was_held_up() -> None:
-    silence, busy = FailureDetector(Bounds()), lane("busy")
-    assert silence.fallen([busy], 3.0, 0.11) == []
-    assert silence.fallen([busy], 3.1, 0.0) == []
-    assert names(silence.fallen([busy], 3.0 + SILENCE_S, 0.0)) == ["busy"]
+    silence, busy = FailureDetector(Bounds()), connection("busy")
+    assert silence.timed_out([busy], 3.0, 0.11) == []
+    assert silence.timed_out([busy], 3.1, 0.0) == []
+    assert names(silence.timed_out([busy], 3.0 + SILENCE_S, 0.0)) == ["busy"]
 
 
 def test_a_program_that_is_held_up_again_and_again_notices_who_is_silent_and_nobody_else() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("dead"), lane("alive")]
+    connections = [connection("dead"), connection("alive")]
     for now in (0.19, 0.38):  # each look is late, and what has come is read after it
-        assert silence.fallen(lanes, now, 0.18) == []
-        silence.on_heard(lanes[1], now)
-    assert names(silence.fallen(lanes, 0.57, 0.18)) == ["dead"]
+        assert silence.timed_out(connections, now, 0.18) == []
+        silence.on_frame(connections[1], now)
+    assert names(silence.timed_out(connections, 0.57, 0.18)) == ["dead"]
 
 
 def test_when_all_owe_and_none_is_heard_they_are_busy_and_get_more_time() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("a"), lane("b")]
-    assert silence.fallen(lanes, SILENCE_S * (MOST_PATIENCE - 0.1), 0.0) == []
-    assert names(silence.fallen(lanes, SILENCE_S * MOST_PATIENCE, 0.0)) == ["a", "b"]
+    connections = [connection("a"), connection("b")]
+    assert silence.timed_out(connections, SILENCE_S * (MAX_TIMEOUT_FACTOR - 0.1), 0.0) == []
+    assert names(silence.timed_out(connections, SILENCE_S * MAX_TIMEOUT_FACTOR, 0.0)) == ["a", "b"]
 
 
 def test_that_is_not_so_while_somebody_else_could_be_asked() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("a"), lane("b"), lane("free", owes_since=None)]
-    assert names(silence.fallen(lanes, SILENCE_S, 0.0)) == ["a", "b"]
-    lanes[2].state = ConnectionState.DOWN
-    assert silence.fallen(lanes, SILENCE_S, 0.0) == []
+    connections = [connection("a"), connection("b"), connection("free", owes_since=None)]
+    assert names(silence.timed_out(connections, SILENCE_S, 0.0)) == ["a", "b"]
+    connections[2].state = ConnectionState.DOWN
+    assert silence.timed_out(connections, SILENCE_S, 0.0) == []
 
 
 @pytest.mark.parametrize(("gap_s", "patience_s"), [(0.15, 0.27), (0.4, 0.64), (3.0, 0.77)])
@@ -100,40 +100,40 @@ def test_all_get_as_much_more_time_as_nodes_are_slow_just_now_up_to_a_bound(
     gap_s: float, patience_s: float
 ) -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("slow"), lane("quiet")]
-    silence.on_heard(lanes[0], gap_s)
-    lanes[1].heard_at = gap_s
-    assert silence.fallen(lanes[1:], gap_s + patience_s - 0.02, 0.0) == []
-    assert names(silence.fallen(lanes[1:], gap_s + patience_s + 0.02, 0.0)) == ["quiet"]
+    connections = [connection("slow"), connection("quiet")]
+    silence.on_frame(connections[0], gap_s)
+    connections[1].heard_at = gap_s
+    assert silence.timed_out(connections[1:], gap_s + patience_s - 0.02, 0.0) == []
+    assert names(silence.timed_out(connections[1:], gap_s + patience_s + 0.02, 0.0)) == ["quiet"]
 
 
 def test_slowness_of_a_while_ago_wins_nobody_more_time() -> None:
     silence = FailureDetector(Bounds())
-    lanes = [lane("was stopped"), lane("quiet")]
-    silence.on_heard(lanes[0], 5.0)
-    lanes[1].heard_at = 10.0
-    assert names(silence.fallen(lanes[1:], 10.0 + SILENCE_S + 0.01, 0.0)) == ["quiet"]
+    connections = [connection("was stopped"), connection("quiet")]
+    silence.on_frame(connections[0], 5.0)
+    connections[1].heard_at = 10.0
+    assert names(silence.timed_out(connections[1:], 10.0 + SILENCE_S + 0.01, 0.0)) == ["quiet"]
 
 
 def test_what_moves_speaks_for_a_node_that_owes_nothing_but_large_ones() -> None:
     silence, signs = FailureDetector(Bounds()), [0.0]
-    busy = large("busy", beside_at=signs)
+    busy = large("busy", bulk_at=signs)
     for step in range(1, 100):
         signs.append(step / 10)
-        assert silence.fallen([busy], step / 10 + 0.05, 0.0) == []
-    assert names(silence.fallen([busy], signs[-1] + SILENCE_S + 0.01, 0.0)) == ["busy"]
+        assert silence.timed_out([busy], step / 10 + 0.05, 0.0) == []
+    assert names(silence.timed_out([busy], signs[-1] + SILENCE_S + 0.01, 0.0)) == ["busy"]
 
 
 def test_for_small_ones_it_does_so_only_for_a_while() -> None:
     silence, signs = FailureDetector(Bounds()), [3.0]
-    stopped = large("stopped", beside_at=signs)
+    stopped = large("stopped", bulk_at=signs)
     stopped.heard_at = 3.0
     small = Operation("default", b"k", is_put=False)
     small.id = 2
     stopped.queue(small, 3.0)
     stopped.take()
     fallen_at = 3.0
-    while not silence.fallen([stopped], fallen_at, 0.0):
+    while not silence.timed_out([stopped], fallen_at, 0.0):
         fallen_at += 0.01
         signs.append(fallen_at)
-    assert fallen_at == pytest.approx(3.0 + SILENCE_S * (MOST_PATIENCE + 1), abs=0.02)
+    assert fallen_at == pytest.approx(3.0 + SILENCE_S * (MAX_TIMEOUT_FACTOR + 1), abs=0.02)

@@ -47,6 +47,6 @@ def test_late_is_twice_the_tail_but_never_less_than_the_least() -> None:
 
 def test_after_an_overload_nothing_is_asked_twice_for_a_while() -> None:
     hedging = warm(0.001, hedge_rest_ms=1_000.0)
-    hedging.rest(10.0)
+    hedging.suspend(10.0)
     assert hedging.after_s(10.9) is None
     assert hedging.after_s(11.0) is not None

@@ -18,20 +18,20 @@ def add(bench: Bench, by: int, key: bytes = b"k", timeout_s: float = 5.0) -> Ope
 
 
 def leaving(bench: Bench) -> Operation:
-    (carrier,) = bench.lanes[0].take()
+    (carrier,) = bench.connections[0].take()
     return carrier
 
 
 def answer(bench: Bench, carrier: Operation, number: bytes = b"1", latest: int = 0) -> None:
     carrier.shown = number
-    bench.acknowledge(bench.lanes[0], carrier, latest=latest)
+    bench.acknowledge(bench.connections[0], carrier, latest=latest)
 
 
 def test_increments_that_come_while_one_is_under_way_leave_as_one(bench: Bench) -> None:
     first = add(bench, 5)
     carrier = leaving(bench)
     others = [add(bench, 1), add(bench, 2)]
-    assert bench.lanes[0].outbox == []
+    assert bench.connections[0].outbox == []
     answer(bench, carrier, b"5")
     assert (first.is_done, first.shown) == (True, b"5")
     second = leaving(bench)
@@ -43,22 +43,22 @@ def test_increments_that_come_while_one_is_under_way_leave_as_one(bench: Bench) 
 def test_other_counters_do_not_wait(bench: Bench) -> None:
     add(bench, 1, b"k")
     add(bench, 1, b"l")
-    assert len(bench.lanes[0].take()) == 2
+    assert len(bench.connections[0].take()) == 2
 
 
 def test_all_attempts_of_an_increment_have_one_name(bench: Bench) -> None:
     add(bench, 5)
     carrier = leaving(bench)
     name = carrier.write_id
-    bench.engine.on_broken(bench.lanes[0], "unreached", bench.now)
-    assert bench.lanes[1].take() == [carrier]
+    bench.engine.on_broken(bench.connections[0], "unreached", bench.now)
+    assert bench.connections[1].take() == [carrier]
     assert carrier.write_id == name
 
 
 def test_what_may_have_counted_is_uncertain_and_certain_with_the_next(bench: Bench) -> None:
     lost = add(bench, 5, timeout_s=0.1)
     leaving(bench)
-    bench.advance(1.0, heard=tuple(bench.lanes))
+    bench.advance(1.0, heard=tuple(bench.connections))
     assert isinstance(lost.error, Uncertain)
     add(bench, 2)
     assert leaving(bench).value == b"7"
@@ -67,9 +67,9 @@ def test_what_may_have_counted_is_uncertain_and_certain_with_the_next(bench: Ben
 def test_what_was_refused_is_not_in_the_next_total(bench: Bench) -> None:
     refused = add(bench, 5)
     carrier = leaving(bench)
-    del bench.lanes[0].unanswered[carrier.id]
+    del bench.connections[0].unanswered[carrier.id]
     refusal = Refusal(Code.INVALID_REQUEST, "no number")
-    bench.engine.on_refusal(bench.lanes[0], carrier, refusal, bench.now)
+    bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
     assert refused.error is not None
     assert refused.error.outcome == "not applied"
     add(bench, 2)
@@ -81,7 +81,7 @@ def test_who_gives_up_before_its_increment_leaves_adds_nothing(bench: Bench) -> 
     carrier = leaving(bench)
     late, cancelled, third = add(bench, 10, timeout_s=0.1), add(bench, 100), add(bench, 1_000)
     bench.engine.abandon(cancelled)
-    bench.advance(0.15, heard=tuple(bench.lanes))
+    bench.advance(0.15, heard=tuple(bench.connections))
     assert isinstance(late.error, Unavailable)
     answer(bench, carrier)
     assert leaving(bench).value == b"1001"
@@ -139,9 +139,9 @@ def test_increments_refused_for_a_dropped_keyspace_count_once_in_the_new_one(ben
                 accepted.append(carrier.value)
                 answer(bench, carrier)
             else:
-                del bench.lanes[0].unanswered[carrier.id]
+                del bench.connections[0].unanswered[carrier.id]
                 refusal = Refusal(Code.UNKNOWN_KEYSPACE, "dropped")
-                bench.engine.on_refusal(bench.lanes[0], carrier, refusal, bench.now)
-        carriers = bench.lanes[0].take()
+                bench.engine.on_refusal(bench.connections[0], carrier, refusal, bench.now)
+        carriers = bench.connections[0].take()
     assert accepted == [b"1", b"3"]
     assert [(each.is_done, each.error) for each in (sent, queued)] == [(True, None)] * 2

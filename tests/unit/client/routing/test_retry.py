@@ -42,7 +42,7 @@ def test_what_every_node_would_say_is_said_at_once(code: Code, error: type[error
 
 def test_a_refusal_is_not_the_last_word_of_a_put_that_a_silent_node_may_have_taken() -> None:
     operation = put()
-    operation.others = tuple(Bench().lanes[:1])
+    operation.others = tuple(Bench().connections[:1])
     found = verdict(operation, Code.INVALID_REQUEST)
     assert found is not None
     assert found.outcome == "uncertain"
@@ -70,12 +70,12 @@ def test_what_another_node_may_do_better_is_tried_again(code: Code) -> None:
 def test_what_one_node_cannot_do_fails_once_every_node_has_refused_it(
     code: Code, error: type[errors.KVError]
 ) -> None:
-    operation, lanes = put(), tuple(Bench().lanes)
+    operation, connections = put(), tuple(Bench().connections)
     operation.attempts = 9
     for count in (1, 2):
-        operation.refused = lanes[:count]
+        operation.refused = connections[:count]
         assert verdict(operation, code) is None
-    operation.refused = lanes
+    operation.refused = connections
     found = verdict(operation, code)
     assert type(found) is error
     assert found.outcome == "not applied"
@@ -126,19 +126,19 @@ def test_at_the_deadline_the_last_refusal_decides_if_nothing_can_have_happened(
 
 
 def test_what_waits_for_its_turn_when_time_is_up_blames_no_node() -> None:
-    lane, get = Bench().lanes[0], Operation("default", b"k", is_put=False)
+    connection, get = Bench().connections[0], Operation("default", b"k", is_put=False)
     for operation, error in ((put(), errors.Unavailable), (get, errors.Timeout)):
-        operation.lane = lane
-        lane.state = ConnectionState.READY
+        operation.connection = connection
+        connection.state = ConnectionState.READY
         found = error_at_deadline(operation)
         assert type(found) is error
-        assert str(found) == "its time was over before it could be sent"
-        lane.state = ConnectionState.CONNECTING
+        assert str(found) == "timed out before the request could be sent"
+        connection.state = ConnectionState.CONNECTING
         assert "no node could be reached" in str(error_at_deadline(operation))
 
 
 def test_a_read_that_was_refused_as_unauthenticated_does_not_end_as_a_timeout() -> None:
     operation = Operation("default", b"k", is_put=False)
-    operation.others = tuple(Bench().lanes[:1])
+    operation.others = tuple(Bench().connections[:1])
     operation.failure = Refusal(Code.UNAUTHENTICATED, "removed")
     assert type(error_at_deadline(operation)) is errors.Unauthenticated

@@ -56,9 +56,9 @@ def test_concurrent_answers_are_both_covered_by_what_is_sent() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 5)))
     session.remember("default", b"k", 0, context=context_of((2, 7)), sent=b"")
-    context, beside = session.recall("default", b"k", 0)
+    context, extra_pairs = session.recall("default", b"k", 0)
     assert context == context_of((2, 7))
-    assert beside == pack_pairs([(1, 5)])
+    assert extra_pairs == pack_pairs([(1, 5)])
 
 
 def test_a_single_dot_of_a_later_answer_does_not_stand_for_all_below_it() -> None:
@@ -68,9 +68,9 @@ def test_a_single_dot_of_a_later_answer_does_not_stand_for_all_below_it() -> Non
     session.remember(
         "default", b"k", 0, context=context_of((1, 1), (1, 10), dots=1), sent=context_of((1, 1))
     )
-    context, beside = session.recall("default", b"k", 0)
+    context, extra_pairs = session.recall("default", b"k", 0)
     assert context == context_of((1, 1), (1, 10), dots=1)
-    assert beside == pack_pairs([(1, 7)])
+    assert extra_pairs == pack_pairs([(1, 7)])
 
 
 def test_a_single_dot_that_both_answers_have_is_not_asked_for_again() -> None:
@@ -85,9 +85,9 @@ def test_of_answers_that_crossed_the_one_with_single_dots_leads() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 1), (1, 10), dots=1))
     session.remember("default", b"k", 0, context=context_of((1, 1), (2, 5)), sent=b"")
-    context, beside = session.recall("default", b"k", 0)
+    context, extra_pairs = session.recall("default", b"k", 0)
     assert context == context_of((1, 1), (1, 10), dots=1)
-    assert beside == pack_pairs([(2, 5)])
+    assert extra_pairs == pack_pairs([(2, 5)])
 
 
 def test_what_finds_no_room_beside_a_context_is_counted_as_forgotten() -> None:
@@ -269,8 +269,8 @@ def test_what_is_sent_covers_all_that_was_returned(
     for key, expected in seen.items():
         context, extra = session.recall("default", key, 0)
         sent = pairs_of(context) or {} if context else {}
-        beside = pairs_of(b"\x01\x00\x00" + extra + b"M" * 16) or {}
-        covered = {actor: max(sent.get(actor, 0), beside.get(actor, 0)) for actor in expected}
+        extra_pairs = pairs_of(b"\x01\x00\x00" + extra + b"M" * 16) or {}
+        covered = {actor: max(sent.get(actor, 0), extra_pairs.get(actor, 0)) for actor in expected}
         assert all(covered[actor] >= counter for actor, counter in expected.items())
 
 

@@ -19,7 +19,7 @@ class FakeEngine:
     ended: dict[int, Exception] = field(default_factory=dict)
 
     @property
-    def lanes(self) -> list[SimpleNamespace]:
+    def connections(self) -> list[SimpleNamespace]:
         return [SimpleNamespace(state=state) for state in self.states]
 
     def finish(self, operation: SimpleNamespace, error: Exception) -> None:
@@ -36,21 +36,21 @@ def operation(number: int, *, may_have_applied: bool = False) -> SimpleNamespace
 def test_who_is_refused_everywhere_hears_so_at_once():
     engine = FakeEngine((ConnectionState.DOWN, ConnectionState.DOWN))
     engine.pending = {1: operation(1), 2: operation(2, may_have_applied=True)}
-    stranger = Rejection(engine)
-    stranger.look()
+    rejection = Rejection(engine)
+    rejection.fail_pending()
     assert engine.ended == {}
-    stranger.refused("wrong name or password")
+    rejection.refused("wrong name or password")
     assert isinstance(engine.ended[1], kvclient.Unauthenticated)
     assert 2 in engine.pending  # it may have had an effect: what became of it is not known
     engine.pending[3] = operation(3)
-    stranger.look()
+    rejection.fail_pending()
     assert 3 in engine.ended
 
 
 def test_while_any_node_takes_them_operations_go_on():
     engine = FakeEngine((ConnectionState.DOWN, ConnectionState.READY), {1: operation(1)})
-    stranger = Rejection(engine)
-    stranger.refused("unknown")
+    rejection = Rejection(engine)
+    rejection.refused("unknown")
     engine.states = (ConnectionState.DOWN, ConnectionState.DOWN)
-    stranger.look()
+    rejection.fail_pending()
     assert engine.ended == {}

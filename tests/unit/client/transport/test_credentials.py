@@ -44,9 +44,9 @@ def test_a_folder_has_the_administrators_certificate_or_a_users(monkeypatch):
 def test_what_contradicts_itself_is_refused():
     tls = kvclient.TLS("c/ca.crt")
     assert make_tls(tls, None, None) is tls
-    with pytest.raises(kvclient.InvalidRequest, match="leave user= and password= out"):
+    with pytest.raises(kvclient.InvalidRequest, match="omit user= and password="):
         make_tls(tls, "ada", None)
-    with pytest.raises(kvclient.InvalidRequest, match="name the certificates"):
+    with pytest.raises(kvclient.InvalidRequest, match="authentication requires TLS"):
         make_tls(None, "ada", None)
     with pytest.raises(ValueError, match="goes with its key"):
         kvclient.TLS("ca.crt", "ada.crt")
@@ -85,5 +85,5 @@ def test_with_a_password_the_authoritys_certificate_is_enough():
     tls = make_tls("c", "ada", "secret")
     assert [file.name for file in tls.files] == ["ca.crt"]
     assert tls.authorization == "Basic YWRhOnNlY3JldA=="
-    with pytest.raises(kvclient.InvalidRequest, match="name the certificates"):
+    with pytest.raises(kvclient.InvalidRequest, match="authentication requires TLS"):
         make_tls(None, "ada", "secret")

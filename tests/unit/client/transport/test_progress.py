@@ -34,8 +34,8 @@ class FakeConnection:
         self.nudges += 1
 
 
-def written(connection: FakeConnection, *messages: bytes) -> TransferProgress:
-    signs = TransferProgress(connection, large_bytes=1_000)
+def written(stream: FakeConnection, *messages: bytes) -> TransferProgress:
+    signs = TransferProgress(stream, large_bytes=1_000)
 
     async def write() -> None:
         for message in messages:
@@ -46,38 +46,38 @@ def written(connection: FakeConnection, *messages: bytes) -> TransferProgress:
 
 
 def test_a_large_message_gives_signs_as_long_as_it_is_being_taken() -> None:
-    connection = FakeConnection()
-    signs = written(connection, LARGE)
+    stream = FakeConnection()
+    signs = written(stream, LARGE)
     assert signs.last_at(1.0) == 0.0
     for now, left in ((2.0, 60_000), (3.0, 59_999), (4.0, 0)):
-        connection.kept = left
+        stream.kept = left
         assert signs.last_at(now) == now
     assert signs.last_at(5.0) == 4.0
 
 
 def test_whoever_takes_nothing_more_gives_no_sign() -> None:
-    connection = FakeConnection()
-    signs = written(connection, LARGE)
-    connection.kept = 60_000
+    stream = FakeConnection()
+    signs = written(stream, LARGE)
+    stream.kept = 60_000
     assert [signs.last_at(float(now)) for now in range(1, 4)] == [1.0, 1.0, 1.0]
 
 
 def test_that_small_messages_are_taken_is_no_sign() -> None:
-    connection = FakeConnection()
-    signs = written(connection, b"small", b"small")
-    connection.kept = 0
+    stream = FakeConnection()
+    signs = written(stream, b"small", b"small")
+    stream.kept = 0
     assert signs.last_at(1.0) == 0.0
-    signs = written(connection, LARGE, b"small")
-    connection.kept = len(b"small")
+    signs = written(stream, LARGE, b"small")
+    stream.kept = len(b"small")
     assert signs.last_at(2.0) == 2.0
-    connection.kept = 0
+    stream.kept = 0
     assert signs.last_at(3.0) == 2.0
 
 
 def test_whatever_comes_is_a_sign() -> None:
-    connection = FakeConnection()
-    signs = written(connection)
-    connection.heard_at = 7.0
+    stream = FakeConnection()
+    signs = written(stream)
+    stream.heard_at = 7.0
     assert signs.last_at(9.0) == 7.0
 
 
@@ -85,21 +85,21 @@ def test_a_node_that_need_not_speak_by_itself_is_asked_whether_it_is_there() -> 
     async def test() -> None:
         owner: Any = SimpleNamespace(engine=None)
         stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
-        lane, first, beside = stream.lane, FakeConnection(), FakeConnection()
-        assert lane.listen(1.0) == (0.0, 0.0)
-        stream._stream, stream._signs = first, TransferProgress(first, large_bytes=1_000)  # type: ignore[assignment]
+        connection, first, beside = stream.connection, FakeConnection(), FakeConnection()
+        assert connection.listen(1.0) == (0.0, 0.0)
+        stream._stream, stream._progress = first, TransferProgress(first, large_bytes=1_000)  # type: ignore[assignment]
         stream._bulk = SimpleNamespace(last_sign_at=lambda _: beside.heard_at)  # type: ignore[assignment]
-        lane.queue(Operation("default", b"k", is_put=False), 1.0)
-        lane.listen(1.15)
+        connection.queue(Operation("default", b"k", is_put=False), 1.0)
+        connection.listen(1.15)
         assert first.nudges == 0  # it owes an answer, and says by itself that it lives
         beside.heard_at = 1.2
-        assert lane.listen(1.21) == (0.0, 1.2)
-        lane.listen(1.25)
+        assert connection.listen(1.21) == (0.0, 1.2)
+        connection.listen(1.25)
         assert first.nudges == 1
-        lane.listen(1.32)
+        connection.listen(1.32)
         assert first.nudges == 2
         first.heard_at = 1.33
-        lane.listen(1.43)
+        connection.listen(1.43)
         assert first.nudges == 2
 
     asyncio.run(test())

@@ -1,0 +1,150 @@
+"""The laws of a lane: when a frame leaves, and what is in it."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvclient._routing.operation import NodeConnection, Operation
+from kvclient.bounds import Bounds
+
+FLUSH_S = 0.004
+
+
+def lane_of(**bounds: float) -> NodeConnection:
+    return NodeConnection("n1", wake=lambda: None, dial=lambda: None, bounds=Bounds(**bounds))  # type: ignore[arg-type]
+
+
+def queue(
+    connection: NodeConnection, count: int, *, now: float = 0.0, size: int = 1
+) -> list[Operation]:
+    operations = []
+    for number in range(count):
+        operation = Operation("default", b"k", is_put=True, value=b"v" * size)
+        operation.id = len(connection.unanswered) + len(connection.outbox) + 1000 * number + 1
+        connection.queue(operation, now)
+        operations.append(operation)
+    return operations
+
+
+def test_an_idle_lane_sends_at_once() -> None:
+    connection = lane_of()
+    assert connection.wait_s(0.0) is None
+    queue(connection, 1)
+    assert connection.wait_s(0.0) == 0.0
+
+
+def test_a_frame_waits_until_it_is_half_of_all_in_flight() -> None:
+    connection = lane_of()
+    queue(connection, 4)
+    connection.take()
+    queue(connection, 3, now=1.0)
+    assert connection.wait_s(1.0) == pytest.approx(FLUSH_S)
+    queue(connection, 1, now=1.0)
+    assert connection.wait_s(1.0) == 0.0
+
+
+def test_a_frame_waits_no_longer_than_the_flush_time_of_its_first_operation() -> None:
+    connection = lane_of()
+    queue(connection, 4)
+    connection.take()
+    queue(connection, 1, now=1.0)
+    queue(connection, 1, now=1.003)
+    assert connection.wait_s(1.0 + FLUSH_S) == 0.0
+
+
+def test_company_is_worth_half_of_what_answers_take_and_no_more_than_its_bound() -> None:
+    connection = lane_of(flush_share=0.5, flush_most_ms=25)
+    queue(connection, 4)
+    connection.take()
+    queue(connection, 1, now=1.0)
+    for took_s, wait_s in ((0.002, FLUSH_S), (0.02, 0.01), (3.0, 0.025)):
+        for _ in range(100):
+            connection.note_answer(took_s)
+        assert connection.wait_s(1.0) == pytest.approx(wait_s, rel=1e-3)
+
+
+def test_a_frame_is_bounded_in_operations_and_bytes() -> None:
+    connection = lane_of(frame_operations=3, frame_bytes=1000)
+    queue(connection, 5)
+    assert len(connection.take()) == 3
+    assert len(connection.take()) == 2
+    queue(connection, 3, size=400)
+    assert len(connection.take()) == 2
+
+
+def test_a_value_larger_than_a_frame_travels_alone() -> None:
+    connection = lane_of(frame_bytes=1000)
+    queue(connection, 2, size=5000)
+    assert len(connection.take()) == 1
+    assert len(connection.take()) == 1
+
+
+def test_what_was_finished_in_the_outbox_does_not_leave() -> None:
+    connection = lane_of()
+    first, second = queue(connection, 2)
+    first.is_done = True
+    assert connection.take() == [second]
+    assert first.id not in connection.unanswered
+
+
+def test_a_node_that_owes_nothing_is_not_silent() -> None:
+    connection = lane_of(silence_ms=200.0)
+    assert not connection.is_silent(100.0)
+    queue(connection, 1, now=100.0)
+    assert not connection.is_silent(100.1)
+    assert connection.is_silent(100.3)
+
+
+def test_a_large_operation_passes_no_small_one_and_delays_none() -> None:
+    connection = lane_of(bulk_bytes=1_000)
+    small, large = queue(connection, 1), queue(connection, 2, size=2_000)
+    assert connection.take() == small
+    assert connection.take() == []
+    assert connection.wait_s(0.0) is None
+    assert connection.take_bulk() == large[:1]
+    large[1].is_done = True
+    assert connection.take_bulk() == []
+    assert connection.unanswered.keys() == {small[0].id, large[0].id}
+
+
+def test_a_small_operation_waits_for_no_company_from_large_ones() -> None:
+    connection = lane_of(bulk_bytes=1_000)
+    queue(connection, 3, size=2_000)
+    while connection.take_bulk():
+        pass
+    queue(connection, 1, now=1.0)
+    assert connection.wait_s(1.0) == 0.0
+    connection.take()
+    queue(connection, 1, now=1.0)
+    queue(connection, 1, now=1.0)
+    assert connection.wait_s(1.0) == 0.0
+
+
+def test_where_there_is_no_second_stream_large_operations_leave_on_the_first() -> None:
+    connection = lane_of(bulk_bytes=1_000)
+    connection.has_bulk_stream = False
+    large = queue(connection, 1, size=2_000)
+    assert connection.take() == large
+
+
+def test_what_is_taken_back_leaves_no_more() -> None:
+    connection = lane_of(bulk_bytes=1_000)
+    small, large = queue(connection, 1), queue(connection, 1, size=2_000)
+    assert connection.take_queued() == small + large
+    assert (connection.take(), connection.take_bulk(), connection.has_outstanding) == (
+        [],
+        [],
+        False,
+    )
+
+
+def test_what_is_overdue_is_told_once() -> None:
+    connection = lane_of()
+    early, late = queue(connection, 2), queue(connection, 1, now=1.0)
+    for operation in late:
+        operation.sent_at = 1.0
+    connection.take()
+    del connection.unanswered[early[0].id]
+    assert connection.take_overdue(0.5, 1.2) == []
+    assert connection.take_overdue(0.1, 1.2) == [early[1], *late]
+    assert connection.take_overdue(0.1, 9.0) == []
