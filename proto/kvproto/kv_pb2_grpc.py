@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class KVStub:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys. Any node accepts any request and coordinates it.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -82,7 +83,8 @@ class KVStub:
 
 
 class KVServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys. Any node accepts any request and coordinates it.
+    """
 
     def Get(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -121,7 +123,7 @@ class KVServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Lists(self, request_iterator, context):
-        """the same, on a stream that is kept
+        """The same as List, for many pages on one long-lived stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -196,7 +198,8 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys. Any node accepts any request and coordinates it.
+    """
 
     @staticmethod
     def Get(request,
@@ -443,7 +446,8 @@ class KV:
 
 
 class ClusterStub:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and administers the cluster.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -519,7 +523,8 @@ class ClusterStub:
 
 
 class ClusterServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and administers the cluster.
+    """
 
     def GetTopology(self, request, context):
         """Missing associated documentation comment in .proto file."""
@@ -676,7 +681,8 @@ def add_ClusterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cluster:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and administers the cluster.
+    """
 
     @staticmethod
     def GetTopology(request,
