@@ -167,7 +167,9 @@ def test_cluster_changes_wait_until_no_node_runs_0_1_0(released: Released, trees
         for name in nodes.ids:
             for change in (db.create_keyspace, functools.partial(db.alter_keyspace, n=2)):
                 # The call retries until its timeout, and is uncertain if that interrupts a retry.
-                with pytest.raises((kvclient.Unavailable, kvclient.Uncertain), match="node's version"):
+                with pytest.raises(
+                    (kvclient.Unavailable, kvclient.Uncertain), match="node's version"
+                ):
                     change("default", timeout=2.0)
             assert {nodes.status(each).epoch for each in nodes.ids} == {1}
             upgrade(nodes, name)

@@ -448,7 +448,7 @@ def test_what_comes_after_its_time_blames_no_node(bench: Bench) -> None:
         (bench.get(timeout_s=0), "Timeout"),
     ):
         assert type(operation.error).__name__ == error
-        assert "before it could be sent" in str(operation.error)
+        assert "before the request could be sent" in str(operation.error)
 
 
 def test_a_closed_engine_ends_at_once_what_it_is_given(bench: Bench) -> None:
