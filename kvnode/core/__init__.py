@@ -1,5 +1,6 @@
-"""Decisions: what the store means, without I/O, clocks, threads or randomness of its own.
+"""The store's decision logic, which has no I/O, clocks, threads or randomness of its own.
 
-Laws: nothing here imports asyncio, grpc, os, time, threading, random or logging (held by an
-import contract and by tests/unit/test_house.py). Time, chance and records are handed in.
+The caller passes in the time, random numbers and stored records. An import contract and
+tests/unit/test_house.py ensure that this package never imports asyncio, grpc, os, time, threading,
+random or logging.
 """

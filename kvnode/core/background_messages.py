@@ -1,10 +1,8 @@
-"""What owners say to one another in the background: to compare a partition, and to settle a
-conflict. Asks, and what is told in answer.
+"""The requests and responses with which owners compare partitions and settle conflicts.
 
-The asker keeps all state; who is asked answers from what it holds. Partitions are of the epoch that
-the frame names. Hashes and roots are of the view that both see
-(kvnode.core.antientropy.exchange.SharedRanges). Test: tests/unit/core/test_background_messages.py.
-Left out: columns of the wire (kvnode.runtime).
+The requester keeps all state, and the responder answers from its stored data. Partition numbers
+refer to the epoch in the frame's header. Hashes cover the data that both nodes replicate
+(kvnode.core.antientropy.exchange.SharedRanges).
 """
 
 from __future__ import annotations
@@ -22,57 +20,59 @@ from kvnode.core.versions.record import Encoded
 
 
 class RootComparison(IntEnum):
-    """What comparing one partition's summaries showed. Numbers of the wire."""
+    """The result of comparing a partition's summaries. The numbers are part of the wire format."""
 
     SAME = 0
-    """Equal floors, equal roots: nothing differs."""
+    """The root hashes and the node clocks are equal."""
     FLOORS = 1
-    """Equal roots: the records are the same, what was seen is not."""
+    """The root hashes are equal, but the node clocks differ."""
     DIFFER = 2
     NOT_NOW = 3
-    """Not comparable: not an owner (any more), or the trees are being rebuilt."""
+    """The responder is not an owner, or it is rebuilding its hash trees."""
 
 
 class PartitionRoot(NamedTuple):
-    """A partition, summed up."""
+    """The summary of one partition on the requesting node."""
 
     partition: Partition
     root: int
     digest: int
-    """Of the asker's floors."""
+    """The digest of the requester's node clock."""
     is_proven: bool
 
 
 class RootsRequest(NamedTuple):
-    """Compare these partitions with yours."""
+    """Requests a comparison of these partition summaries with the responder's."""
 
     id: int
     lines: tuple[PartitionRoot, ...]
 
 
 class RootResult(NamedTuple):
-    """What comparing a partition showed."""
+    """The result of comparing one partition's summaries."""
 
     partition: Partition
     verdict: RootComparison
     is_proven: bool
     report: bytes
-    """The answerer's floors, where they differ (FLOORS, DIFFER)."""
+    """The responder's node clock, if the result is FLOORS or DIFFER."""
 
 
 class RootsResponse(NamedTuple):
-    """The answer to RootsRequest: one for each line, in order."""
+    """The response to RootsRequest, with one result for each partition in the same order."""
 
     id: int
     answers: tuple[RootResult, ...]
     keeps_nothing: bool = False
-    """Nothing is kept here that the asker may lack: no hint, and no copy of what it owns."""
+    """Whether the responder holds no hints for the requester and no former replica of its
+    partitions.
+    """
     epoch: int = 0
-    """By which topology it was compared; 0: a node of 0.1, where nothing changes."""
+    """The epoch of the responder's topology. Release 0.1.0, whose topology is fixed, sends 0."""
 
 
 class HashesRequest(NamedTuple):
-    """Tell the 32 groups of a partition (`groups` is empty), or the leaves of these groups."""
+    """Requests a partition's 32 group hashes if `groups` is empty, or else those groups' leaves."""
 
     id: int
     partition: Partition
@@ -80,7 +80,7 @@ class HashesRequest(NamedTuple):
 
 
 class HashesResponse(NamedTuple):
-    """Groups, or leaves of the groups asked for, in order."""
+    """The requested group or leaf hashes, in order."""
 
     id: int
     is_known: bool
@@ -88,10 +88,11 @@ class HashesResponse(NamedTuple):
 
 
 class KeysRequest(NamedTuple):
-    """List keys and fingerprints from `start` up to but not `end` (empty: the partition's).
+    """Requests the keys and fingerprints in [start, end). An empty end is the partition's end.
 
-    With a limit of 0: tell the sums of the collection that is stored under `start`. None, and
-    nothing covered: they are not known yet. Who knows of no sums lists the first key.
+    A limit of 0 requests the chunk digests of the collection that is stored under `start`. An empty
+    response with nothing covered means that they are not computed yet. Release 0.1.0 has no digests
+    and returns the first key instead.
     """
 
     id: int
@@ -100,41 +101,46 @@ class KeysRequest(NamedTuple):
     end: bytes
     limit: int
     wants_records: bool = False
-    """In place of the fingerprints: the asker has hardly any of them."""
+    """Requests whole records instead of fingerprints, because the requester has almost none."""
     is_legacy: bool = False
     """The sender runs release 0.2.0 or older: see kvnode.core.antientropy.legacy_guard."""
 
 
 class KeysResponse(NamedTuple):
-    """A listing, in order."""
+    """One page of keys, in order."""
 
     id: int
     is_known: bool
     keys: tuple[StorageKey, ...]
     hashes: tuple[int, ...]
     is_last: bool
-    """Nothing follows in the range."""
+    """Whether the page reaches the end of the requested range."""
     covered: bytes
-    """If something follows: the last key that was looked at."""
+    """The last key that was scanned, unless this is the last page."""
     records: tuple[Encoded, ...] = ()
-    """Of the keys, votes included, if they were asked for; a node of 0.1 tells fingerprints."""
+    """The records, including votes, if they were requested. Release 0.1.0 sends fingerprints
+    instead.
+    """
     is_busy: bool = False
-    """Whoever sends them serves clients: they are to be asked for as slowly as if this node did."""
+    """Whether the sender is serving clients, so that the requester should throttle the stream."""
 
 
 class TakeOver(NamedTuple):
-    """An exchange that this side asked for is complete: what it had seen when that began."""
+    """Reports that an exchange is complete, with the node clock that its initiator had at the
+    start.
+    """
 
     question: int
-    """The id of the RootsRequest that began it. Whoever answered that in an earlier life, or has
-    dropped floors since, heeds this no more."""
+    """The id of the RootsRequest that began the exchange. The receiver ignores this message if it
+    has restarted or discarded its node clock since that request.
+    """
     partition: Partition
     report: bytes
     is_proven: bool
 
     @property
     def id(self) -> int:
-        """Return 0: there is no answer."""
+        """Return 0, because this message has no response."""
         return 0
 
 
@@ -142,68 +148,72 @@ class TakeOver(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """What must still be as it was when an owner told its state, or it does nothing."""
+    """The state that an owner reported earlier. The owner acts only if it is unchanged."""
 
     epoch: int
-    """The cluster's when it was asked for: the key must have had the same owners since."""
+    """The epoch of the StateRequest. The key must have had the same owners since then."""
     actor: int
-    """The owner's life."""
+    """The owner's incarnation."""
     digest: bytes
-    """Of the whole record with its votes: see kvnode.core.conflicts.pruning.digest."""
+    """The hash of the whole record, including its votes (kvnode.core.conflicts.pruning.digest)."""
 
 
 class StateRequest(NamedTuple):
-    """Tell what you hold of a key, votes included."""
+    """Requests an owner's record of a key, including its votes."""
 
     id: int
     key: StorageKey
     epoch: int
     digest: bytes
-    """Of what the asker holds: the same need not be sent. Empty: send it in any case."""
+    """The digest of the requester's record. An equal record is not sent, unless this is empty."""
 
 
 class StateResponse(NamedTuple):
-    """The answer to StateRequest; durable."""
+    """The response to StateRequest. It is sent only once the record is durable."""
 
     id: int
     is_known: bool
-    """Not: unproven, unreadable, no owner, or others are since that epoch, or it moves."""
+    """False if the responder is unproven or not an owner, the record is unreadable, or the key's
+    owners have changed or are changing.
+    """
     actor: int
     is_same: bool
     record: bytes
-    """Encoded; empty: the same, or absent."""
+    """The encoded record; empty if it is absent or equals the requester's."""
 
 
 class LogLosers(NamedTuple):
-    """Keep these versions of your record in the conflict log."""
+    """Requests that an owner copy these versions of a record to its conflict log."""
 
     id: int
     key: StorageKey
     fence: Fence
     time_ms: int
-    """The same at all owners, ms since 1970: part of the entries' names."""
+    """The time of the settlement in ms since 1970. It is part of the entries' keys on all
+    owners.
+    """
     winner: Dot
     losers: tuple[Dot, ...]
     rule: str
 
 
 class KeepLosers(NamedTuple):
-    """Keep these entries in your conflict log: who has them leaves the cluster."""
+    """Hands conflict log entries over from a node that is leaving the cluster."""
 
     id: int
     entries: tuple[tuple[bytes, bytes], ...]
-    """Names and values as they are stored, in order."""
+    """The entries' keys and values as they are stored, in order."""
 
 
 class LoggedResponse(NamedTuple):
-    """The losers are in the log, durably; or nothing was done."""
+    """Reports whether the losing versions are durably in the conflict log."""
 
     id: int
     is_done: bool
 
 
 class Prune(NamedTuple):
-    """Take these versions, which are in the conflict log of w owners, out of your record."""
+    """Requests that an owner remove these versions, which w owners have logged, from a record."""
 
     id: int
     key: StorageKey
@@ -212,7 +222,7 @@ class Prune(NamedTuple):
 
 
 class PrunedResponse(NamedTuple):
-    """They are out; or nothing was done."""
+    """Reports whether the losing versions were removed."""
 
     id: int
     is_done: bool
@@ -231,7 +241,7 @@ SETTLE_TELLS = (StateResponse, LoggedResponse, PrunedResponse)
 
 
 def refuse(ask: BackgroundRequest) -> BackgroundResponse | None:
-    """Return the answer that tells nothing; None for what is not answered."""
+    """Return the response that refuses a request, or None for a message that has no response."""
     match ask:
         case RootsRequest(number, _):
             return RootsResponse(number, ())
@@ -255,7 +265,7 @@ def refuse(ask: BackgroundRequest) -> BackgroundResponse | None:
 
 @dataclass(slots=True)
 class BackgroundRequests:
-    """An event: a peer compares its records with ours, settles a conflict, or lists keys."""
+    """An event: a peer's requests for anti-entropy, conflict settlement or scans."""
 
     sender: int
     asks: Sequence[BackgroundRequest]
@@ -263,7 +273,7 @@ class BackgroundRequests:
 
 @dataclass(slots=True)
 class BackgroundResponses:
-    """An event: answers to what we asked."""
+    """An event: a peer's responses to this node's background requests."""
 
     sender: int
     tells: Sequence[BackgroundResponse]

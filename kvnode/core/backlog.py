@@ -1,19 +1,15 @@
-"""How much one turn reads, and what waits for the next.
+"""Limits how much data one turn reads, and queues the remaining operations for later turns.
 
-    events that came --room in the turn--> heard
-           '--none--> wait, operation by operation --room, or first in line--> heard
+A node handles no messages during a turn, and its peers suspect it after 200 ms of silence. Reading
+two hundred records of a megabyte each would take half a second. A turn therefore reads at most
+`TURN_BYTES`, and operations that need more are spread over several turns. New events are read
+first, so that they do not wait behind the backlog.
 
-While a turn runs a node neither hears nor speaks, and one that is silent for 200 ms is given up. So
-a turn reads some megabytes (`TURN_BYTES`), and operations on more than that are heard turn by turn:
-two hundred records of a megabyte each, asked for at once, would take it half a second. What has
-just come is read first, so that nobody waits behind them.
-
-Laws: each turn hears whatever is first in line, however large, so that everything is heard after at
-most as many turns as there are operations before it; each operation is heard once, with all that
-it needs; what needs nothing never waits; a turn reads no more than `TURN_BYTES`, but for the last
-few records that it began to read.
-Tests: tests/unit/core/test_backlog.py; as whole clusters: every plan of tests/sim.
-Left out: how events are parted (kvnode.core.event_split); reading, which is the driver's.
+Invariants:
+- Every turn handles the first queued operation, however large it is, so no operation starves.
+- Each operation is handled exactly once, with all the records that it needs.
+- An event that needs no records never waits.
+- A turn exceeds `TURN_BYTES` only by the last few records that it began to read.
 """
 
 from __future__ import annotations
@@ -31,16 +27,17 @@ from kvnode.core.turns.prefetch import PrefetchKeys
 
 _FIRST_KEYS = 4
 _GROWTH = 4
-"""How long a record is shows once it is read. So a turn begins with a few, and reads four times as
-many at once for as long as they are small."""
+"""The size of a record is unknown until it is read. A turn therefore starts with a few keys, and
+reads four times as many in each step while the records are small.
+"""
 
 Plan = Callable[[Sequence[Event]], PrefetchKeys]
 Read = Callable[[Family, Sequence[Any]], dict[Any, bytes | None]]
-"""Returns what is stored under each key."""
+"""Reads the stored value of each key."""
 
 
 class Portion(NamedTuple):
-    """What one turn hears, and all that is stored of what it needs."""
+    """The events that one turn handles, and the stored data that they need."""
 
     events: list[Event]
     records: dict[StorageKey, bytes | None]
@@ -49,7 +46,7 @@ class Portion(NamedTuple):
 
 
 class Backlog:
-    """The events of one node that wait for a turn with room for them."""
+    """The queue of events that did not fit into an earlier turn."""
 
     __slots__ = ("_plan", "_read", "_waiting")
 
@@ -57,36 +54,37 @@ class Backlog:
         self._plan = plan
         self._read = read
         self._waiting: deque[tuple[Instant, Event]] = deque()
-        """With since when."""
+        """Each event with the time at which it was queued."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     @property
     def first(self) -> Event | None:
-        """What the next turn hears in any case."""
+        """The first queued event, which the next turn is certain to handle."""
         return self._waiting[0][1] if self._waiting else None
 
     @property
     def since(self) -> Instant | None:
-        """Since when that waits."""
+        """When the first queued event was queued."""
         return self._waiting[0][0] if self._waiting else None
 
     def put(self, events: Iterable[Event], now: Instant) -> None:
-        """Have these heard as soon as there is room."""
+        """Queue events for a later turn."""
         self._waiting.extend((now, event) for event in events)
 
     def take(self, fresh: list[Event], needs: PrefetchKeys, now: Instant) -> Portion:
-        """Return what the next turn hears; the rest waits.
+        """Return the events and data for the next turn, and queue the events that do not fit.
 
         Args:
-            fresh: what has come, in order.
-            needs: of that, as planned.
-            now: monotonic microseconds.
+            fresh: The newly arrived events, in order.
+            needs: The keys that those events need.
+            now: The time in monotonic microseconds.
         """
         is_more = self._waiting or needs.hints or needs.tombstones
         if len(needs.records) <= _FIRST_KEYS and not is_more:
-            # So few are read whatever they hold: the same, without counting.
+            # So few records are always read, whatever their size, so there is no need to count
+            # bytes.
             read = self._read(Family.RECORDS, needs.records) if needs.records else {}
             return Portion(fresh, read, {}, {})
         load = _Load(self._read)
@@ -103,7 +101,7 @@ class Backlog:
         return Portion(heard, load.records, load.hints, kept)
 
     def _take_older(self, older: list[tuple[Instant, Event]], load: _Load) -> list[Event]:
-        """Return those of the first in line for which there is room; put the others back."""
+        """Return the queued events that fit into this turn, and put the others back."""
         events = [event for _, event in older]
         if load.add(self._plan(events)):
             return events
@@ -122,7 +120,7 @@ class Backlog:
 
 
 class _Load:
-    """What one turn has read."""
+    """The records and hints that one turn has read so far."""
 
     __slots__ = ("_bytes", "_read", "hints", "records")
 
@@ -133,19 +131,19 @@ class _Load:
         self.hints: dict[bytes, bytes | None] = {}
 
     def add(self, needs: PrefetchKeys) -> bool:
-        """Read what is needed, in order, while there is room; return whether that was all."""
+        """Read keys in order until the turn's limit is reached. Return whether all were read."""
         is_whole = self._add(Family.RECORDS, needs.records, self.records)
-        if needs.hints:  # seldom
+        if needs.hints:  # This is rare.
             is_whole = self._add(Family.HINTS, needs.hints, self.hints) and is_whole
         return is_whole
 
     def add_all(self, needs: PrefetchKeys) -> None:
-        """Read what one operation needs, however much it is."""
+        """Read all the keys that one operation needs, regardless of the limit."""
         self.records |= self._read(Family.RECORDS, _missing(needs.records, self.records))
         self.hints |= self._read(Family.HINTS, _missing(needs.hints, self.hints))
 
     def has(self, needs: PrefetchKeys) -> bool:
-        """Say whether all that is needed was read."""
+        """Return whether all the needed keys have been read."""
         return all(key in self.records for key in needs.records) and all(
             name in self.hints for name in needs.hints
         )

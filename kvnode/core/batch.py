@@ -1,9 +1,9 @@
-"""The one write batch of a turn: what must reach the local store together.
+"""The write batch of a turn, which the local store applies atomically.
 
-Data, floors, the open-conflict index and counters of one operation are in one batch, so that a
-crash keeps all of them or none. The batch is plain lists: the core fills them, an engine of
-`kvnode.storage` carries them out. First go the ranges, whenever in the turn they were named; then
-order matters only for repeated writes of one key: the last wins.
+An operation's record, node clock, conflict index and counters are in the same batch, so a crash
+keeps all of them or none. The core fills the batch, and an engine of `kvnode.storage` applies it.
+Range deletions are applied first, whenever they were added. If a key is written more than once, the
+last write wins.
 """
 
 from __future__ import annotations
@@ -15,43 +15,46 @@ from typing import TypeAlias
 from kvnode.core.constants import SCAN_BYTES
 
 Change: TypeAlias = "tuple[Family, bytes, bytes | None]"
-"""(family, key, value); a value of None deletes the key."""
+"""A write as (family, key, value). A value of None deletes the key."""
 Range: TypeAlias = "tuple[Family, bytes, bytes | None]"
-"""(family, start, end): keys from `start` to before `end`; None is past all keys."""
+"""A key range as (family, start, end). The end is exclusive, and None means no bound."""
 
 
 class Family(IntEnum):
-    """A separate ordered space of keys in the local store. The numbers are part of the format."""
+    """A column family of the local store. The numbers are part of the disk format."""
 
     RECORDS = 0
-    """Encoded records by storage key: partition order (see kvnode.core.keys)."""
+    """Encoded records by storage key, which orders them by partition (kvnode.core.keys)."""
     FLOORS = 1
-    """What has been seen, by (partition, actor): see kvnode.core.replica.node_clock."""
+    """Node clocks by partition and actor (kvnode.core.replica.node_clock)."""
     META = 2
-    """Small facts about this node, by name: its topology, its start numbers and its peers', what it
-    has promised, which partitions are in doubt, how many records there are, what was cleaned up."""
+    """Metadata of this node: its topology, its own and its peers' start numbers, its Paxos
+    promises, its unproven partitions, its record count and the progress of cleanup.
+    """
     CONFLICTS = 3
-    """Storage keys of records whose survivors differ in value: the open conflicts."""
+    """The storage keys of open conflicts: records whose siblings differ in value."""
     HINTS = 4
-    """Records that wait for an absent owner, by (owner, storage key): see
-    kvnode.core.handoff.hints."""
+    """Hints for unreachable owners, by owner and storage key (kvnode.core.handoff.hints)."""
     TOMBSTONES = 5
-    """What may be reaped one day, and what must still be known of what was: see
-    kvnode.core.replica.tombstones."""
+    """The index of records that can be reaped later, and traces of reaped ones
+    (kvnode.core.replica.tombstones).
+    """
     TREES = 6
-    """What the hash trees need to survive a restart: see kvnode.core.replica.hash_trees."""
+    """The stored form of the hash trees (kvnode.core.replica.hash_trees)."""
     CONFLICT_LOG = 7
-    """Versions that lost a settled conflict, by time: see kvnode.core.conflicts.settler."""
+    """Versions that lost a settled conflict, ordered by time (kvnode.core.conflicts.settler)."""
 
 
 def is_end(pairs: Sequence[tuple[bytes, bytes]], limit: int) -> bool:
-    """Say whether a scan for up to `limit` pairs has come to the end of its range: it gives fewer
-    only there, or once they hold SCAN_BYTES."""
+    """Return whether a scan with this limit has reached the end of its range.
+
+    A scan returns fewer than `limit` pairs only at the end, or once they total SCAN_BYTES.
+    """
     return len(pairs) < limit and sum(len(key) + len(value) for key, value in pairs) < SCAN_BYTES
 
 
 class WriteBatch:
-    """Changes of one turn: ranges that are emptied, then single keys in order."""
+    """The writes of one turn: range deletions, followed by single-key writes in order."""
 
     __slots__ = ("changes", "ranges")
 
@@ -64,12 +67,14 @@ class WriteBatch:
         self.changes.append((family, key, value))
 
     def delete(self, family: Family, key: bytes) -> None:
-        """Remove `key`; removing an absent key is no error."""
+        """Delete `key`. Deleting an absent key is not an error."""
         self.changes.append((family, key, None))
 
     def delete_range(self, family: Family, start: bytes, end: bytes | None) -> None:
-        """Remove all keys from `start` to before `end` that were there before this batch; what it
-        puts stays. Costs as much as one key, however many there are."""
+        """Delete the keys in [start, end) that existed before this batch.
+
+        Keys that this batch puts are kept. The cost does not depend on the number of keys.
+        """
         assert end is None or start < end
         self.ranges.append((family, start, end))
 

@@ -1,7 +1,4 @@
-"""Small numbers that nodes and clients say to one another. They are those of the wire.
-
-Test: tests/unit/core/test_codes.py. Left out: what carries them (kvnode.core.messages).
-"""
+"""Enumerations that nodes and clients exchange. Their numbers are part of the wire format."""
 
 from __future__ import annotations
 
@@ -9,20 +6,22 @@ from enum import IntEnum
 
 
 class WriteKind(IntEnum):
-    """Numbers of the wire."""
+    """The origin of a write to a replica, which determines how the replica applies it."""
 
     WRITE = 0
-    """Straight from its coordinator: casts a vote."""
+    """A write directly from its coordinator. The replica casts a vote for it."""
     REPAIR = 1
-    """Merges; casts none."""
+    """A write from read repair or anti-entropy. The replica merges it and casts no vote."""
     HANDOFF = 2
-    """From a stand-in: a plain put supersedes what is older; casts none."""
+    """A hint from a fallback node. A plain put supersedes older versions. No vote is cast."""
     OVERRULE = 3
-    """What most owners hold, where one dot names several payloads; merges, casts none."""
+    """The majority's payload for a dot that has several. The replica merges it and casts no
+    vote.
+    """
 
 
 class Status(IntEnum):
-    """A replica's answer. Numbers of the wire."""
+    """The status of a replica's response."""
 
     DONE = 0
     ABSTAINED = 1
@@ -36,7 +35,7 @@ class Status(IntEnum):
 
 
 class ErrorCode(IntEnum):
-    """Why a client's operation failed. Numbers of the wire."""
+    """The reason why a client's operation failed."""
 
     INVALID_REQUEST = 1
     UNKNOWN_KEYSPACE = 2
@@ -53,7 +52,7 @@ class ErrorCode(IntEnum):
 
 
 class Outcome(IntEnum):
-    """What became of a failed write. Numbers of the wire."""
+    """Whether a failed write may have been applied."""
 
     NONE = 0
     NOT_APPLIED = 1

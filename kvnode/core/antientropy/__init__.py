@@ -1,1 +1,1 @@
-"""Copies are compared and made equal; what nobody needs any more is reaped."""
+"""Anti-entropy: compares the replicas of each partition and repairs the differences."""

@@ -1,37 +1,38 @@
-"""An exchange: two owners compare one partition, and what differs is mended.
+"""The anti-entropy exchange, in which two owners compare a partition and repair the differences.
 
-The conversation is a generator on the side that asks. It yields what it needs next and is sent the
-answer; whoever drives it (kvnode.core.antientropy.schedule) carries the messages, reads the store
-and mends:
+An exchange is a generator that runs on the initiating node. It yields the step that it needs next
+and receives the result. `ExchangeRunner` sends the messages, reads the store and repairs keys. The
+steps are:
 
-    Hashes -> groups that differ -> Hashes -> leaves that differ -> Listing, page by page
-           -> keys that differ -> one Pause for some hundreds of them
-           -> Listing again, slice by slice -> keys that still differ alike -> Mend
+1. Fetch the peer's hash tree, first the groups and then the leaves of the groups that differ.
+2. List the keys of the differing leaves on both nodes, page by page.
+3. Pause once for every few hundred differing keys, and list them again.
+4. Repair the keys that still differ in the same way.
 
-Who is in doubt and lacks most of what the other holds, as a newcomer or after a wipe, has whole
-records sent instead: Copy, slice by slice. That decides nothing, and completes nothing: the next
-exchange compares. So it can be broken off anywhere, and goes on with what is missing then.
+The pause exists because a write in flight makes replicas differ for a moment. A key is repaired
+only if neither fingerprint has changed after the pause. Otherwise it is checked a few more times. A
+key that keeps changing leaves the exchange incomplete, and the next exchange retries it.
 
-A write that is under way differs for a moment. So a key is mended only if neither side's
-fingerprint has changed when it is looked at again after a pause; if one has, it is looked at once
-more, a few times. A key that never stood still leaves the exchange incomplete: no harm, the next
-one sees it.
+An unproven node that lacks most of the peer's data, such as a new or wiped node, has whole records
+streamed to it instead. Streaming does not complete the exchange; the next exchange compares the
+result. It can therefore be interrupted at any point and resumes with the missing records.
 
-Why a complete exchange lets both take over what the other had seen when it began: each key was, at
-some instant after that, in one state at both, or was mended to be. So a dot that one had seen is
-live at both, or gone from both.
+After a complete exchange each node may adopt the node clock that the other had at the start. Every
+key was equal on both nodes at some later instant, or was repaired. So every dot that one node had
+seen is now either live on both or superseded on both.
 
-A former owner is a *guest*: it compares what it still holds with an owner, which takes what it
-lacks. Nothing comes back, and neither takes over what the other has seen.
+A former owner takes part as a *guest*. It sends the current owner the records that the owner lacks,
+receives nothing, and neither node adopts the other's clock.
 
-What floors alone would not show, and trees do: versions superseded by their stamps at one owner
-only, what was reaped or lost on one side, records that a rebuild found damaged.
+Hash trees are needed in addition to node clocks, because clocks miss some differences: versions
+that were superseded by timestamp on one owner only, and records that one owner reaped or lost.
 
-Laws: a partition that does not differ costs one line; keys that differ cost O(depth) asks for each
-run of leaves in which they are; nothing is mended that was merely under way; when it ends as
-complete, every key was equal or mended.
-Tests: tests/unit/core/antientropy/test_exchange.py, tests/property/test_exchange_laws.py.
-Source: Dynamo (SOSP 2007), section 4.7; DottedDB (SRDS 2017), section 4, for the floors.
+Invariants:
+- An equal partition costs one root hash.
+- Each run of differing leaves costs O(tree depth) requests.
+- An exchange that reports completion has found every key equal or has repaired it.
+
+See Dynamo (SOSP 2007), section 4.7, and for node clocks DottedDB (SRDS 2017), section 4.
 """
 
 from __future__ import annotations
@@ -48,31 +49,34 @@ from kvnode.core.replica.hash_trees import GROUP_LEAVES, LEAVES, HashTrees
 from kvnode.core.ring.topology import Topology
 
 PAGE = 128
-"""Records in one slice of a listing: a slice is read in one go, values and all."""
+"""Records in one page of a key listing. A page is read in one scan, including its values."""
 _WIDE = 4
-"""A second look lists up to this many pages at once, for what came in between."""
+"""A recheck lists up to this many pages at once, to allow for keys that were written meanwhile."""
 _LOOKS = 4
 _SUSPECTS = 512
-"""About so many keys share one pause before they are looked at again. One pause for each run of
-leaves would make a node that was away for long wait a second for every few keys."""
+"""About this many differing keys share one pause before they are rechecked. With a pause for each
+run of leaves, a node that had been down for long would wait a second for every few keys.
+"""
 
 
 class SharedRanges(NamedTuple):
-    """What two owners of a partition have in common."""
+    """The part of a partition that two nodes both replicate."""
 
     partition: Partition
     least_n: int
-    """Both own the records of keyspaces with this n or a greater one."""
+    """Both nodes replicate the keyspaces whose n is at least this number."""
     may_take: bool
-    """The other's floors speak of all keyspaces that this node owns here."""
+    """Whether the peer's node clock covers all keyspaces that this node replicates here."""
     may_give: bool
-    """This node's floors speak of all keyspaces that the other owns here."""
+    """Whether this node's clock covers all keyspaces that the peer replicates here."""
     guest: int = 0
-    """Which of the two owns it no more, and only gives what it has; 0: both are owners."""
+    """The node that no longer owns the partition and only hands its records over; 0 if both own
+    it.
+    """
 
 
 def shared(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
-    """Return what two nodes share of a partition; None if they do not both own it."""
+    """Return the part of a partition that two nodes share, or None unless both own it."""
     mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
     if here == there or mine is None or theirs is None:
         return None
@@ -86,7 +90,10 @@ def shared(topology: Topology, here: int, there: int, partition: Partition) -> S
 
 
 def visited(topology: Topology, here: int, there: int, partition: Partition) -> SharedRanges | None:
-    """Return what a guest compares with an owner; None unless one is this, the other that."""
+    """Return the data that a former owner compares with a current owner.
+
+    Returns None unless exactly one of the two nodes owns the partition.
+    """
     mine, theirs = _place(topology, here, partition), _place(topology, there, partition)
     if (mine is None) is (theirs is None):
         return None
@@ -96,21 +103,23 @@ def visited(topology: Topology, here: int, there: int, partition: Partition) -> 
 
 
 def _place(topology: Topology, node: int, partition: Partition) -> int | None:
-    """Return the first place of a node in a partition's rows: it holds the keyspaces with a greater
-    n. None: it has no part in it."""
+    """Return a node's lowest index in a partition's preference lists, or None if it is in none.
+
+    The node replicates the keyspaces whose n is greater than that index.
+    """
     transfer = topology.transfer(partition)
     rows = (topology.owner_numbers[partition], transfer.row if transfer else ())
     return min((row.index(node) for row in rows if node in row), default=None)
 
 
 class FetchHashes(NamedTuple):
-    """Needs the other's groups (none named), or the leaves of these. Sent: a sequence of ints."""
+    """Requests the peer's group hashes, or the leaf hashes of `groups`. Receives a list of ints."""
 
     groups: tuple[int, ...]
 
 
 class FetchKeys(NamedTuple):
-    """Needs both sides' keys of a range. Sent: (ours, theirs), two Pages."""
+    """Requests both nodes' keys in a range. Receives two KeyPages: ours and the peer's."""
 
     start: bytes
     end: bytes | None
@@ -118,7 +127,7 @@ class FetchKeys(NamedTuple):
 
 
 class FetchDigests(NamedTuple):
-    """Requests the peer's chunk digests of one collection. Receives them as a Page.
+    """Requests the peer's chunk digests of one collection. Receives them as a KeyPage.
 
     Each side keeps its own digests in memory, so this step reads nothing from the local store.
     """
@@ -127,30 +136,32 @@ class FetchDigests(NamedTuple):
 
 
 class KeyPage(NamedTuple):
-    """A slice of one side's listing."""
+    """One page of a node's keys, each with the fingerprint of its record."""
 
     hashes: Mapping[StorageKey, int]
     covered: bytes | None
-    """The last key that was looked at; None: all of the range was."""
+    """The last key that was scanned, or None if the scan reached the end of the range."""
 
 
 class StreamRecords(NamedTuple):
-    """Needs the records that the other holds in a range, stored here. Sent: the last key of the
-    slice that was; None: no more are to be had."""
+    """Requests one slice of the peer's records in a range, and stores them locally.
+
+    Receives the last key of the slice, or None if no more records follow.
+    """
 
     start: bytes
     end: bytes | None
 
 
 class Pause(NamedTuple):
-    """Needs a while to pass. Sent: nothing."""
+    """Requests a pause, so that writes in flight can reach both nodes."""
 
 
 class RepairKeys(NamedTuple):
-    """Needs these keys mended. Sent: how many were."""
+    """Requests the repair of these keys. Receives the number that were repaired."""
 
     keys: tuple[tuple[StorageKey, bool], ...]
-    """(key, whether this side holds it)."""
+    """Each key, and whether this node has a record for it."""
 
 
 Step = FetchHashes | FetchKeys | FetchDigests | StreamRecords | Pause | RepairKeys
@@ -159,17 +170,17 @@ Conversation = Generator[Step, Any, bool]
 
 @dataclass(slots=True)
 class ExchangeStats:
-    """How far an exchange has come."""
+    """Counters that show the progress of one exchange."""
 
     differing: int = 0
-    """Keys that were found to differ and were not merely under way."""
+    """Keys that differed for another reason than a write in flight."""
     mended: int = 0
     narrowed: int = 0
     """Large collections that were compared by their chunk digests."""
     copied: int = 0
-    """Records that were sent whole."""
+    """Records that were streamed to this node."""
     has_copied_all: bool = False
-    """They were all that the other had to send: what differs still, another copy would not mend."""
+    """Whether the peer has streamed all its records, so that streaming again would not help."""
 
 
 def exchange(
@@ -180,18 +191,19 @@ def exchange(
     is_patient: bool,
     is_in_doubt: bool = False,
 ) -> Conversation:
-    """Compare a partition and mend what differs.
+    """Compare a partition with a peer and repair the keys that differ.
 
     Args:
-        trees: this side's; looked at whenever an answer comes.
-        view: which records both sides own.
-        tally: kept up to date.
-        is_patient: look twice before mending. An unproven side need not: what it lacks is lost; nor
-            a guest, which is written to no more; nor may a change wait until hot keys stand still.
-        is_in_doubt: this side is unproven, and may lack most.
+        trees: This node's hash trees. They are read again after every response.
+        view: The data that both nodes replicate.
+        tally: Counters that the exchange updates.
+        is_patient: Recheck a key after a pause before repairing it. This is unnecessary for an
+            unproven node, whose missing keys are really lost, and for a guest, which receives no
+            writes. A topology change cannot wait for hot keys to stop changing either.
+        is_in_doubt: This node is unproven and may lack most of the records.
 
     Returns:
-        Whether it is complete: every key was equal at some instant, or was mended.
+        Whether the exchange is complete: every key was equal at some instant, or was repaired.
     """
     is_complete = True
     spots: list[_Spot] = []
@@ -246,7 +258,7 @@ def _narrow(
         theirs: KeyPage = yield FetchDigests(room)
         ours = trees.sums.told(room)
         if theirs.covered or (theirs.covered is None and not theirs.hashes):
-            way.keep_to(room, [(room, end_of(room))])  # a node of 0.1 has no digests
+            way.keep_to(room, [(room, end_of(room))])  # Release 0.1.0 has no digests.
             return
         if ours is not None and theirs.covered is None:
             way.keep_to(room, differing_runs(ours, theirs.hashes, end_of(room)))
@@ -258,7 +270,7 @@ def _narrow(
 
 
 def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
-    """Have all that the other holds in these ranges sent. A node of 0.1 sends nothing."""
+    """Stream all of the peer's records in these ranges. A peer of release 0.1.0 sends none."""
     for start, end in ranges:
         at: bytes | None = start
         while at is not None:
@@ -267,8 +279,10 @@ def _copy(ranges: Sequence[Range]) -> Generator[Step, Any, None]:
 
 
 def _is_lacking(ranges: Sequence[Range]) -> Generator[Step, Any, bool]:
-    """Say whether most keys of the widest range are missing here. One page of it stands for all:
-    keys are spread by their hash."""
+    """Return whether this node lacks most keys of the widest range.
+
+    One page is a fair sample, because keys are ordered by their hash.
+    """
     start, end = max(ranges, key=lambda each: _token(each[1]) - _token(each[0]))
     ours, theirs = yield FetchKeys(start, end, PAGE)
     listed = [key for key in theirs.hashes if ours.covered is None or key <= ours.covered]
@@ -295,7 +309,7 @@ def _token(edge: bytes | None) -> int:
 
 
 def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[Range]]:
-    """Return the ranges of keys in which the two sides differ."""
+    """Return the key ranges whose hashes differ between the two nodes."""
     partition, least_n = view.partition, view.least_n
     theirs: Sequence[int] = yield FetchHashes(())
     ours = trees.groups(partition, least_n)
@@ -314,8 +328,10 @@ def _ranges(trees: HashTrees, view: SharedRanges) -> Generator[Step, Any, list[R
 
 
 def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
-    """Return the runs (first, last) of leaves that differ; leaves that are empty on both sides do
-    not part two runs, since listing them costs nothing."""
+    """Return the first and last index of each run of differing leaves.
+
+    A leaf that is empty on both nodes does not end a run, because listing it costs nothing.
+    """
     runs: list[tuple[int, int]] = []
     is_open = False
     for at, (here, there) in enumerate(zip(mine, other, strict=True)):
@@ -328,11 +344,11 @@ def runs_of(mine: Sequence[int], other: Sequence[int]) -> list[tuple[int, int]]:
 
 
 _Differing = dict[StorageKey, tuple[int, int]]
-"""key -> fingerprints (ours, theirs); 0: absent."""
+"""Our fingerprint and the peer's for each key. 0 means that the key is absent."""
 
 
 class _Spot(NamedTuple):
-    """A slice of keys of which some differed when it was listed."""
+    """A key range in which some keys differed when it was listed."""
 
     start: bytes
     end: bytes | None
@@ -340,7 +356,10 @@ class _Spot(NamedTuple):
 
 
 def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step, Any, bool]:
-    """Mend those suspects that differ as they did before. Returns whether all were settled."""
+    """Recheck keys after a pause, and repair those that still differ in the same way.
+
+    Returns whether every key is now equal or repaired.
+    """
     is_mended = True
     for _ in range(_LOOKS):
         yield Pause()
@@ -350,7 +369,7 @@ def _look_again(spots: Sequence[_Spot], tally: ExchangeStats) -> Generator[Step,
             steady = {key: pair for key, pair in spot.suspects.items() if now.get(key) == pair}
             if steady:
                 is_mended &= yield from _mend(steady, tally)
-            # Beyond what was listed nothing is known; equal by now is as good as equal before.
+            # A key that is equal now is done. A key beyond the listed page is still unknown.
             left = {
                 key: now.get(key, pair)
                 for key, pair in spot.suspects.items()
@@ -374,7 +393,7 @@ def _mend(differing: _Differing, tally: ExchangeStats) -> Generator[Step, Any, b
 
 
 def _differences(ours: KeyPage, theirs: KeyPage) -> tuple[_Differing, bytes | None]:
-    """Return the keys that differ, as far as both listings go, and how far that is."""
+    """Return the keys that differ in the range that both pages cover, and that range's last key."""
     covered = _least(ours.covered, theirs.covered)
     keys = [key for key in {**ours.hashes, **theirs.hashes} if covered is None or key <= covered]
     pairs = {key: (ours.hashes.get(key, 0), theirs.hashes.get(key, 0)) for key in keys}

@@ -1,19 +1,15 @@
-"""Exchanges under way: carries out what their conversations need, a few at a time.
+"""Runs the exchanges that this node initiates, a few at a time.
 
-    waiting --fewer than 8 run--> running: asks, scans, mends --> ended, complete or not
-                                     |  ^ fewer than 8 run
-                                     v  |
-                                   pausing, up to 64 with those that run
+An exchange waits in a queue until fewer than 8 are running. A paused exchange does not count
+towards that limit, but at most 64 can be running or paused.
 
-While clients are served one runs at a time, and rests after each stretch (kvnode.core.pacing). Of
-those that a change waits for, a newcomer's or an altered keyspace's, more and more run together as
-long as they are small: what each takes is the way there and back, and the change is to end soon.
+While the node serves clients, only one exchange runs, and it is throttled (kvnode.core.pacing).
+Exchanges that a topology change waits for are an exception: as long as they are small, more and
+more of them run together, because their cost is mostly network latency.
 
-Laws: what one asks for at a time is bounded; an ask that is not answered breaks its exchange off,
-as do a peer that is lost, other owners, and a doubt that is newer than the exchange. Tests:
-tests/unit/core/antientropy/test_exchange_runner.py; tests/property/test_exchange_laws.py. Left out:
-the conversation (kvnode.core.antientropy.exchange), what is compared when
-(kvnode.core.antientropy.schedule).
+An exchange is aborted if a request times out, the peer goes down, the partition's owners change, or
+the partition becomes unproven again. kvnode.core.antientropy.exchange defines the steps, and
+kvnode.core.antientropy.schedule decides what is compared and when.
 """
 
 from __future__ import annotations
@@ -48,45 +44,45 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.settings import Limits
 
 EXCHANGE_ID = 0b1100 << 60
-"""The top four bits of ids that belong to exchanges: of asks and of scans."""
+"""The top four bits of the ids of an exchange's requests and scans."""
 ANSWER_US = 5_000_000
-"""How long an answer is waited for."""
+"""The timeout for a response."""
 _RUNNING_MAX = 8
 _OPEN_MAX = 64
-"""With those that pause, which cost nothing meanwhile."""
+"""The limit for running and paused exchanges together. A paused exchange costs nothing."""
 
 
 @dataclass(slots=True)
 class _Run:
-    """An exchange under way."""
+    """The state of one running or paused exchange."""
 
     begun: ExchangeStart
     talk: Conversation
     tally: ExchangeStats
     due_at: Instant
-    """When it goes on (a pause), or is given up."""
+    """When the pause ends, or when the outstanding request times out."""
     since: Instant
-    """When it began, or went on after a pause."""
+    """When the exchange started or last resumed after a pause."""
     is_pausing: bool = False
     answer: bytes | None = None
-    """What it is handed after the pause."""
+    """The value that the generator receives after the pause."""
     step: Step | None = None
     """The step that is being carried out, which determines what the next response means."""
     ours: KeyPage | None = None
     theirs: KeyPage | None = None
     limit: int = 0
     expected: int = 0
-    """How many hashes the answer must have."""
+    """The number of hashes that the response must contain."""
     mending: int = 0
     mended: int = 0
 
 
 OnEnd = Callable[[ExchangeStart, ExchangeStats, bool, Instant, Outbox], None]
-"""Told of each exchange that ended, and whether it is complete."""
+"""Called when an exchange ends. The boolean says whether it was complete."""
 
 
 class ExchangeRunner:
-    """The exchanges that this node asks for."""
+    """The queue of exchanges that this node initiates, and the state of those in progress."""
 
     __slots__ = (
         "_by_id", "_holdings", "_is_busy", "_limits", "_mender", "_now", "_on_end", "_out",
@@ -110,56 +106,62 @@ class ExchangeRunner:
         self._queue: dict[tuple[NodeNumber, Partition], ExchangeStart] = {}
         self._runs: dict[tuple[NodeNumber, Partition], _Run] = {}
         self._by_id: dict[int, tuple[tuple[NodeNumber, Partition], NodeNumber]] = {}
-        """What is waited for: (run, who answers)."""
+        """For each outstanding request id, its exchange and the node that must respond."""
         self._now = Instant(0)
         self._out = Outbox()
         self._is_busy = False
         self._rests_until = Instant(0)
-        """While clients are served."""
+        """While the node serves clients, no exchange starts or resumes before this instant."""
         self._together = _RUNNING_MAX
-        """How many partitions in doubt may be exchanged at a time while clients are served."""
+        """How many unproven partitions may be exchanged at once while the node serves clients."""
         self.copies = StreamReceiver(limits.transfer_bytes_per_s)
         self.on_room: Callable[[Instant], None] = lambda _: None
-        """Told when what was mended may have made room: no answer comes that would."""
+        """Called when a finished key repair may let another exchange run. No event would signal
+        that.
+        """
 
     @property
     def under_way(self) -> int:
-        """How many exchanges run or wait for their turn."""
+        """The number of exchanges that are running, paused or queued."""
         return len(self._runs) + len(self._queue)
 
     def is_under_way(self, peer: NodeNumber, partition: Partition) -> bool:
-        """Say whether this partition is being exchanged with a peer, or will be."""
+        """Return whether an exchange of this partition with the peer is in progress or queued."""
         return (peer, partition) in self._runs or (peer, partition) in self._queue
 
     def is_valid(self, begun: ExchangeStart) -> bool:
-        """Say whether what was compared still stands: trees known, same owners, same doubt, nothing
-        lost since."""
+        """Return whether an exchange's comparisons are still valid.
+
+        They are if the hash trees are intact, the owners are the same, and the partition has
+        neither lost data nor become unproven again since the exchange began.
+        """
         partition = begun.view.partition
         proving = self._holdings.proving
         if begun.drops != self._holdings.floors.drops_of(partition):
             return False
-        # Proven meanwhile is as good; a newer doubt has taken floors and records into question.
+        # Having become proven is fine. Becoming unproven again invalidates the clock and the
+        # records.
         same_doubt = begun.doubt == proving.doubt_of(partition) or proving.is_proven(partition)
         return same_doubt and self._holdings.compared(begun.peer, partition) == begun.view
 
-    # ---- what happens --------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------
 
     def add(self, begun: ExchangeStart) -> None:
-        """Exchange a partition when its turn comes."""
+        """Queue an exchange."""
         self._queue[begun.peer, begun.view.partition] = begun
 
     def on_down(self, peer: NodeNumber) -> None:
-        """A peer is lost: nothing that was compared with it is completed."""
+        """Abort all exchanges with a peer that has gone down."""
         self._drop([name for name in (*self._queue, *self._runs) if name[0] == peer])
 
     def stop(self, partitions: Set[Partition]) -> None:
-        """Break off, or never begin, what is compared of these partitions."""
+        """Abort the running and queued exchanges of these partitions."""
         self._drop([name for name in (*self._queue, *self._runs) if name[1] in partitions])
 
     def on_tell(
         self, sender: NodeNumber, tell: HashesResponse | KeysResponse, now: Instant, out: Outbox
     ) -> None:
-        """A peer answers."""
+        """Handle a peer's response."""
         run = self._run_of(tell.id, sender)
         if run is None:
             return
@@ -186,7 +188,7 @@ class ExchangeRunner:
         now: Instant,
         out: Outbox,
     ) -> None:
-        """A slice of this node's own records was read."""
+        """Handle the result of a scan of this node's own records."""
         run = self._run_of(scan_id, self._holdings.number)
         if run is None:
             return
@@ -198,7 +200,7 @@ class ExchangeRunner:
         self._compare_if_both(run)
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool = False) -> None:
-        """Begin, go on with and give up what is due."""
+        """Start queued exchanges, resume paused ones, and abort those that have timed out."""
         self._now, self._out, self._is_busy = now, out, is_busy
         due = [run for run in self._runs.values() if run.due_at <= now]
         for run in due:
@@ -210,11 +212,11 @@ class ExchangeRunner:
             self._start(self._queue.pop(next(iter(self._queue))))
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         at = self._room_at
         if self._queue and at is not None and len(self._runs) < _OPEN_MAX:
             return at
-        # One that has paused for long enough and finds no room goes on when another is done.
+        # If all slots are taken, a paused exchange resumes when another ends, not on a timer.
         ends = (run.due_at for run in self._runs.values() if not run.is_pausing)
         if at is None:
             return min(ends, default=None)
@@ -223,7 +225,7 @@ class ExchangeRunner:
 
     @property
     def _room_at(self) -> Instant | None:
-        """When another may run; None: once one of those that run does no more."""
+        """When another exchange may run, or None if one must end or pause first."""
         running = sum(not run.is_pausing for run in self._runs.values())
         if running >= self._running_max:
             return None
@@ -240,12 +242,15 @@ class ExchangeRunner:
         return self._room_at == self._now
 
     def _rest(self, run: _Run) -> None:
-        """An exchange runs no more: it has ended, or pauses. One that a change waits for has been
-        waiting most of the time, unless it had a whole slice of records."""
+        """Throttle after an exchange has ended or paused.
+
+        An exchange that a topology change waits for is throttled only after a full slice of
+        records, because it otherwise spends most of its time waiting for the peer.
+        """
         if not run.begun.is_awaited or run.answer is not None:
             self._rests_until = max(self._rests_until, rests_until(run.since, self._now))
 
-    # ---- conversations -------------------------------------------------------------------
+    # ---- executing steps -----------------------------------------------------------------
 
     def _start(self, begun: ExchangeStart) -> None:
         if not self.is_valid(begun):
@@ -259,7 +264,7 @@ class ExchangeRunner:
         self._carry_out(run, next(talk))
 
     def _resume(self, run: _Run, answer: Any) -> None:
-        """Hand an exchange what it asked for."""
+        """Pass the result of a step to the exchange, and execute its next step."""
         if not self.is_valid(run.begun):
             self._end(run, is_complete=False)
             return
@@ -289,7 +294,8 @@ class ExchangeRunner:
                 limit = self.copies.limit(is_busy=self._is_busy)
                 wanted = (partition, start, end or b"", limit)
                 ask = KeysRequest(self._id_for(run, peer), *wanted, wants_records=True)
-                self._out.send(peer, ask, durable=True)  # the slice before is
+                # Send it only once the previous slice is durable.
+                self._out.send(peer, ask, durable=True)
             case Pause():
                 run.is_pausing = True
                 self._rest(run)
@@ -311,7 +317,7 @@ class ExchangeRunner:
         self._out.scans.append(Scan(scan_id, Family.RECORDS, step.start, step.end, step.limit))
 
     def _take_copies(self, run: _Run, tell: KeysResponse) -> None:
-        """Store a slice of records. Before the next one others have their turn."""
+        """Store a slice of streamed records, and let other exchanges run before the next slice."""
         run.tally.copied += len(tell.records)
         free_at = self.copies.take(tell, self._now)
         if free_at is None:
@@ -329,7 +335,7 @@ class ExchangeRunner:
 
     def _mend(self, run: _Run, keys: tuple[tuple[StorageKey, bool], ...]) -> None:
         run.mending, run.mended = len(keys), 0
-        # As long as it takes at the rate that is allowed to all exchanges together.
+        # Allow for the time that the repairs take at the rate limit that all exchanges share.
         most = 1_000_000 * _RUNNING_MAX * len(keys) // self._limits.exchange_keys_per_s
         run.due_at = Instant(self._now + ANSWER_US + 2 * most)
 
@@ -365,7 +371,7 @@ class ExchangeRunner:
         self._on_end(run.begun, run.tally, is_valid, self._now, self._out)
 
     def _run_of(self, request: int, answerer: NodeNumber) -> _Run | None:
-        """Return the run that waits for this very answer, once."""
+        """Return the exchange that waits for this response. A duplicate response finds none."""
         name, awaited = self._by_id.get(request, (None, 0))
         if name is None or awaited != answerer:
             return None

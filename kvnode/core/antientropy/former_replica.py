@@ -1,18 +1,13 @@
-"""Former owners: what a node holds of partitions that are others' goes once those have it.
+"""Hands over and then drops the partitions that this node no longer owns.
 
-A copy that is needed no more may still be the only one of something: of what stand-ins keep for an
-owner that is away. So it is compared, as a guest's, with the owners that reads ask, once they move
-no more. They take what it has and they lack, and neither takes over the other's floors. As soon as
-enough of them have all of it, it goes, in one batch.
-
-    held, and not owned --compared with w owners of each keyspace, nothing changed since--> gone
-
-Laws: a copy goes only after comparisons that began when others had become the owners; until then
-its node says that it keeps something for them, as of hints.
-Tests: tests/unit/core/antientropy/test_former_replica.py; as whole clusters:
-tests/sim/test_moving.py.
-Left out: the comparison (kvnode.core.antientropy.exchange), how a copy goes
+A former owner may hold the only copy of a write, for example while fallback nodes keep hints for an
+owner that is down. Once the partition has stopped moving, the node therefore runs an exchange as a
+guest with each current owner, which receives the records that it lacks. When w owners of every
+keyspace have all the records, the local copy is dropped in one batch
 (kvnode.core.keyspace_cleanup).
+
+Only exchanges that began after the ownership change count. Until the copy is dropped, this node
+reports that it may hold data that the owners lack, as it does for hints.
 """
 
 from __future__ import annotations
@@ -25,41 +20,47 @@ from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.ring.topology import Topology
 
 _LOOK_US = 10_000_000
-"""Between two looks for what came after a copy had gone: from who had not heard of that yet."""
+"""The interval between checks for late writes from nodes that had an outdated topology."""
 
 
 class FormerReplica:
-    """The copies of one node that others are to have instead."""
+    """Tracks the partitions that this node stores but no longer owns."""
 
     __slots__ = ("_copies", "_gone", "_holdings", "_looks_at", "_topology", "give_up")
 
     def __init__(self, holdings: Holdings) -> None:
         self._holdings = holdings
         self.give_up: Callable[[Partition], None] = lambda _: None
-        """Has all go that is held of a partition."""
+        """Called to drop all local data of a partition."""
         self._copies: dict[Partition, dict[NodeNumber, int]] = {}
-        """partition -> owners that had all of it -> the root of what that was."""
+        """For each partition, the owners that have received all its records, with the root hash at
+        that time.
+        """
         self._gone: dict[Partition, None] = {}
-        """Given up, and not looked at since."""
+        """Partitions that were dropped and have not been checked since."""
         self._looks_at = Instant(0)
         self._topology: Topology | None = None
-        """In force at the last look."""
+        """The topology at the last check."""
 
     @property
     def keeps_any(self) -> bool:
-        """Whether there may be something here that its owners lack."""
+        """Whether this node may hold records that their current owners lack."""
         return bool(self._copies) or self._topology is not self._holdings.topology()
 
     @property
     def holds_unread(self) -> bool:
-        """Whether there may be something here that reads do not ask for: also while copies move,
-        when they ask one of two rows."""
+        """Whether this node may hold records that a read would not find.
+
+        That is also the case during rebalancing, when reads use only one of two preference lists.
+        """
         topology = self._holdings.topology()
         return self.keeps_any or bool(topology.transfers or topology.altering)
 
     def keeps_for(self, owner: NodeNumber) -> bool:
-        """Say whether there may be something here that this owner lacks, or knows as superseded: as
-        in a copy that is in doubt."""
+        """Return whether this node may hold records that `owner` lacks or has already superseded.
+
+        Former replicas and unproven partitions can both contain such records.
+        """
         topology = self._holdings.topology()
         doubtful = (*self._copies, *self._holdings.proving.unproven)
         return self._topology is not topology or any(
@@ -67,12 +68,12 @@ class FormerReplica:
         )
 
     def look_again(self, now: Instant) -> None:
-        """Look, if the last time is long ago."""
+        """Call `look` if the check interval has passed."""
         if now >= self._looks_at:
             self.look(now)
 
     def look(self, now: Instant) -> None:
-        """See what is held and not owned. Costs O(partitions)."""
+        """Find the partitions that are stored here but not owned. Costs O(partitions)."""
         self._looks_at = Instant(now + _LOOK_US)
         topology, owned = self._holdings.topology(), frozenset(self._holdings.proving.owned())
         if topology.is_planned:
@@ -82,10 +83,10 @@ class FormerReplica:
         copies = [partition for partition in others if self._is_held(partition)]
         self._copies = {partition: self._copies.get(partition, {}) for partition in copies}
         for partition in [each for each in copies if self._is_empty(each)]:
-            self._end(partition)  # only what was seen is left
+            self._end(partition)  # Only its node clock is left.
 
     def wanted(self, owner: NodeNumber) -> list[Partition]:
-        """Return what is to be compared with an owner."""
+        """Return the partitions that still need an exchange with this owner."""
         topology = self._holdings.topology()
         return [
             partition
@@ -96,11 +97,13 @@ class FormerReplica:
         ]
 
     def root(self, partition: Partition) -> int:
-        """Return what stands for all that is held of a partition."""
+        """Return the root hash of all local records of a partition."""
         return self._holdings.trees.root(partition, 0)
 
     def on_complete(self, partition: Partition, owner: NodeNumber, root: int) -> None:
-        """An owner has all that was held when this was its root."""
+        """Record that an owner has all the records that this node held when its root hash was
+        `root`.
+        """
         heard = self._copies.get(partition)
         if heard is None:
             return
@@ -123,7 +126,7 @@ class FormerReplica:
         return self._holdings.trees.is_known(partition) and not self.root(partition)
 
     def _is_known(self, partition: Partition, heard: dict[NodeNumber, int]) -> bool:
-        """Say whether each keyspace has as many owners with all of it as a write needs."""
+        """Return whether, in every keyspace, at least w owners have all the local records."""
         topology, root = self._holdings.topology(), self.root(partition)
         for keyspace in topology.keyspaces:
             row = topology.row(partition, keyspace.n)

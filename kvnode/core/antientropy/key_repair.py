@@ -1,14 +1,12 @@
-"""Mending: brings one key to one state at this node and a peer, by asking and merging.
+"""Repairs single keys by merging their records between this node and a peer.
 
-    READING our own state, or theirs if we hold none -> merged at the other side, which says what it
-    holds then if that is another state -> merged at the first ... until both hold the same
+The repair reads the local record, or the peer's if there is no local one, and sends it to the other
+node. That node merges it and returns the result if it differs. This continues until both nodes hold
+the same record. A record without versions counts too, because its context says which dots have been
+superseded.
 
-A state without versions is an answer too: it says which dots its holder knows as superseded.
-
-Laws: mending only merges, so it can be repeated, overtaken or broken off anywhere; never more than
-`window` keys at a time, and no more than `per_s` a second are begun. Tests:
-tests/unit/core/antientropy/test_key_repair.py. Left out: which keys
-(kvnode.core.antientropy.exchange).
+A repair only merges, so it is safe to repeat, reorder or abort at any point. At most `window` keys
+are repaired at once, and at most `per_s` repairs start each second.
 """
 
 from __future__ import annotations
@@ -34,18 +32,18 @@ from kvnode.core.request_ids import RequestIdAllocator
 from kvnode.core.versions.record import Encoded
 
 MEND_ID = 0b1010 << 60
-"""The top four bits of ids that belong to mending."""
+"""The top four bits of the ids of key repair requests."""
 _TURNS_MAX = 6
-"""Merges of one key. Two sides agree after three, unless writes keep coming."""
+"""The limit on merges for one key. Two nodes agree after three, unless writes keep arriving."""
 _TIMEOUT_US = 5_000_000
 
 Done = Callable[[bool, Instant, Outbox], None]
-"""Told whether the key is the same at both sides now, or the peer has what it was given."""
+"""Called with True if both nodes now hold the same record, or a one-way repair was accepted."""
 
 
 @dataclass(slots=True)
 class _Job:
-    """One key that is being mended."""
+    """The state of one key's repair."""
 
     key: StorageKey
     here: NodeNumber
@@ -53,13 +51,13 @@ class _Job:
     done: Done
     gives_up_at: Instant
     holder: NodeNumber
-    """Whose answer is awaited."""
+    """The node whose response is outstanding."""
     only_gives: bool = False
     turns: int = 0
 
 
 class _Waiting(NamedTuple):
-    """A key that is to be mended."""
+    """A key that is queued for repair."""
 
     key: StorageKey
     peer: NodeNumber
@@ -69,7 +67,7 @@ class _Waiting(NamedTuple):
 
 
 class KeyRepairer:
-    """All keys that this node is mending."""
+    """Runs this node's key repairs within a concurrency limit and a rate limit."""
 
     __slots__ = (
         "_earned_at",
@@ -85,7 +83,7 @@ class KeyRepairer:
     def __init__(
         self, here: NodeNumber, questions: RequestIdAllocator, *, window: int, per_s: int
     ) -> None:
-        """Mend at most `window` keys at a time, and begin at most `per_s` in a second."""
+        """Repair at most `window` keys at a time, and start at most `per_s` repairs a second."""
         self._here = here
         self._questions = questions
         self._window = window
@@ -97,7 +95,7 @@ class KeyRepairer:
 
     @property
     def under_way(self) -> int:
-        """How many keys are being mended or wait for it."""
+        """The number of keys that are being repaired or are queued."""
         return len(self._jobs) + len(self._waiting)
 
     def mend(
@@ -109,19 +107,24 @@ class KeyRepairer:
         is_held: bool,
         only_gives: bool = False,
     ) -> None:
-        """Have a key mended with a peer.
+        """Queue a key for repair with a peer.
 
-        Args: `is_held`: this side holds something of it. `only_gives`: and takes nothing.
+        Args:
+            key: The key to repair.
+            peer: The other node.
+            done: Called when the repair has succeeded or failed.
+            is_held: Whether this node has a record for the key.
+            only_gives: Send the local record, but do not merge the peer's.
         """
         self._waiting.append(_Waiting(key, peer, done, is_held, only_gives))
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Begin what window and rate allow, and give up what was never answered."""
+        """Start as many repairs as the limits allow, and fail those that have timed out."""
         if not self._jobs and not self._waiting:
             return
         for job_id, job in [*self._jobs.items()]:
             if now < job.gives_up_at:
-                break  # in order: all have the same patience
+                break  # All jobs have the same timeout, so they expire in order.
             self._end(job_id, now, out, is_mended=False)
         elapsed = now - self._earned_at
         self._tokens = min(float(self._window), self._tokens + elapsed * self._per_s / 1e6)
@@ -131,7 +134,7 @@ class KeyRepairer:
             self._begin(self._waiting.popleft(), now, out)
 
     def next_wake(self, now: Instant) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         if self._waiting and len(self._jobs) < self._window:
             return Instant(now + 1 + int(max(0.0, 1 - self._tokens) * 1e6 / self._per_s))
         first = next(iter(self._jobs.values()), None)
@@ -140,15 +143,16 @@ class KeyRepairer:
     def on_read_reply(
         self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant, out: Outbox
     ) -> None:
-        """A side said what it holds: the other merges it."""
+        """Handle the record that one node has read by sending it to the other node."""
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:
             return
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             self._end(reply.id, now, out, is_mended=False)
         elif not reply.record:
-            # Gone since it was listed. If it was reaped here, what the peer holds has not come: our
-            # floors would soon call it superseded, were this called mended.
+            # The record has disappeared since it was listed. If this node reaped it, the peer's
+            # record has not been merged here. Reporting success would make our node clock treat
+            # that record as superseded.
             self._end(reply.id, now, out, is_mended=job.holder != job.here)
         else:
             self._send(reply.id, job, reply.record, now, out)
@@ -156,7 +160,9 @@ class KeyRepairer:
     def on_write_reply(
         self, sender: NodeNumber, reply: ReplicaWriteReply, now: Instant, out: Outbox
     ) -> None:
-        """A side has merged; where it holds another state then, the other side merges that."""
+        """Handle the result of a merge. If the node returned a different record, send it to the
+        other.
+        """
         job = self._jobs.get(reply.id)
         if job is None or sender != job.holder:
             return
@@ -168,7 +174,7 @@ class KeyRepairer:
             self._send(reply.id, job, reply.record, now, out)
 
     def on_down(self, peer: NodeNumber, now: Instant, out: Outbox) -> None:
-        """Whatever is to be mended with a peer cannot be."""
+        """Fail all running and queued repairs with a peer that has gone down."""
         waiting, self._waiting = self._waiting, deque()
         for entry in waiting:
             if entry.peer == peer:

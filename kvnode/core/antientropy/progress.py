@@ -1,7 +1,6 @@
-"""How far anti-entropy has come, partition by partition and peer by peer, for people.
+"""Anti-entropy statistics for operators, for each partition and peer.
 
-Laws: one line for each (peer, partition), bounded by the topology; figures are of this life.
-Tests: tests/unit/core/antientropy/test_progress.py. Left out: showing it (kvnode.cli).
+The statistics are kept in memory and start at zero when the process starts.
 """
 
 from __future__ import annotations
@@ -16,36 +15,36 @@ from kvnode.core.messages import Instant, NodeNumber
 
 @dataclass(slots=True)
 class PairProgress:
-    """One partition with one peer."""
+    """The statistics of one partition with one peer."""
 
     is_running: bool = False
     completed: int = 0
-    """How many comparisons found or made the two sides equal."""
+    """The number of comparisons after which both nodes were equal."""
     completed_at: int = 0
-    """Monotonic microseconds."""
+    """The time of the last complete comparison, in monotonic microseconds."""
     broken_off: int = 0
     refused: int = 0
-    """How often the peer would not compare: no owner, or rebuilding its trees."""
+    """How often the peer refused, because it was not an owner or was rebuilding its hash trees."""
     differing: int = 0
     mended: int = 0
 
 
 class AntiEntropyProgress:
-    """All lines of one node, and their sums."""
+    """The statistics of every partition and peer, and their totals."""
 
     __slots__ = ("_lines", "differing", "exchanges", "mended", "narrowed")
 
     def __init__(self) -> None:
         self._lines: dict[tuple[NodeNumber, Partition], PairProgress] = {}
         self.exchanges = 0
-        """Exchanges that were begun since roots differed."""
+        """Exchanges that were started because root hashes differed."""
         self.differing = 0
         self.mended = 0
         self.narrowed = 0
         """Large collections that were compared by their chunk digests."""
 
     def line(self, peer: NodeNumber, partition: Partition) -> PairProgress:
-        """Return the line of a partition with a peer."""
+        """Return the statistics of a partition with a peer."""
         return self._lines.setdefault((peer, partition), PairProgress())
 
     def __iter__(self) -> Iterator[tuple[NodeNumber, Partition, PairProgress]]:
@@ -53,19 +52,19 @@ class AntiEntropyProgress:
             yield peer, partition, line
 
     def forget(self, partitions: Set[Partition]) -> None:
-        """Their owners have changed: begin anew, but for the sums."""
+        """Reset the statistics of partitions whose owners have changed. The totals are kept."""
         for name in [name for name in self._lines if name[1] in partitions]:
             del self._lines[name]
 
     def on_begin(self, peer: NodeNumber, partition: Partition) -> None:
-        """An exchange begins."""
+        """Count the start of an exchange."""
         self.exchanges += 1
         self.line(peer, partition).is_running = True
 
     def on_end(
         self, peer: NodeNumber, partition: Partition, tally: ExchangeStats, *, is_complete: bool
     ) -> None:
-        """An exchange has ended."""
+        """Add the counters of an exchange that has ended."""
         line = self.line(peer, partition)
         line.is_running = False
         line.broken_off += not is_complete
@@ -76,11 +75,11 @@ class AntiEntropyProgress:
         self.narrowed += tally.narrowed
 
     def on_complete(self, peer: NodeNumber, partition: Partition, now: Instant) -> None:
-        """A partition was equal at both, or was made so."""
+        """Record that a partition is now equal on both nodes."""
         line = self.line(peer, partition)
         line.completed += 1
         line.completed_at = now
 
     def on_refused(self, peer: NodeNumber, partition: Partition) -> None:
-        """A peer would not compare a partition."""
+        """Record that a peer refused to compare a partition."""
         self.line(peer, partition).refused += 1

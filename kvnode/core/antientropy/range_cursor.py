@@ -1,15 +1,9 @@
-"""The way of an exchange through the keys that it compares: range by range, page by page.
+"""Tracks an exchange's position in the key ranges that it compares.
 
-All of a collection is in one leaf of the hash trees, and a difference in that leaf would have
-millions of keys listed. So where page after page is of one collection, its sums are asked for
-(kvnode.core.replica.chunk_digests), and the rest of the way goes only through runs that differ.
-
-    pages of one collection --so many--> its sums: where they differ --> pages of these runs
-                                                                    '--> behind the collection
-
-Laws: what is left out was equal, or is behind the end. Tests:
-tests/unit/core/antientropy/test_range_cursor.py, test_exchange.py.
-Left out: what is compared, and how (kvnode.core.antientropy.exchange).
+All entries of a collection share one leaf of the hash tree, so a single difference could cause
+millions of keys to be listed. After several consecutive pages of one collection, the exchange
+therefore requests the collection's chunk digests (kvnode.core.replica.chunk_digests). The cursor
+then visits only the chunks that differ, and continues after the collection.
 """
 
 from __future__ import annotations
@@ -20,31 +14,34 @@ from kvnode.core.keys import StorageKey
 from kvnode.core.replica.chunk_digests import end_of, room_of
 
 Range = tuple[bytes, bytes | None]
-"""Of keys, from the first to before the second; None: to the last."""
+"""A key range with an inclusive start and an exclusive end. An end of None means no bound."""
 FEW = 16
-"""Pages of one collection that are listed without asking for its sums."""
+"""The number of pages of one collection that are listed before its chunk digests are requested."""
 
 
 class RangeCursor:
-    """The ranges that are still to be compared."""
+    """The key ranges that an exchange has yet to compare."""
 
     __slots__ = ("_left", "_narrowed", "_pages", "_room")
 
     def __init__(self, ranges: Sequence[Range]) -> None:
         self._left = [*reversed(ranges)]
         self._room: StorageKey | None = None
-        """The collection of the last key that was looked at."""
+        """The collection of the last key that was scanned."""
         self._pages = 0
-        """Of it, one after another."""
+        """The number of consecutive pages of that collection."""
         self._narrowed: dict[StorageKey, None] = {}
 
     @property
     def next(self) -> Range | None:
-        """What is to be compared next; None: nothing."""
+        """The next range to compare, or None if none is left."""
         return self._left[-1] if self._left else None
 
     def go_on(self, covered: bytes | None) -> bytes | None:
-        """The next range was compared up to here; None: all of it. Returns where it ended."""
+        """Advance past the key `covered`, or past the whole next range if it is None.
+
+        Returns the exclusive end of the part that was compared.
+        """
         _, end = self._left.pop()
         if covered is None:
             self._room, self._pages = None, 0
@@ -64,7 +61,7 @@ class RangeCursor:
         return self._room
 
     def keep_to(self, room: StorageKey, ranges: Sequence[tuple[bytes, bytes]]) -> None:
-        """What is left of a collection is equal but for these ranges."""
+        """Skip the rest of a collection, except for these ranges."""
         self._narrowed[room] = None
         at, end = self._left.pop()
         behind = end_of(room)

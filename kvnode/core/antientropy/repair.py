@@ -1,20 +1,14 @@
-"""A repair: all partitions of one node, or some, compared with their other owners now rather than
-when it is time, and how far that has come.
+"""Tracks a repair that an operator has requested with `kvnode repair`.
 
-    NONE --start--> RUNNING --every pair was compared and is equal--> DONE
-                     |   ^
-                  cancel start (what is done stays done)
-                     v   |
-                   CANCELLED
+A repair compares some or all of this node's partitions with their other owners immediately. It uses
+the ordinary anti-entropy sweeps: it starts them early and watches their progress. The owner with
+the lower node number initiates each comparison, so a cluster-wide repair needs a repair on every
+node. Comparisons with a peer that is down wait until it returns.
 
-It adds no way of comparing: it hurries the sweeps, and watches their progress. Of two owners the
-one with the lower number asks, so a repair of a whole cluster is one at each of its nodes. What a
-peer that is away would have to be compared with waits for it.
-
-Laws: a pair counts as done only by a comparison that was completed after the start; one repair at
-a time; cancelling breaks off what is under way and loses nothing, since sweeps go on in their time.
-Tests: tests/unit/core/antientropy/test_repair.py. Source: docs/internals/anti-entropy.md.
-Left out: showing it (kvnode.cli).
+Invariants:
+- A node runs one repair at a time.
+- A partition and peer count as done only after a comparison that completed after the start.
+- Cancelling aborts the running exchanges. Starting the same repair again resumes it.
 """
 
 from __future__ import annotations
@@ -30,21 +24,21 @@ from kvnode.core.keys import Partition
 from kvnode.core.messages import Instant, NodeNumber
 
 _HURRY_US = 1_000_000
-"""Between two sweeps out of time: an exchange that was broken off is tried again so soon."""
+"""The interval between extra sweeps, which retry aborted exchanges."""
 
 
 class RepairState(StrEnum):
-    """Where a repair stands."""
+    """The state of a repair."""
 
     NONE = "none"
-    """None was asked for in this life of the node."""
+    """No repair has been requested since the process started."""
     RUNNING = "running"
     CANCELLED = "cancelled"
     DONE = "done"
 
 
 class RepairPairState(StrEnum):
-    """Where one pair stands."""
+    """The state of the comparison of one partition with one peer."""
 
     WAITING = "waiting"
     RUNNING = "running"
@@ -52,19 +46,19 @@ class RepairPairState(StrEnum):
 
 
 class RepairPair(NamedTuple):
-    """One partition with one of its other owners."""
+    """The progress of one partition with one of its other owners."""
 
     partition: Partition
     peer: NodeNumber
     state: RepairPairState
     differing: int
-    """Keys, since the repair began."""
+    """Keys that were found to differ since the repair began."""
     mended: int
 
 
 @dataclass(frozen=True, slots=True)
 class _Before:
-    """What the sweeps' progress said of a pair when the repair began."""
+    """The anti-entropy counters of a partition and peer when the repair began."""
 
     completed: int = 0
     differing: int = 0
@@ -75,7 +69,7 @@ _Pair = tuple[Partition, NodeNumber]
 
 
 class Repair:
-    """The latest repair of one node."""
+    """The most recent repair on this node."""
 
     __slots__ = (
         "_before", "_done", "_holdings", "_hurried_at", "_state", "_sweeps", "began_ms", "ended_ms",
@@ -89,18 +83,21 @@ class Repair:
         self._state = RepairState.NONE
         self._hurried_at = Instant(0)
         self.began_ms = 0
-        """Physical time, ms since 1970."""
+        """When the repair began, in ms since 1970."""
         self.ended_ms = 0
-        """Likewise; 0: it is not over."""
+        """When the repair ended, in ms since 1970; 0 while it is running."""
 
     @property
     def state(self) -> RepairState:
-        """Where the repair stands, as of the last look."""
+        """The state of the repair at the last call of `look`."""
         return self._state
 
     def start(self, partitions: Collection[int], now: Instant, wall_ms: int) -> None:
-        """Compare these partitions (none: all that are owned here); go on with a repair of the
-        same that was cancelled. Unknown ones and those of others are left out."""
+        """Start a repair of these partitions, or of all owned partitions if none are given.
+
+        A cancelled repair of the same partitions is resumed. Partitions that this node does not own
+        are ignored.
+        """
         pairs = self._pairs(partitions)
         if self._state is not RepairState.CANCELLED or pairs != [*self._before]:
             self._before = {pair: self._now_at(pair) for pair in pairs}
@@ -110,13 +107,15 @@ class Repair:
         self._hurry(now)
 
     def cancel(self, wall_ms: int) -> None:
-        """Break off what is under way."""
+        """Cancel the repair and abort its exchanges."""
         if self._state is RepairState.RUNNING:
             self._state, self.ended_ms = RepairState.CANCELLED, wall_ms
             self._sweeps.stop({partition for partition, _ in self._before})
 
     def look(self, now: Instant, wall_ms: int) -> list[RepairPair]:
-        """Return where each pair stands; while it runs, hurry what is left of it."""
+        """Return the progress of each partition and peer, and trigger another sweep if one is
+        due.
+        """
         parts = [self._part(pair, before) for pair, before in self._before.items()]
         if self._state is RepairState.RUNNING:
             if len(self._done) == len(self._before):
@@ -125,10 +124,10 @@ class Repair:
                 self._hurry(now)
         return parts
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _pairs(self, partitions: Collection[int]) -> list[_Pair]:
-        """Return the pairs for which this node asks."""
+        """Return the partitions and peers for which this node initiates the comparison."""
         number, topology = self._holdings.number, self._holdings.topology()
         return [
             (partition, peer)
@@ -152,7 +151,8 @@ class Repair:
         partition, peer = pair
         line = self._sweeps.progress.line(peer, partition)
         if line.completed < before.completed:
-            before = self._before[pair] = _Before()  # owners have changed: counted anew
+            # The counters were reset when the owners changed.
+            before = self._before[pair] = _Before()
         differing, mended = line.differing - before.differing, line.mended - before.mended
         is_done = line.completed > before.completed and not line.is_running
         state = RepairPairState.RUNNING if line.is_running else RepairPairState.WAITING
@@ -164,7 +164,7 @@ class Repair:
         return part
 
     def _finished_ms(self, now: Instant, wall_ms: int) -> int:
-        """Return when the last pair was completed, which may be long before this look."""
+        """Return when the last comparison completed, which may be long before this call."""
         lines = [self._sweeps.progress.line(peer, partition) for partition, peer in self._before]
         latest = max((line.completed_at for line in lines), default=now)
         return max(self.began_ms, wall_ms - (now - latest) // 1_000)

@@ -1,16 +1,16 @@
-"""Answering the asks of exchanges: what this node tells of a partition.
+"""Handles the anti-entropy requests of other nodes.
 
-    RootsRequest  -> RootsResponse, at once         HashesRequest -> HashesResponse, at once
-    KeysRequest   -> a Scan of the store, then KeysResponse: fingerprints, or whole records; or at
-    once the
-                 sums of a collection
-    TakeOver  -> floors rise
+- RootsRequest and HashesRequest are answered immediately from the hash trees.
+- KeysRequest scans the store and returns fingerprints or whole records. A request for a
+  collection's chunk digests is answered immediately.
+- TakeOver merges the peer's node clock into this node's.
 
-Laws: nothing is kept for the asker but which question was answered last, and scans under way, of
-these a bounded number; what is told of floors leaves only once it is durable here, since the peer
-will act on it; floors rise only by what was compared in this life, and since the last loss. Tests:
-tests/unit/core/antientropy/test_responder.py. Source and the rest:
-kvnode.core.antientropy.exchange.
+Invariants:
+- The only state kept for a peer is its last request id for each partition and a bounded number of
+  scans.
+- A node clock is sent only once it is durable here, because the peer acts on it.
+- A peer's clock is adopted only after a comparison by this process, and only if no data was lost
+  since then.
 """
 
 from __future__ import annotations
@@ -51,31 +51,35 @@ from kvnode.core.versions.dvvset import Dot
 from kvnode.core.versions.record import Encoded
 
 ANSWER_ID = 0b1001 << 60
-"""The top four bits of the ids of scans that belong to answers."""
+"""The top four bits of the ids of scans that serve a peer's request."""
 _SCANS_MAX = 64
 _PAGE_MAX = 4 * PAGE
 
 
 class Holdings(NamedTuple):
-    """What a node holds, as far as exchanges look at it."""
+    """The parts of a node's state that exchanges read."""
 
     number: NodeNumber
     last_own: Callable[[Partition], Dot]
-    """The last dot that this life has issued in a partition."""
+    """Returns the last dot that this incarnation has issued in a partition."""
     trees: HashTrees
     floors: NodeClock
     proving: UnprovenPartitions
     topology: Callable[[], Topology]
 
     def shared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
-        """Return what this node and a peer, as its owners, share of a partition that can be
-        compared."""
+        """Return the part of a partition that this node and a peer both own, if it can be
+        compared.
+        """
         view = self.compared(peer, partition)
         return None if view is None or view.guest else view
 
     def compared(self, peer: NodeNumber, partition: int) -> SharedRanges | None:
-        """Return as what a partition can be compared with a peer, one of both as a guest or none;
-        None: it cannot be."""
+        """Return the data of a partition that can be compared with a peer, or None if there is
+        none.
+
+        One of the two nodes may be a guest.
+        """
         topology = self.topology()
         if not (0 <= partition < topology.partitions and self.trees.is_known(Partition(partition))):
             return None
@@ -83,7 +87,7 @@ class Holdings(NamedTuple):
         return shared(*sides) or visited(*sides)
 
     def line(self, view: SharedRanges) -> PartitionRoot:
-        """Return a partition, summed up."""
+        """Return the summary of a partition: its root hash and the digest of its node clock."""
         partition = view.partition
         return PartitionRoot(
             partition,
@@ -93,44 +97,49 @@ class Holdings(NamedTuple):
         )
 
     def take_over(self, view: SharedRanges, report: bytes) -> None:
-        """A complete exchange allows to take over what the peer had seen. Raises:
-        BadClockReport."""
+        """Merge the peer's node clock into this node's, after a complete exchange.
+
+        Raises:
+            BadClockReport: The report is malformed.
+        """
         if view.may_take:
             own = self.last_own(view.partition)
             self.floors.raise_to(view.partition, ClockReport.decode(report), own=own)
 
 
 class PeerClocks(NamedTuple):
-    """What a peer's floors were said to be."""
+    """The node clock that a peer has reported, and whether the peer was proven."""
 
     report: bytes
     is_proven: bool
 
 
 class ExchangeStart(NamedTuple):
-    """What must be remembered from before a partition was compared."""
+    """The state at the start of a partition's comparison, which is needed again at its end."""
 
     peer: NodeNumber
     view: SharedRanges
     report: bytes
-    """This node's floors."""
+    """This node's clock, encoded."""
     doubt: int
     peer_floors: PeerClocks
-    """The peer's floors."""
+    """The peer's node clock."""
     drops: int = 0
-    """How often the partition's floors had been dropped here."""
+    """How many times this node had discarded the partition's clock."""
     question: int = 0
-    """The id of the question that compared it."""
+    """The id of the RootsRequest that started the comparison."""
     root: int = 0
-    """A guest's: of all that it holds."""
+    """For a guest, the root hash of all its records."""
     since: int = 0
-    """The epoch in which it began, as `Comparisons` counts; 0: no keyspace waits for it."""
+    """The epoch in which it began, as `Comparisons` counts it; 0 if no keyspace change waits for
+    it.
+    """
     may_copy: bool = False
-    """Whether whole records are asked for if this node lacks most."""
+    """Whether this node may request whole records if it lacks most of them."""
 
     @property
     def is_awaited(self) -> bool:
-        """Whether a change waits for it: a newcomer's, or an altered keyspace's."""
+        """Whether a pending replica or a keyspace change waits for this exchange."""
         return bool(self.doubt or self.since)
 
 
@@ -138,7 +147,7 @@ OnHeard = Callable[[NodeNumber, SharedRanges, PeerClocks], None]
 
 
 class ExchangeResponder:
-    """The answering side of all exchanges of one node."""
+    """The responding side of all exchanges on one node."""
 
     __slots__ = (
         "_compared",
@@ -159,26 +168,27 @@ class ExchangeResponder:
         self._next = 0
         self._scans: dict[int, tuple[NodeNumber, KeysRequest, SharedRanges]] = {}
         self._compared: dict[tuple[NodeNumber, Partition], tuple[int, int]] = {}
-        """Which question a partition was last compared for, and how often its floors were
-        dropped before: at most one for each peer and partition."""
+        """For each peer and partition, the id of the last comparison and how many times the
+        partition's clock had been discarded before it.
+        """
         self.keeps_for: Callable[[NodeNumber], bool] = lambda _: False
-        """Says whether anything is kept here that a node may lack."""
+        """Returns whether this node holds data, such as hints, that the given node may lack."""
         self.alarms: list[str] = []
         self.is_busy = False
-        """Whether this node serves clients."""
+        """Whether this node is currently serving client requests."""
 
     @property
     def under_way(self) -> int:
-        """How many scans are under way."""
+        """The number of scans in flight."""
         return len(self._scans)
 
     def follow(self, changed: Set[Partition]) -> None:
-        """These partitions have other owners: what was compared of them is void."""
+        """Invalidate the comparisons of partitions whose owners have changed."""
         for name in [name for name in self._compared if name[1] in changed]:
             del self._compared[name]
 
     def on_ask(self, peer: NodeNumber, ask: Ask, out: Outbox) -> None:
-        """A peer asks."""
+        """Handle a peer's request."""
         match ask:
             case RootsRequest():
                 answers = tuple(self._compare(peer, ask.id, line) for line in ask.lines)
@@ -199,7 +209,7 @@ class ExchangeResponder:
     def on_scanned(
         self, scan_id: int, pairs: Sequence[tuple[bytes, bytes]] | None, out: Outbox
     ) -> None:
-        """A slice that a peer asked for was read."""
+        """Send the result of a scan to the peer that requested it."""
         found = self._scans.pop(scan_id, None)
         if found is None:
             return
@@ -224,7 +234,7 @@ class ExchangeResponder:
     def _copies(
         self, ask: KeysRequest, view: SharedRanges, pairs: Sequence[tuple[bytes, bytes]]
     ) -> KeysResponse:
-        """Return a slice as it is stored. Whoever gets it checks its checksums."""
+        """Return a slice of records as they are stored. The receiver verifies their checksums."""
         is_shown, is_last = self._holdings.trees.is_shown, is_end(pairs, _limit(ask))
         shown = [pair for pair in pairs if is_shown(StorageKey(pair[0]), view.least_n)]
         return KeysResponse(
@@ -247,7 +257,7 @@ class ExchangeResponder:
             mine = holdings.line(view)
             verdict = RootComparison.SAME if mine.root == line.root else RootComparison.DIFFER
             return RootResult(view.partition, verdict, mine.is_proven, b"")
-        if line.digest:  # else nothing is compared: it asks what was seen here
+        if line.digest:  # Without a digest, the peer only wants this node's clock.
             drops = holdings.floors.drops_of(view.partition)
             self._compared[peer, view.partition] = (question, drops)
         mine = holdings.line(view)
@@ -294,7 +304,7 @@ class ExchangeResponder:
         out.scans.append(Scan(scan_id, Family.RECORDS, start, end, _limit(ask)))
 
     def _sums(self, ask: KeysRequest) -> KeysResponse:
-        """Return the sums of the runs of a collection, by where these begin."""
+        """Return a collection's chunk digests, each with the first key of its chunk."""
         runs = self._holdings.trees.sums.told(StorageKey(ask.start))
         told = () if runs is None else (*runs.values(),)
         return KeysResponse(ask.id, True, (*(runs or ()),), told, is_last=bool(told), covered=b"")
@@ -308,15 +318,15 @@ class ExchangeResponder:
         view = self._holdings.shared(peer, ask.partition)
         if view is None:
             return
-        # It may have been under way for long: what another life compared, or this one before it
-        # lost records, says nothing of what is here now.
+        # The message may be old. A comparison by an earlier incarnation, or from before this node
+        # lost records, says nothing about the current data.
         compared = (ask.question, self._holdings.floors.drops_of(view.partition))
         if self._compared.get((peer, view.partition)) != compared:
             return
         try:
             self._holdings.take_over(view, ask.report)
         except BadClockReport as exc:
-            self.alarms.append(f"node {peer} sent a report of floors that cannot be: {exc}")
+            self.alarms.append(f"node {peer} sent an invalid node clock: {exc}")
             return
         self._on_peer_floors(peer, view, PeerClocks(ask.report, ask.is_proven))
 
@@ -324,7 +334,7 @@ class ExchangeResponder:
 def page_of(
     pairs: Sequence[tuple[bytes, bytes]], trees: HashTrees, view: SharedRanges, *, limit: int
 ) -> KeyPage:
-    """Return a slice as a listing: the records that both sides own."""
+    """Return the fingerprints of the scanned records that both nodes replicate."""
     hashes = {}
     for name, data in pairs:
         key = StorageKey(name)
@@ -334,7 +344,9 @@ def page_of(
 
 
 def _is_visited(view: SharedRanges | None) -> bool:
-    """Say whether a former owner asks: by what it is told it gives up its copy."""
+    """Return whether the requester is a former owner, which drops its copy based on the
+    response.
+    """
     return view is not None and view.guest != 0
 
 

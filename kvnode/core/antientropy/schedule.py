@@ -1,18 +1,23 @@
-"""Schedule: when this node compares which partitions with whom.
+"""Decides when this node compares which partitions with which peers.
 
-    every exchange_interval_ms, with each peer that can be reached: RootsRequest, a batch at a time
-        SAME -> complete       FLOORS -> both take over       DIFFER -> an exchange, in its turn
+Every `exchange_interval_ms` the node sweeps its partitions with each reachable peer, sending their
+root hashes in batches. Each partition has one of three results:
 
-Of two owners the one with the lower number asks. For a partition in doubt its owner asks by itself,
-as soon as a peer can be reached, and again soon, and nobody else mends it; so does a former owner
-for what it still holds.
-Hints go first: while there are fewer and fewer for a peer, what it lacks is on its way, and nothing
-else is compared with it.
+- SAME: the comparison is complete.
+- FLOORS: the records are equal, and both nodes merge each other's node clock.
+- DIFFER: an exchange is queued.
 
-Laws: one batch is unanswered with a peer at a time; floors are taken over only from before the
-comparison, and only if it is complete. Tests: tests/unit/core/antientropy/test_schedule.py;
-tests/property/test_exchange_laws.py. Left out: exchanges (kvnode.core.antientropy.exchange_runner),
-answers (kvnode.core.antientropy.responder).
+Normally the owner with the lower node number initiates. A node with an unproven partition initiates
+by itself, as soon as a peer is reachable and at short intervals, and its peers leave that partition
+to it. A former owner does the same for the data that it still holds.
+
+Hinted handoff has priority: while the number of hints for a peer is falling, the regular sweep with
+that peer is postponed.
+
+Invariants:
+- At most one batch is outstanding for each peer.
+- A node adopts only the clock that its peer had before the comparison, and only if the comparison
+  completed.
 """
 
 from __future__ import annotations
@@ -46,36 +51,40 @@ from kvnode.core.settings import Limits
 from kvnode.core.timer_wheel import earliest
 
 SWEEP_ID = EXCHANGE_ID
-"""The top four bits of the ids of asks: those of exchanges get other answers."""
+"""The top four bits of a sweep's request ids. Exchanges share them, but get other response
+types.
+"""
 _BATCH = 32
 _RETRY_US = 1_000_000
-"""Between sweeps while a partition is in doubt."""
+"""The interval between sweeps while a partition is unproven."""
 _SOON_US = 100_000
-"""Until all owners are asked again about what one of them has filled or mended."""
+"""The delay before all owners are compared again after one has streamed or repaired a partition."""
 _SETTLE_US = 2_000_000
-"""After a peer came back, and between two looks whether it still gets hints."""
+"""The delay after a peer has returned, and between checks whether hints are still being
+delivered.
+"""
 _NEVER = Instant(0)
 
 
 @dataclass(slots=True)
 class _Peer:
-    """One peer that can be reached."""
+    """The sweep state for one reachable peer."""
 
     next_at: Instant
-    """When it is asked about partitions in doubt, if there are any, or all."""
+    """When the next sweep starts, either of the unproven partitions or of all."""
     all_at: Instant
     left: deque[Partition] = field(default_factory=deque)
-    """Of the sweep that is under way: what is still to be asked."""
+    """The partitions that the current sweep has yet to compare."""
     ask: int = 0
-    """The RootsRequest that is unanswered; 0: none."""
+    """The id of the outstanding RootsRequest, or 0."""
     gives_up_at: Instant = _NEVER
     lines: dict[Partition, ExchangeStart] = field(default_factory=dict)
     hints: int | None = None
-    """How many were kept for it at the last look; None: it was not looked."""
+    """The number of hints for this peer at the last check, or None before the first check."""
 
 
 class ExchangeSchedule:
-    """The asking side of all comparisons of one node."""
+    """The initiating side of all anti-entropy comparisons on one node."""
 
     __slots__ = (
         "_holdings",
@@ -114,18 +123,18 @@ class ExchangeSchedule:
         self._wakes_at: Instant | None = None
         self.on_proven: Callable[[Partition], None] = lambda _: None
         self.changed_after: Callable[[int], Set[Partition]] = lambda _: frozenset()
-        """Says which partitions have other owners since a later epoch."""
+        """Returns the partitions whose owners have changed after the given epoch."""
         self.hints_for: Callable[[NodeNumber], int] = lambda _: 0
-        """Says how many hints are kept here for a node."""
+        """Returns the number of hints that this node holds for a peer."""
         self.progress = AntiEntropyProgress()
         self.former = FormerReplica(holdings)
         self.exchanges = ExchangeRunner(holdings, mender, limits, self._on_end, questions)
         self.exchanges.on_room = self._wake
 
-    # ---- what happens --------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------
 
     def on_up(self, peer: NodeNumber, now: Instant) -> None:
-        """A peer can be reached, perhaps in another life than before."""
+        """Schedule a sweep with a peer that has become reachable. It may have restarted."""
         self.exchanges.on_down(peer)
         wait = _SETTLE_US if self._holdings.proving.is_whole else 0
         at = Instant(now + wait)
@@ -133,13 +142,15 @@ class ExchangeSchedule:
         self._wakes_at = now
 
     def on_down(self, peer: NodeNumber) -> None:
-        """A peer is lost: nothing that was compared with it is completed."""
+        """Abort all comparisons with a peer that has gone down."""
         self._peers.pop(peer, None)
         self.exchanges.on_down(peer)
 
     def follow(self, changed: Set[Partition], now: Instant) -> None:
-        """These partitions have other owners: what was compared of them is void, and where this
-        node is new it asks at once."""
+        """Invalidate the comparisons of partitions whose owners have changed.
+
+        Partitions that this node has just acquired are compared immediately.
+        """
         self.stop(changed)
         self._sources.forget(changed)
         self.progress.forget(changed)
@@ -151,20 +162,20 @@ class ExchangeSchedule:
         self._wakes_at = now
 
     def kick(self, now: Instant) -> None:
-        """Begin every sweep now."""
+        """Start a sweep with every peer now."""
         for peer in self._peers.values():
             peer.next_at = peer.all_at = min(peer.all_at, now)
             peer.hints = 0
         self._wakes_at = now
 
     def stop(self, partitions: Set[Partition]) -> None:
-        """Break off what is compared of these partitions; the next sweep takes it up again."""
+        """Abort the comparisons of these partitions. The next sweep starts them again."""
         for peer in self._peers.values():
             peer.left = deque(each for each in peer.left if each not in partitions)
         self.exchanges.stop(partitions)
 
     def on_tell(self, sender: NodeNumber, tell: Tell, now: Instant, out: Outbox) -> None:
-        """A peer answers."""
+        """Handle a peer's response."""
         self._now, self._out = now, out
         if isinstance(tell, RootsResponse):
             self._on_roots(sender, tell)
@@ -179,26 +190,26 @@ class ExchangeSchedule:
         now: Instant,
         out: Outbox,
     ) -> None:
-        """A slice of this node's own records was read."""
+        """Handle the result of a scan of this node's own records."""
         self._now, self._out = now, out
         self.exchanges.on_scanned(scan_id, pairs, now, out)
         self._wakes_at = now
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool = False) -> None:
-        """Begin, go on with and give up what is due. Costs one comparison where nothing is."""
+        """Run the sweeps and exchanges that are due. Returns at once if none is."""
         if self._wakes_at is None or now < self._wakes_at:
             return
         self._now, self._out = now, out
         for number, peer in self._peers.items():
             self._sweep(number, peer)
-        # A node in doubt is of less use to clients than their load costs it. A newcomer serves
-        # none, but those may from whom it copies.
+        # Yield to clients of this node and of the peers that stream to it. A node that has lost
+        # data does not yield, because catching up helps clients more than it slows them down.
         is_busy |= now < self.exchanges.copies.yields_until
         self.exchanges.on_time(now, out, is_busy=is_busy and not self._holdings.proving.is_missed)
         self._wakes_at = self._earliest()
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return self._wakes_at
 
     def _wake(self, now: Instant) -> None:
@@ -216,7 +227,7 @@ class ExchangeSchedule:
         self._ask_roots(number, peer)
 
     def _begin_sweep(self, number: NodeNumber, peer: _Peer) -> None:
-        """Note which partitions this node compares with a peer now."""
+        """Select the partitions for the next sweep with a peer."""
         proving = self._holdings.proving
         self.former.look_again(self._now)
         is_for_all = self._now >= peer.all_at
@@ -232,18 +243,23 @@ class ExchangeSchedule:
         peer.next_at = min(peer.all_at, soon)
 
     def _in_a_hurry(self, number: NodeNumber) -> bool:
-        """Say whether a peer may end a doubt, or take what this node need not keep."""
+        """Return whether any partition needs an urgent comparison with this peer."""
         return bool(self._wanting() or self.former.wanted(number))
 
     def _wanting(self) -> Iterable[Partition]:
-        """Return the partitions that this node compares by itself, and soon: those in doubt and,
-        unless that is paused, those that are to be compared before a keyspace has other numbers."""
+        """Return the partitions that this node compares urgently and on its own initiative.
+
+        These are the unproven partitions and, unless transfers are paused, those that must be
+        compared before a keyspace's new n, r or w takes effect.
+        """
         holdings = self._holdings
         more = () if holdings.topology().is_paused else holdings.proving.comparisons.left
         return dict.fromkeys((*holdings.proving.unproven, *more))
 
     def _gets_hints(self, number: NodeNumber, peer: _Peer) -> bool:
-        """Say whether hints are kept for a peer, and fewer than at the last look."""
+        """Return whether hints are being delivered to a peer: some exist, and their number is
+        falling.
+        """
         before, peer.hints = peer.hints, self.hints_for(number)
         return peer.hints > 0 and (before is None or peer.hints < before)
 
@@ -254,7 +270,7 @@ class ExchangeSchedule:
         while peer.left and len(lines) < _BATCH:
             partition = peer.left.popleft()
             if self._is_under_way(number, partition):
-                continue  # a newcomer's, nearly always
+                continue  # This is the usual case on a pending replica.
             view = holdings.compared(number, partition)
             if view is None or view.guest == number:
                 continue
@@ -282,8 +298,9 @@ class ExchangeSchedule:
             return
         lines, peer.ask, peer.lines = peer.lines, 0, {}
         if tell.epoch > self._holdings.topology().epoch:
-            return  # it may have compared by other numbers of copies, of which we hear next
-        # So may one that is behind: what only one side counts as shared would pass for equal.
+            return  # The peer may have used another replication factor. Its topology arrives next.
+        # The same holds for a peer that is behind: data that only one node considers shared could
+        # wrongly appear equal.
         void = self.changed_after(tell.epoch) if tell.epoch else ()
         for answer in tell.answers:
             begun = lines.pop(answer.partition, None)
@@ -298,12 +315,14 @@ class ExchangeSchedule:
                 if self.exchanges.is_valid(begun):
                     self._complete(begun)
             case RootComparison.DIFFER if begun.view.guest:
-                if answer.is_proven:  # else it does not know yet what is superseded
+                # An unproven owner does not know yet which versions are superseded.
+                if answer.is_proven:
                     self.exchanges.add(begun)
             case RootComparison.DIFFER:
-                # What it has seen it has seen, whatever becomes of the exchange.
+                # The peer's clock is valid information, whether or not the exchange completes.
                 self._on_peer_floors(begun.peer, begun.view, begun.peer_floors)
-                # Who alone is in doubt asks by itself, and has whole records sent.
+                # If only the peer is unproven, it starts the exchange itself and streams whole
+                # records.
                 is_left_to_it = not answer.is_proven and not begun.doubt
                 if is_left_to_it or self._has_to_wait(begun.peer, answer.partition):
                     return
@@ -321,13 +340,18 @@ class ExchangeSchedule:
         self.exchanges.add(begun._replace(may_copy=may_copy))
 
     def _is_under_way(self, peer: NodeNumber, partition: Partition) -> bool:
-        """Say whether a partition is being exchanged with a peer, or will be. One in doubt is with
-        one owner at a time: what it lacks is to come once."""
+        """Return whether an exchange of this partition with the peer is in progress or queued.
+
+        A partition that is mostly missing is exchanged with one owner at a time, so that its
+        records are streamed only once.
+        """
         others = self._peers if self._holdings.proving.may_lack_most(partition) else (peer,)
         return any(self.exchanges.is_under_way(other, partition) for other in others)
 
     def _has_to_wait(self, peer: NodeNumber, partition: Partition) -> bool:
-        """Say whether an exchange is under way, or that with a predecessor is to come first."""
+        """Return whether an exchange must wait, for a running one or for the node being
+        replaced.
+        """
         first = self._predecessor(partition)
         is_second = first != peer and first in self._peers
         return self._is_under_way(peer, partition) or (
@@ -359,7 +383,7 @@ class ExchangeSchedule:
                 peer.next_at = min(peer.next_at, soon)
 
     def _complete(self, begun: ExchangeStart) -> None:
-        """Nothing differs (any more): take over what the other had seen, and have it do so."""
+        """Finish a comparison that left no differences: both nodes merge each other's clock."""
         holdings, view, heard = self._holdings, begun.view, begun.peer_floors
         if view.guest:
             if heard.is_proven:

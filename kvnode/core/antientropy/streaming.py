@@ -1,13 +1,10 @@
-"""Copies: whole records that come in slices, to an owner that has hardly any of a partition.
+"""Streams whole records, in slices, to an owner that has almost none of a partition.
 
-Laws: a slice is stored in one turn, or the exchange that asked for it is broken off; over any time
-no more than `transfer_bytes_per_s` come, but for the slice that is under way; a newcomer's come
-from the owner whose place it takes, if that answers: votes are kept where they were cast, and would
-else go with its copy.
-Tests: tests/unit/core/antientropy/test_streaming.py. Left out: who lacks so much that it pays
-(kvnode.core.antientropy.exchange), when the next slice is asked for
-(kvnode.core.antientropy.exchange_runner), what becomes of a record
-(kvnode.core.replica.streamed_records).
+Invariants:
+- A slice is stored in a single turn, or its exchange is aborted.
+- The rate stays within `transfer_bytes_per_s`, apart from the slice in flight.
+- A pending replica streams from the owner that it replaces, if that owner responds. Votes are
+  stored only where they were cast, so they would otherwise be lost with that owner's copy.
 """
 
 from __future__ import annotations
@@ -21,76 +18,85 @@ from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.versions.record import Encoded
 
 SLICE = 512
-"""Records in one slice, and a megabyte of them: a turn takes up to 20 ms for them."""
+"""The most records in one slice, which is also limited to 1 MiB. Storing one takes up to 20 ms."""
 SLICE_BUSY_BYTES = 1 << 18
-"""So much it is while clients are served, who would wait behind more."""
+"""The size of a slice while the node serves clients, whose requests wait for it."""
 RECORD_S = 40e-6
-"""What a record takes the node that gets it: of 1,000 bytes 30 us to store, the rest to compare."""
+"""The receiver's CPU time for a record of 1,000 bytes: 30 µs to store it, the rest to compare
+it.
+"""
 SOURCE_US = 5_000_000
-"""How long a newcomer takes nothing from others, for the owner whose place it takes to answer."""
+"""How long a pending replica waits for the owner that it replaces before it streams from others."""
 
 
 class StreamSources:
-    """From whom one node copies: first from its predecessor, and from nobody twice in a row."""
+    """Chooses the peer to stream from: first the node being replaced, and no peer twice in a
+    row.
+    """
 
     __slots__ = ("_drained", "_until")
 
     def __init__(self) -> None:
         self._until: dict[Partition, Instant] = {}
         self._drained: dict[Partition, set[NodeNumber]] = {}
-        """Who sent all its records in the latest exchange with it."""
+        """For each partition, the peers that streamed all their records in the latest exchange."""
 
     def may_copy(self, partition: Partition, peer: NodeNumber) -> bool:
-        """Say whether a peer's records may be worth having. Those that were just sent and are
-        missing still are superseded here: only a comparison tells the peer so."""
+        """Return whether streaming from this peer could bring new records.
+
+        Records that the peer has just streamed and that are still missing have been superseded
+        here. Only a key-by-key comparison can make the peer drop them.
+        """
         return peer not in self._drained.get(partition, ())
 
     def on_end(self, partition: Partition, peer: NodeNumber, *, has_copied_all: bool) -> None:
-        """An exchange has ended."""
+        """Record whether an exchange has streamed all of the peer's records."""
         if has_copied_all:
             self._drained.setdefault(partition, set()).add(peer)
         elif partition in self._drained:
             self._drained[partition].discard(peer)
 
     def waits(self, partition: Partition, now: Instant) -> bool:
-        """Say whether it is still the predecessor's turn; it begins with the first question."""
+        """Return whether to keep waiting for the node being replaced. The first call starts the
+        timer.
+        """
         return now < self._until.setdefault(partition, Instant(now + SOURCE_US))
 
     def on_tried(self, partition: Partition) -> None:
-        """An exchange with the predecessor has ended: others go on where it did."""
+        """Allow other sources, now that an exchange with the node being replaced has ended."""
         self._until[partition] = Instant(0)
 
     def forget(self, partitions: Iterable[Partition]) -> None:
-        """These have other owners."""
+        """Forget partitions whose owners have changed."""
         for partition in partitions:
             self._until.pop(partition, None)
             self._drained.pop(partition, None)
 
 
 class StreamReceiver:
-    """What one node takes in."""
+    """Stores streamed records and limits the rate at which they are requested."""
 
     __slots__ = ("_free_at", "_per_s", "_record_bytes", "records", "store", "yields_until")
 
     def __init__(self, per_s: int) -> None:
-        """Take so many bytes a second at most."""
+        """Limit streaming to `per_s` bytes a second."""
         self._per_s = per_s
         self._free_at = Instant(0)
         self._record_bytes = SLICE_BUSY_BYTES // 16
-        """How long records are, by the last slice; of the first nobody knows."""
+        """The average record size in the last slice; a cautious guess before the first."""
         self.store: Callable[[StorageKey, Encoded], bool] = lambda *_: False
-        """Takes a record; says whether there is room."""
+        """Stores a record, and returns False if the disk is full."""
         self.yields_until = Instant(0)
-        """Until when whoever sends copies counts as serving clients."""
+        """Until this instant, streaming is throttled because the sender is serving clients."""
         self.records = 0
-        """That came, in this life."""
+        """The number of records received since the process started."""
 
     def limit(self, *, is_busy: bool) -> int:
-        """Return how many records to ask for. `is_busy`: clients are served."""
+        """Return how many records to request. Slices are smaller while the node serves clients."""
         return min(SLICE, max(1, SLICE_BUSY_BYTES // self._record_bytes)) if is_busy else SLICE
 
     def take(self, slice_: KeysResponse, now: Instant) -> Instant | None:
-        """Store a slice. Returns when the next one may be asked for; None: there is no room."""
+        """Store a slice. Return when the next may be requested, or None if the disk is full."""
         if slice_.is_busy:
             self.yields_until = Instant(now + SERVED_US)
         for key, record in zip(slice_.keys, slice_.records, strict=False):

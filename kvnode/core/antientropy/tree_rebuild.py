@@ -1,18 +1,12 @@
-"""Rebuilding what comparisons go by from the records, while the node serves: the hash trees of
-partitions that are not known, and the sums of large collections that are wanted.
+"""Rebuilds hash trees and chunk digests from the stored records while the node serves.
 
-One at a time, slice by slice, trees first. While clients are served it rests after each slice in
-proportion to the time that it took (kvnode.core.pacing).
+The rebuild handles one partition or collection at a time, hash trees first, and processes one slice
+in a turn. While the node serves clients, it pauses after each slice in proportion to the time that
+the slice took (kvnode.core.pacing).
 
-Slices show the store as it was when they were read; records change meanwhile. So what changes in
-the part that is not covered yet is remembered by its newest fingerprint until the slice that was
-asked for arrives, and takes precedence over what the slice shows.
-
-Laws: what is grown is what a scan at the end would give, whatever changes in between and whenever a
-slice was read between its asking and its coming; a turn takes one slice; a range that cannot be
-read is tried again later.
-Tests: tests/unit/core/antientropy/test_tree_rebuild.py, tests/property/test_tree_laws.py.
-Left out: sums (kvnode.core.replica.chunk_digests).
+Records can change between the request for a slice and its arrival. Changes in the range that has
+not been covered yet are therefore remembered, and take precedence over the slice. The result equals
+what a scan at the end of the rebuild would give. A range that cannot be read is retried later.
 """
 
 from __future__ import annotations
@@ -30,18 +24,20 @@ from kvnode.core.replica.replica import Replica
 from kvnode.core.replica.tombstones import note_tombstone
 
 REBUILD_ID = 0b1011 << 60
-"""The top four bits of the ids of its scans."""
+"""The top four bits of the ids of the rebuild's scans."""
 SLICE = 512
-"""Records: some 2 ms of a turn."""
+"""Records in one slice, which takes about 2 ms of a turn."""
 _GAP_US = 1_000
 _RETRY_US = 60_000_000
-"""After a range that cannot be read."""
+"""The delay before an unreadable range is retried."""
 _BEHIND_ALL = b"\xff" * 9
-"""A token of eight such bytes is followed by a keyspace's name, which is text."""
+"""Sorts after every storage key: the 8-byte token is followed by a keyspace name, which is text."""
 
 
 class TreeRebuild:
-    """One partition's trees, growing. Changes come through `HashTrees.observer`."""
+    """The rebuild of one partition's hash trees. It observes writes through
+    `HashTrees.observer`.
+    """
 
     __slots__ = (
         "_changed", "_cursor", "_end", "_is_void", "_leaves", "_start", "_trees", "is_waiting",
@@ -57,28 +53,29 @@ class TreeRebuild:
         self._is_void = False
         self._leaves: dict[int, array[int]] = {}
         self._changed: dict[StorageKey, int] = {}
-        """What changed at or behind the cursor since the last slice was asked for. Bounded by what
-        one slice's wait takes."""
+        """The new fingerprints of keys at or after the cursor that changed since the last slice was
+        requested.
+        """
         self.is_waiting = False
-        """A slice was asked for."""
+        """Whether a slice has been requested and has not arrived yet."""
         trees.observer = self
 
     def ask(self) -> tuple[bytes, bytes | None]:
-        """Return the range [start, end) of which the next slice is needed."""
+        """Return the key range [start, end) from which the next slice must be read."""
         self._changed = {}
         self._is_void = False
         self.is_waiting = True
         return self._cursor, self._end
 
     def on_doubt(self, partition: Partition) -> None:
-        """What was seen of a partition may be wrong: begin anew."""
+        """Restart the rebuild, because the records that it has seen may be wrong."""
         if partition == self.partition:
             self._is_void = True
             self._cursor = self._start
             self._leaves = {}
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """A record changed."""
+        """Account for a change of a record's fingerprint."""
         if self._trees.partition_of(key) != self.partition:
             return
         if key < self._cursor:
@@ -89,10 +86,11 @@ class TreeRebuild:
     def on_slice(
         self, pairs: Sequence[tuple[bytes, bytes]], batch: WriteBatch, *, is_last: bool
     ) -> bool:
-        """Take the slice that `ask` named; `is_last`: nothing follows it in the range. Tombstones
-        that a store which is older than their index does not know of are put into the batch.
+        """Add the slice that `ask` requested, and return whether the partition is now complete.
 
-        Returns whether all is covered.
+        Tombstones are also added to the tombstone index through `batch`, because a store that is
+        older than that index lacks them. `is_last` means that the slice reaches the end of the
+        range.
         """
         self.is_waiting = False
         if self._is_void:
@@ -111,11 +109,11 @@ class TreeRebuild:
         return is_last
 
     def give_up(self) -> None:
-        """A slice cannot be read: the trees stay unknown."""
+        """Abandon the rebuild because a slice is unreadable. The hash trees remain invalid."""
         self._trees.observer = None
 
     def finish(self, batch: WriteBatch) -> None:
-        """After the last slice: the trees are known from here on."""
+        """Install the rebuilt hash trees after the last slice."""
         self._trees.observer = None
         self._trees.know(self.partition, self._leaves, batch)
 
@@ -128,7 +126,7 @@ class TreeRebuild:
 
 
 class TreeRebuilder:
-    """What one node makes anew."""
+    """Runs the rebuilds of hash trees and chunk digests on one node."""
 
     __slots__ = ("_at", "_began", "_is_busy", "_making", "_replica", "_scan", "_scans")
 
@@ -137,18 +135,18 @@ class TreeRebuilder:
         self._making: TreeRebuild | CollectionDigests | None = None
         self._scans = 0
         self._scan = 0
-        """The scan that is awaited; 0: none."""
+        """The id of the outstanding scan, or 0."""
         self._at = self._began = Instant(0)
         self._is_busy = False
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         trees = self._replica.trees
         is_wanted = trees.is_incomplete or trees.sums.are_wanted
         return self._at if is_wanted and not self._scan else None
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
-        """Have the next slice read, if anything is to be made."""
+        """Request the next slice if anything needs rebuilding."""
         self._is_busy = is_busy
         trees = self._replica.trees
         if self._scan or now < self._at or not (trees.is_incomplete or trees.sums.are_wanted):
@@ -165,14 +163,14 @@ class TreeRebuilder:
         out.scans.append(Scan(self._scan, Family.RECORDS, start, end, SLICE))
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """A slice was read."""
+        """Process a slice that has been read."""
         if event.id != self._scan:
             return
         self._scan = 0
         making = self._making
         assert making is not None
         if event.pairs is None:
-            # Anew, later: once the store has been rebuilt or the scrub has mended it.
+            # Retry later, when the store has been rebuilt or the scrub has repaired the range.
             self._give_up(making)
             self._at = Instant(now + _RETRY_US)
             return

@@ -1,1 +1,1 @@
-"""What clients and nodes say to one another."""
+"""The results that a node returns to clients."""

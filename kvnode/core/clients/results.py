@@ -1,7 +1,6 @@
-"""What a node tells clients: plain tuples, which the codec makes columns of.
+"""The results that a node returns to clients, as plain tuples that the codec encodes.
 
-Left out: what clients ask, and all that nodes say
-to one another (kvnode.core.messages).
+Client requests and the messages between nodes are in kvnode.core.messages.
 """
 
 from __future__ import annotations
@@ -14,35 +13,39 @@ NodeNumber = int
 
 
 class PutResult(NamedTuple):
-    """`ok`: durable at w distinct owners."""
+    """The result of a successful write, which is durable on w distinct nodes."""
 
     id: int
     context: bytes
     acked: tuple[NodeNumber, ...]
     newer: int
-    """0, or the timestamp of a survivor that this put did not supersede: see
-    docs/internals/write-path.md."""
+    """The timestamp of a newer version that this put did not supersede, or 0. See
+    docs/internals/write-path.md.
+    """
     latest: int = 0
-    """0, or what the id of its client's last plain put ends in, which had replaced this one."""
-    number: bytes = b""  # of an increment: the counter with it; of a touch: "0" if nothing is there
+    """If a later plain put of the same client has replaced this one, the sequence number in that
+    put's write id; otherwise 0.
+    """
+    # For an increment, the counter's new value. For a touch, "0" if the key does not exist.
+    number: bytes = b""
 
 
 class SiblingReport(NamedTuple):
-    """One survivor, for people and for clients that merge."""
+    """One sibling of a key, for explanations and for clients that merge siblings."""
 
     actor: int
     counter: int
     timestamp: int
     value: bytes
     is_tombstone: bool
-    """Deleted; or expired, at `expires_ms`, before it was judged. Either has no value."""
+    """Whether the version is a delete or had expired when it was read. It then has no value."""
     expires_ms: int
     won: bool
     write_id: bytes
 
 
 class ReplicaReport(NamedTuple):
-    """What one replica did for one read."""
+    """One replica's response to a read, for explanations."""
 
     node: NodeNumber
     answer: str
@@ -55,22 +58,22 @@ class ReplicaReport(NamedTuple):
 
 
 class Detail(NamedTuple):
-    """What a read has to tell beyond its value."""
+    """The details of a read beyond its value: siblings, votes and each replica's response."""
 
     siblings: tuple[SiblingReport, ...]
     votes: tuple[tuple[NodeNumber, int], ...]
-    """(owner, index into siblings)."""
+    """Each vote as (owner, index into `siblings`)."""
     rule: str
     replicas: tuple[ReplicaReport, ...]
     repaired: tuple[NodeNumber, ...]
     repair_failed: bool
     is_explained: bool
     merged: bytes = b""
-    """The sealed context that covers all siblings, where that of the answer does not."""
+    """A signed context that covers all siblings, if the result's own context does not."""
 
 
 class GetResult(NamedTuple):
-    """The answer to a read."""
+    """The result of a read."""
 
     id: int
     value: bytes | None
@@ -80,18 +83,18 @@ class GetResult(NamedTuple):
     detail: Detail | None
     expires_ms: int = 0
     digest: int = 0
-    """Of what this node holds, which is all that this tells; 0: it is the result of a read."""
+    """For a direct read from this node alone, the digest of its record; 0 for a quorum read."""
 
 
 class DigestResult(NamedTuple):
-    """The answer to a ClientDigest; 0: this node does not vouch for what it holds."""
+    """The response to ClientDigest. A digest of 0 means that this node is not authoritative."""
 
     id: int
     digest: int
 
 
 class ReplyReport(NamedTuple):
-    """What one node answered to a failed operation, and when."""
+    """One node's response during a failed operation, and how long it took."""
 
     node: NodeNumber
     answer: str
@@ -99,7 +102,9 @@ class ReplyReport(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """The operation failed; `outcome` says what a writer may conclude."""
+    """The result of a failed operation. For a write, `outcome` says whether it may have been
+    applied.
+    """
 
     id: int
     code: ErrorCode

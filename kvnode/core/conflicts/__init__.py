@@ -1,1 +1,1 @@
-"""The losers of conflicts are logged by their owners, and then pruned."""
+"""Conflict settlement: owners log the losing siblings of a conflict and then remove them."""

@@ -1,17 +1,18 @@
-"""The conflict log of a member that leaves: its entries go to the present owners of their keys.
+"""Hands the conflict log of a departing member over to the current owners of its keys.
 
-Entries stay where they were logged while copies move, since a listing asks all members. But they
-are all that is left of writes that were acknowledged, and lost a conflict: a cluster whose nodes
-are replaced one by one must not end without them.
+Log entries do not move during rebalancing, because listing conflicts queries all members. But they
+are the only trace of acknowledged writes that lost a conflict, so they must survive even if every
+node is eventually replaced.
 
-    leaves, owns nothing --scan--> a slice --KeepLosers--> w owners of each key have it --> the next
-                                      ^-----too few have------'
+Once a departing member owns no partitions, it scans its log and sends each slice to the owners of
+the entries' keys. It proceeds when w owners of each key have stored the slice, and retries
+otherwise. After a crash the scan starts again. The log of a member that is removed as lost is not
+recovered.
 
-Laws: until its walk has ended a member says that it keeps something; whoever hands on takes nothing
-itself; an entry that is in a log already counts once there; a log that is full holds nobody up.
-Tests: tests/unit/core/conflicts/test_log_handoff.py; as whole clusters: tests/sim/test_settling.py.
-Source: docs/internals/conflicts.md. Left out: members that are lost; a walk that a crash ends
-begins anew.
+Invariants:
+- The member reports that it still holds data until the scan has ended.
+- A departing member accepts no entries from others.
+- A receiver stores each entry once, and a full log does not block the handover.
 """
 
 from __future__ import annotations
@@ -30,34 +31,38 @@ from kvnode.core.replica.conflict_log import DamagedEntry, decode_entry, key_of
 from kvnode.core.replica.replica import Replica
 
 _ID = SETTLE_ID | 1 << 59
-"""The top five bits of ids that belong here, of asks and of scans: a part of settling's."""
+"""The top five bits of the handover's request and scan ids, within the range of settlement ids."""
 ANSWER_US = 2_000_000
-"""How long owners are waited for, and until a slice that too few have taken is read again."""
+"""The timeout for the owners' responses, and the delay before a failed slice is retried."""
 
 Pair = tuple[bytes, bytes]
 
 
 def is_log_handoff(number: int) -> bool:
-    """Say whether an answer, or a slice of the store, is for this."""
+    """Return whether a request or scan id belongs to the conflict log handover."""
     return number >> 59 == _ID >> 59
 
 
 @dataclass(slots=True)
 class _Slice:
-    """Entries on their way."""
+    """A slice of log entries that is being handed over."""
 
     id: int
     began: Instant
     after: bytes | None = None
-    """Where the next one begins; None: this is the last."""
+    """The key at which the next slice begins, or None if this is the last slice."""
     needs: dict[tuple[tuple[NodeNumber, ...], int], None] | None = None
-    """So many of these owners must have what they were sent; None: it is being read."""
+    """Each preference list with the number of its owners that must store the slice. None while the
+    slice is being read.
+    """
     awaited: dict[NodeNumber, None] = field(default_factory=dict)
     have: set[NodeNumber] = field(default_factory=set)
 
 
 class LogHandoff:
-    """One member's part: it hands its log on as it leaves, and else takes that of others."""
+    """Sends this node's conflict log when it leaves, and receives the logs of other departing
+    nodes.
+    """
 
     __slots__ = (
         "_at", "_due_at", "_is_healthy", "_is_leaving", "_offered", "_replica", "_slice",
@@ -67,22 +72,24 @@ class LogHandoff:
         self._replica = replica
         self._is_healthy = is_healthy
         self._is_leaving = False
-        """It is to leave, and owns nothing any more."""
+        """Whether this node is leaving the cluster and no longer owns any partition."""
         self._at: bytes | None = None
-        """From where on entries are yet to be handed on; None: none are."""
+        """The first key that has not been handed over yet, or None if nothing is left."""
         self._slice: _Slice | None = None
         self._due_at = Instant(0)
         self._offered: dict[NodeNumber, tuple[int, KeepLosers]] = {}
-        """What is left of each sender's slice, behind the id of the scan that looks for it here."""
+        """For each sender, the id of the local scan for duplicates and the entries not yet
+        stored.
+        """
         self.follow()
 
     @property
     def keeps_any(self) -> bool:
-        """Whether this member has entries that would leave with it."""
+        """Whether this node still has log entries that would be lost if it left now."""
         return self._at is not None
 
     def follow(self) -> None:
-        """Another topology is in force. Costs O(partitions) for a member that is to leave."""
+        """Apply a new topology. Costs O(partitions) on a departing member."""
         topology, number = self._replica.topology, self._replica.number
         member = topology.by_number(number)
         is_leaving = member is not None and not member.stays and not topology.partitions_of(number)
@@ -91,7 +98,7 @@ class LogHandoff:
             self._at = b"" if is_leaving and self._replica.conflicts.entries else None
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Give up waiting, and read the next slice, if that is due."""
+        """Time out the current slice, or request the next one, if either is due."""
         if self._at is None or now < self._due_at:
             return
         if self._slice is not None:
@@ -104,11 +111,13 @@ class LogHandoff:
         )
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return None if self._at is None else self._due_at
 
     def on_scanned(self, event: Scanned, now: Instant, out: Outbox) -> None:
-        """A slice of the log was read: to be handed on, or to see what is here of another's."""
+        """Handle a scan of the local log, either to hand it over or to find duplicates of a
+        sender's.
+        """
         if self._slice is not None and self._slice.id == event.id and event.pairs is not None:
             self._send(self._slice, event.pairs, now, out)
         for sender, (scan_id, ask) in [*self._offered.items()]:
@@ -116,10 +125,10 @@ class LogHandoff:
                 del self._offered[sender]
                 self._take(sender, ask, event.pairs, out)
 
-    # ---- who leaves ----------------------------------------------------------------------
+    # ---- the departing node --------------------------------------------------------------
 
     def on_tell(self, sender: NodeNumber, tell: LoggedResponse, now: Instant) -> None:
-        """An owner answers."""
+        """Handle an owner's response."""
         slice_ = self._slice
         if slice_ is None or slice_.id != tell.id or sender not in slice_.awaited:
             return
@@ -150,7 +159,7 @@ class LogHandoff:
             self._end(slice_, now)
 
     def _end(self, slice_: _Slice, now: Instant) -> None:
-        """Go on behind a slice if enough owners have it; else it is read again."""
+        """Advance past a slice if enough owners have stored it, and otherwise schedule a retry."""
         self._slice = None
         needs = slice_.needs
         if needs is not None and all(len(slice_.have.intersection(row)) >= w for row, w in needs):
@@ -158,10 +167,12 @@ class LogHandoff:
         else:
             self._due_at = Instant(now + ANSWER_US)
 
-    # ---- who stays -----------------------------------------------------------------------
+    # ---- the receiving nodes -------------------------------------------------------------
 
     def on_ask(self, sender: NodeNumber, ask: KeepLosers, out: Outbox) -> None:
-        """A member that leaves hands entries on. Most are here already: see which."""
+        """Handle entries from a departing member. Most are duplicates, so first scan the local
+        log.
+        """
         if (earlier := self._offered.pop(sender, None)) is not None:
             out.send(sender, LoggedResponse(earlier[1].id, is_done=False))
         if not ask.entries:
@@ -177,7 +188,7 @@ class LogHandoff:
     def _take(
         self, sender: NodeNumber, ask: KeepLosers, held: Sequence[Pair] | None, out: Outbox
     ) -> None:
-        """Log what is not held, as far as that is known; then look for the rest."""
+        """Store the new entries in the range that the scan covered, and then scan for the rest."""
         replica = self._replica
         if held is None or self._is_leaving or replica.refuses is not None:
             out.send(sender, LoggedResponse(ask.id, is_done=False))
@@ -193,7 +204,7 @@ class LogHandoff:
 
 
 def _sound(pairs: Sequence[Pair]) -> Iterator[Pair]:
-    """Yield those that are entries: what is damaged says nothing to anybody."""
+    """Yield the entries that can be decoded, and skip damaged ones."""
     for pair in pairs:
         try:
             decode_entry(*pair)

@@ -1,15 +1,15 @@
-"""The owner's part in settling: tells its state, logs losers, prunes them.
+"""An owner's side of conflict settlement: it reports its record, logs the losers and prunes them.
 
-    StateRequest -> StateResponse      LogLosers -> LoggedResponse      Prune -> PrunedResponse
+kvnode.core.conflicts.settler describes the protocol and why it is safe.
 
-Laws: losers are logged or pruned only if the record is, votes included, the one that this life told
-of, and is proven, and has had the same owners since the epoch of who asks, and keeps them; what is
-told is durable; nothing is kept for who asks; a prune leaves at least one version, and the context
-as it is; siblings that this node is to keep are pruned for nobody, whatever others take for the
-rule.
-Tests: tests/unit/core/conflicts/test_pruning.py; as whole clusters: tests/sim/test_settling.py.
-Source: docs/internals/conflicts.md. Left out: who asks what when, and why that is safe
-(kvnode.core.conflicts.settler).
+Invariants:
+- Losers are logged or pruned only if the record, including its votes, is the one that this
+  incarnation reported. The partition must also be proven, and must have had the same owners since
+  the requester's epoch.
+- A response is sent only once the state that it describes is durable.
+- No state is kept for the requester.
+- Pruning leaves at least one version, and does not change the context.
+- Nothing is pruned in a keyspace that keeps siblings, even if the requester has older settings.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ _SEED = 0x736C6F67  # "slog"
 
 
 def digest(record: bytes) -> bytes:
-    """Return the hash of an encoded record, votes included; 16 bytes."""
+    """Return the 16-byte hash of an encoded record, including its votes."""
     return mmh3.mmh3_x64_128_digest(record, _SEED)
 
 
 class Pruner:
-    """What one node does for whoever settles conflicts of its keys."""
+    """Handles the requests of the nodes that settle conflicts on this node's keys."""
 
     __slots__ = ("_limits", "_replica", "_rows")
 
@@ -58,7 +58,9 @@ class Pruner:
     def on_ask(
         self, sender: NodeNumber, ask: StateRequest | LogLosers | Prune, wall_ms: int, out: Outbox
     ) -> None:
-        """Answer. Who asks acts on it, so it leaves only once all that it speaks of is durable."""
+        """Handle a request. The requester acts on the response, so it is held until it is
+        durable.
+        """
         match ask:
             case StateRequest():
                 out.send(sender, self._state(ask), durable=True)
@@ -100,7 +102,9 @@ class Pruner:
         return True
 
     def _fenced(self, key: StorageKey, fence: Fence, losers: tuple[Dot, ...]) -> Record | None:
-        """Return the record if it is still what was told of, and holds all these versions."""
+        """Return the record if it still matches the fence and contains all the losers, or else
+        None.
+        """
         if fence.actor != self._replica.actor:
             return None
         held = self._held(key, fence.epoch)
@@ -111,7 +115,9 @@ class Pruner:
         return record if are_held and len({*losers}) == len(losers) else None
 
     def _held(self, key: StorageKey, epoch: int) -> bytes | None:
-        """Return what is held, empty for nothing; None if that must not be relied on."""
+        """Return the encoded record, b"" if it is absent, or None if this node is not
+        authoritative.
+        """
         replica, topology = self._replica, self._replica.topology
         partition = partition_of_key(key, topology.partition_bits)
         keyspace = topology.stored(keyspace_of(key))
@@ -121,9 +127,9 @@ class Pruner:
             return None
         self._rows.follow(topology)
         if not self._rows.since(partition) <= epoch <= topology.epoch:
-            return None  # others may have been asked
+            return None  # The requester may have contacted different owners.
         if keyspace.resolve is Resolve.SIBLINGS:
-            return None  # who asks was started before that was so
+            return None  # The requester started before this setting was made.
         is_owner = replica.number in topology.row(partition, keyspace.n)
         if not is_owner or not replica.proving.is_proven(partition):
             return None
@@ -133,6 +139,8 @@ class Pruner:
             return None
 
     def _is_plausible(self, time_ms: int, wall_ms: int) -> bool:
-        """Entries from the future would never be purged, too old ones at once."""
+        """Check an entry's time: a future entry would never be purged, and a very old one at
+        once.
+        """
         oldest_ms = wall_ms - self._limits.conflict_log_ms // 2
         return oldest_ms <= time_ms <= wall_ms + self._limits.max_skew_ms

@@ -1,10 +1,7 @@
-"""Entries of the conflict log that come back, out of a backup.
+"""Restores entries of the conflict log from a backup.
 
-Laws: only what this node owns is kept, all of it or nothing; whoever asks is told once that is
-durable; what is in the log already is there once.
-Tests: tests/unit/core/conflicts/test_restoring.py, tests/sim/test_settling.py. Source:
-docs/internals/conflicts.md. Left out: what makes an entry of what a client sends
-(kvnode.runtime.admin).
+A node stores only the entries for keys that it owns, and either all of those or none. It responds
+once they are durable. An entry that is already in the log is not duplicated.
 """
 
 from __future__ import annotations
@@ -16,7 +13,7 @@ from kvnode.core.replica.replica import Replica
 
 
 def restore(replica: Replica, event: ConflictsRestored, out: Outbox) -> None:
-    """Put entries into the log, if there is room."""
+    """Add the entries to the conflict log if it has space for them."""
     own = [entry for entry in event.entries if _owns(replica, key_of(entry[0]))]
     has_room = replica.refuses is None and replica.conflicts.add_encoded(replica.batch, own)
     out.held_restored.append((event.id, has_room))

@@ -1,16 +1,15 @@
-"""One conflict on its way to being settled: a conversation of its settler with all owners.
+"""The state machine that settles one conflict, on the node that leads the settlement.
 
-    ASKING own state, then the others'
-        |-- no conflict, or an owner in doubt --> OVER
-        |-- they differ --> MENDING: all get the join, votes too --> OVER
-        '-- all the same --> AGREED --log()--> LOGGING --w have it--> PRUNING --all heard--> OVER
-                               '--drop()--> OVER
+- ASKING: the node reads its own record and then requests the other owners' records. It stops if
+  there is no conflict or an owner is unproven.
+- MENDING: the records differ, so the node sends all owners the merged record, including the votes,
+  and stops. A later attempt settles the conflict.
+- AGREED: all records are equal. The settler calls `log` or `drop`.
+- LOGGING: the owners copy the losers to their conflict logs.
+- PRUNING: once w owners have logged the losers, all owners remove them.
 
-Laws: nothing is pruned before w owners have logged it; each owner is told to act only on what it
-told itself; whatever comes late, doubled or from elsewhere changes nothing. Tests:
-tests/unit/core/conflicts/test_settlement.py; with its owners:
-tests/unit/core/conflicts/test_settler.py. Left out: when, and why it is safe
-(kvnode.core.conflicts.settler).
+Each owner acts only on the record that it reported itself. Late, duplicate and unexpected responses
+are ignored. kvnode.core.conflicts.settler explains when a conflict is settled.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from kvnode.core.versions.resolve import SettlementDecision, is_conflict
 
 
 class SettlementStage(IntEnum):
-    """How far a conflict has come."""
+    """The stage of a settlement."""
 
     ASKING = 0
     MENDING = 1
@@ -57,7 +56,7 @@ class SettlementStage(IntEnum):
 
 
 class Settlement:
-    """One conflict, at its settler, which is one of its owners."""
+    """The settlement of one conflict, led by one of the key's owners."""
 
     __slots__ = (
         "_answered",
@@ -92,29 +91,31 @@ class Settlement:
         self.gives_up_at = gives_up_at
         self.stage = SettlementStage.ASKING
         self.record = b""
-        """What the settler holds, encoded."""
+        """This node's own record, encoded."""
         self.digest = b""
-        """Of the record; empty: not known yet."""
+        """The digest of that record; empty until the record has been read."""
         self.has_pruned = False
-        """An owner has taken the losers out."""
+        """Whether at least one owner has removed the losers."""
         self._here = here
         self._epoch = epoch
         self._states: dict[NodeNumber, StateResponse] = {}
         self._verdict: SettlementDecision | None = None
         self._logged: dict[NodeNumber, None] = {}
         self._answered: dict[NodeNumber, None] = {}
-        """Who has answered in the stage that it is in."""
+        """The owners that have responded in the current stage."""
 
     def start(self, out: Outbox) -> None:
-        """Ask for the settler's own state: it may have changed since the index was read."""
+        """Read this node's own record, which may have changed since the conflict index was
+        scanned.
+        """
         out.send(self._here, StateRequest(self.number, self.key, self._epoch, b""))
 
     def drop(self) -> None:
-        """Leave it as it is."""
+        """End the settlement and leave the conflict open."""
         self.stage = SettlementStage.OVER
 
     def log(self, verdict: SettlementDecision, time_ms: int, out: Outbox) -> None:
-        """Have all owners log the losers; they are pruned once w of them have."""
+        """Request that all owners log the losers. They are pruned once w owners have done so."""
         assert self.stage is SettlementStage.AGREED
         self.stage = SettlementStage.LOGGING
         self._verdict = verdict
@@ -135,14 +136,14 @@ class Settlement:
     def on_tell(
         self, sender: NodeNumber, tell: SettleTell, *, w: int, now_ms: int, out: Outbox
     ) -> None:
-        """An owner answers.
+        """Handle an owner's response.
 
         Args:
-            sender: one of the owners.
-            tell: its answer, perhaps to an earlier stage.
-            w: how many owners must have the losers in their logs.
-            now_ms: cluster time.
-            out: what this turn sends.
+            sender: The owner.
+            tell: Its response, which may belong to an earlier stage.
+            w: The number of owners that must log the losers before they are pruned.
+            now_ms: The cluster time.
+            out: The outbox of this turn.
         """
         match tell:
             case StateResponse():
@@ -159,13 +160,15 @@ class Settlement:
                 assert_never(tell)
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply, out: Outbox) -> None:
-        """An owner has merged the join; it may know that some of it was superseded."""
+        """Handle an owner's reply to the merged record. The reply may supersede some of its
+        versions.
+        """
         if self.stage is SettlementStage.MENDING:
             if reply.record:
                 self._repair(self._here, reply.record, 0, out)
             self._note(sender)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _on_state(self, sender: NodeNumber, tell: StateResponse, now_ms: int, out: Outbox) -> None:
         if not tell.is_known:
@@ -195,7 +198,7 @@ class Settlement:
             self._mend(out)
 
     def _mend(self, out: Outbox) -> None:
-        """Send the join to whoever holds less. Trees do not see votes, so nothing else would."""
+        """Send the merged record to the owners that differ. Anti-entropy would not repair votes."""
         held = {node: self._held_by(node) for node in self.owners}
         joined = EMPTY
         for data in held.values():
