@@ -1,213 +1,236 @@
-"""Every bound of a node that nobody may set, in one place: each is part of a format, or of what the
-store means.
+"""Fixed limits of a node, which are part of a format or of the store's semantics.
 
-Those that an operator may set are in kvnode.core.settings. A queue, map or buffer that takes its
-size from anywhere else is a bug (docs/internals/testing.md, invariant 9). Test:
-tests/unit/core/test_constants.py.
+The limits that an operator can set are in kvnode.core.settings. Every queue, map and buffer must be
+bounded by a constant or a setting.
 """
 
 from __future__ import annotations
 
 KEY_BYTES_MAX = 4_096
-"""A key, partition part and sort part together."""
+"""The maximum length of a key. For an entry of a collection, it includes the collection's name."""
 
 KEYSPACE_NAME_BYTES_MAX = 64
 WRITE_ID_BYTES = 16
 
 USERS_MAX, RIGHTS_MAX = 1_000, 64
-"""Of a cluster, and of one of them: all nodes keep and tell them with the topology."""
+"""The most users in a cluster, and rights for one user. Every node stores them in the topology."""
 
 CONTEXT_ENTRIES_MAX = 512
-"""(actor, counter) pairs in one context, one for each life that has written: the youngest."""
+"""The most (actor, counter) pairs in a context. There is one per incarnation; the newest are
+kept.
+"""
 
 WRITER_DOTS_MAX = 16
-"""Of one actor, in what a writer beside siblings is told that it has seen: its latest writes."""
+"""The most single dots of one actor in the context returned for a write that leaves siblings."""
 
 SIBLINGS_MAX = 128
-"""Survivors of one key. Only explicit contexts that never cover anything come near it."""
+"""The most siblings of one key. Only explicit contexts that never cover anything come near it."""
 
 RECORD_BYTES_MAX = 32 << 20
-"""Values of all siblings together: a record travels whole, in one message."""
+"""The most bytes of all siblings' values together, because a record is sent in one message."""
 
 SIBLINGS_KEPT, SIBLINGS_KEPT_BYTES = 8, 16 << 20
-"""What an owner keeps of a key as it takes one more write: see
-kvnode.core.replica.sibling_limit."""
+"""How many siblings an owner keeps when it accepts a write (kvnode.core.replica.sibling_limit)."""
 
 COUNTER_WRITERS_MAX = 4_096
-"""Writers that a counter knows by themselves, 24 bytes each; past it a new one is refused."""
+"""The most individual writers of a counter, at 24 bytes each. A further writer is refused."""
 COUNTER_WRITERS_KEPT = 256
-"""Where a counter has more, those that are gone are folded into one sum."""
+"""When a counter has more writers than this, the expired ones are folded into one sum."""
 COUNTER_WRITER_MS = 24 * 3_600_000
-"""How long after its birth a writer may count. Clients take another name long before."""
+"""The lifetime of a counter writer id. Clients switch to a new id well before it expires."""
 COUNTER_GONE_MS = 3 * COUNTER_WRITER_MS
-"""How long after its birth it may be folded. What nodes that were away all that time bring of it
-is not counted any more."""
+"""The age at which a writer may be folded. Its increments on a node that was down for all that time
+are then no longer counted.
+"""
 
 VOTES_MAX = 1_024
 WATERMARK_ENTRIES_MAX = 512
 
 SEEN_INTERVALS_MAX = 64
-"""Exchanges of counters above a floor. Forgetting one is safe: the floor waits for an exchange."""
+"""The most intervals of counters above a floor. Dropping one is safe: anti-entropy restores it."""
 
 TREE_RING = 8_192
-"""Entries in the ring of the hash trees' changes: one a turn. A tree's snapshot (at most 8 KiB) is
-written once in half a ring, so a longer ring writes less and takes longer to load at a start."""
+"""Entries in the ring buffer of hash tree changes, one per turn. Each tree's snapshot (at most 8
+KiB) is written once per half ring, so a longer ring writes less but loads more slowly.
+"""
 TREE_STEP = 64
-"""Changes for which a turn takes one more place of that ring: so its bytes are bounded."""
+"""A turn takes one more ring entry for every so many changes, which bounds the ring's size."""
 
 DAMAGED_KEYS_MAX = 4_096
-"""Damaged keys that are remembered; the next scrub finds what is forgotten."""
+"""The most damaged keys that await recovery. The next scrub finds any others again."""
 
 DISPUTED_KEYS_MAX = 1_024
-"""Disputed keys that are remembered; more are noticed again by the next exchange or read."""
+"""The most disputed keys that await resolution. The next exchange or read finds any others
+again.
+"""
 
 OWN_WRITES_MAX = 65_536
-"""Keys of which a stand-in remembers what it wrote itself. Past it, contexts get longer."""
+"""The most keys for which a fallback node remembers its own writes. Beyond it, contexts get
+longer.
+"""
 
 SETTLING_KEYS_MAX = 4_096
-"""Conflicts that a node watches at a time until they may be settled; others come after them."""
+"""The most conflicts that a node tracks while it waits to settle them. Others are handled later."""
 
 LOGGED_NAMES_MAX = 4_096
-"""Names of logged entries that a node remembers, so that one that is logged again counts once."""
+"""The number of recent conflict log keys that a node remembers, to count a repeated entry once."""
 
 LOGGED_MS_LEAST = 3_600_000
-"""No entry of the conflict log goes sooner, however little room there is."""
+"""The minimum time for which a conflict log entry is kept, even if the log is full."""
 
 LOG_HANDOFF_ENTRIES = 128
-"""Entries of its conflict log that a leaving member reads, and sends, at a time."""
+"""The number of conflict log entries that a departing member sends at a time."""
 
 CALLS_PENDING_MAX = 16_384
-"""Unary calls that gRPC holds until the node takes them, 13 KB each; past it gRPC cancels them."""
+"""The most unary calls that gRPC queues for the node, at 13 kB each. It cancels further calls."""
 
 CORE_WILL_DO_BYTES = 4_096
-"""Of a record larger than this, a coordinator that holds a copy asks other owners for the core
-alone, which says whether theirs is equal. Below, what a second question may cost is worth more."""
+"""For a larger record, a coordinator that holds a replica requests only the other owners' metadata,
+which shows whether they agree. For a smaller one, the risk of a second request costs more.
+"""
 
 FRAME_OPERATIONS_MAX = 4_096
-"""Operations in one frame that a node accepts; its own frames hold at most `frame_operations`."""
+"""The most operations in a frame that a node accepts. Its own hold at most `frame_operations`."""
 
 FLUSH_SHARE = 0.5
 FLUSH_MS_MOST = 25.0
-"""Company is worth waiting for this share of what an answer takes just now, and no longer than so
-long: where answers are late the machine is busy, and messages cost it more than operations."""
+"""A message waits to be batched for this share of the current response time, and at most this long.
+Slow responses mean a busy machine, on which frames cost more than the operations in them.
+"""
 
 TURN_OPERATIONS = 512
-"""After so many a turn takes no further event: during a turn a node neither hears nor speaks, and
-one that is silent for 200 ms is given up. More would hardly be cheaper for each."""
+"""A turn takes no further event after this many operations. A node is unresponsive during a turn,
+its peers suspect it after 200 ms, and larger turns would save little per operation.
+"""
 
 STARVED_SHARE = 0.4
 TURN_GAP_MS_MOST = 40.0
-"""A node that waits for a processor for more than this share of its time has its turns further
-apart, up to so far. With a lower share, a few callers who each wait for their answer get fewer."""
+"""If a node waits for a CPU for more than this share of its time, it spaces its turns up to this
+far apart. A lower share would reduce the throughput of a few unpipelined callers.
+"""
 TURN_GAP_SHARE = 0.2
-"""Of `failover_ms` that gap is at most: else peers would take the node for silent."""
+"""The largest gap between turns as a share of `failover_ms`, so that peers do not suspect the
+node.
+"""
 
 SCAN_BYTES = 1 << 20
-"""A scan of the store ends once its pairs hold so much: the event loop does nothing else meanwhile,
-and a thousand large values would take seconds, and as much memory."""
+"""A scan of the store ends after this many bytes, because it blocks the event loop. A thousand
+large values would take seconds and a lot of memory.
+"""
 
 SLICE_KEYS, SLICE_BUSY, SLICE_STEP = 2_048, 256, 512
-"""Records that an owner looks at for one question of a client's listing, while other clients are
-served, and in one turn: that takes it a millisecond or two."""
+"""The most records that an owner examines for one request of a client's scan: normally, while it
+serves other clients, and in one turn (which takes a millisecond or two).
+"""
 SLICE_BYTES = 1 << 18
-"""Of records that one page asks for at a time, unless a single one is larger."""
+"""The most bytes of records that a page requests at a time, unless a single record is larger."""
 SLICES_MAX = 256
-"""Slices that a node is reading for others; past it one is refused, and asked of another."""
+"""The most slices that a node reads concurrently. It refuses more, and another owner is tried."""
 SLICES_AT_ONCE = 64
-"""Of a range that turns out to be empty so many partitions are asked for at a time."""
+"""The most partitions that a scan requests at once when its range turns out to be sparse."""
 
 PAGES_MAX = 64
-"""Pages of listings that a node makes at a time; past it clients are to come again."""
+"""The most scan pages that a node coordinates at once. Further clients are told to retry."""
 PAGE_KEYS, PAGE_KEYS_BUSY = 2_048, 128
-"""What a page holds at most, whatever is asked for; and of how many keys on it ends while other
-clients are served: its own client would take a processor for long with more at a time."""
+"""The most keys in a page, normally and while other clients are served. A large page also keeps its
+client's CPU busy for long.
+"""
 PAGE_BYTES = 1 << 20
-"""Once it holds so much a page ends."""
+"""A page ends once it holds this many bytes."""
 PAGE_US = 500_000
-"""After so long a page ends where it has come to: its client hears that it goes on."""
+"""A page ends after this time, even if it is not full, and returns a cursor."""
 PAGE_REST_TIMES, PAGE_REST_US = 2, 12_000
-"""Between two steps of a long listing, while clients are served, it rests so many times as long as
-a step took, and so long at most: a step that lasts says more of how late messages are."""
+"""While clients are served, a long scan pauses between steps for this multiple of a step's
+duration, up to this limit. A very slow step mostly reflects network delay.
+"""
 PAGE_READS = 16
-"""Keys that the pages of a node read one by one at a time, where owners hold different states."""
+"""The most concurrent quorum reads that scans issue for keys on which the owners disagree."""
 
 COLD_READERS = 4
-"""Threads that wait for records from the disk: more than these mostly wait for one another."""
+"""The number of threads that read records from disk. More threads would mostly contend."""
 
 AHEAD_MAX = 4 * COLD_READERS
-"""Results that threads have worked out of large values, and that wait for their turn."""
+"""The most precomputed results for large values that can wait for their turn."""
 
 TURN_BYTES = 4 << 20
-"""Of records that a turn reads, unless a single one is larger: they take it some 20 ms."""
+"""The most bytes of records that a turn reads (about 20 ms), unless a single record is larger."""
 
 COLD_KEYS_MAX = 4_096
-"""While so many records are being read from the disk, a node takes nothing from its peers."""
+"""A node stops reading from its peers while this many records are being read from disk."""
 
 WARM_KEYS = 32_768
-"""Keys, repeated ones included, by which a node knows what is hot. Its next start reads these
-records first; each brings a block of 4 KiB into memory."""
+"""The number of recently used keys, including repeats, that a node remembers. It prefetches them at
+its next start, and each loads a block of 4 KiB.
+"""
 WARM_STEP = 8
-"""Of the keys of a turn, one in so many counts for that."""
+"""One in this many keys of a turn is sampled for that list."""
 
 WARM_KEY_BYTES_MAX = 256
-"""Longer keys do not count: they would take too much memory."""
+"""Longer keys are not sampled, because they would take too much memory."""
 
 INBOX_EVENTS_MAX = 256
-"""While more wait for a turn a node reads nothing from its peers, not even heartbeats: they go
-around it. Only where the store takes nothing for long do so many come together."""
+"""While more events are queued, a node reads nothing from its peers, not even heartbeats, so they
+route around it. This happens only if the store has stalled for a long time.
+"""
 
 OVERLOADED_RETRY_MS = 20
-"""After how long a client is to come again that met a bound on what may be in progress."""
+"""The retry delay that a client is given when it reaches a concurrency limit."""
 
 SILENT_MS = 100
-"""How long an operation waits for silent nodes alone: another coordinator may reach others."""
+"""How long an operation waits if only suspected nodes remain. Another coordinator may do better."""
 
 SERVED_US = 1_000_000
-"""After a client's last request a node counts as idle: what runs in the background may hurry."""
+"""A node counts as idle this long after the last client request. Background work then speeds up."""
 
 UPKEEP_US = 8_000
-"""Between two looks, in turns that bring clients' operations, at what a node does by the time."""
+"""The interval at which turns that carry client operations also run the background timers."""
 
 REST_TIMES = 3
 REST_US_MAX = 1_000_000
-"""While clients are served, what runs in the background rests so many times as long as it worked,
-and no longer than so long."""
+"""While clients are served, background work pauses for this multiple of the time that it worked, up
+to this limit.
+"""
 
 CLIENT_TIMEOUT_MS_MAX = 600_000
-"""Deadlines beyond ten minutes are capped, not refused."""
+"""Timeouts above ten minutes are capped, not refused."""
 
 EXPIRES_MS_MAX = (1 << 64) - 1
-"""The last instant that a record's format can name; later ones count as this."""
+"""The latest expiry that the record format can hold. Later ones are reduced to it."""
 
 MIN_FREE_BYTES = 512 << 20
-"""A merge of RocksDB's files may write some hundred megabytes before it removes any."""
+"""The default free space reserve. A compaction can write hundreds of megabytes before it frees
+any.
+"""
 
 TRANSFER_WINDOW_BYTES = 256 << 20
-"""Partitions fill together at one node while they hold no more than so much, and one at least: an
-empty cluster grows within three epochs, a large one has few partitions in two rows."""
+"""A node receives several partitions at once while they total at most this size. An empty cluster
+then grows within three epochs, and a large one has few partitions in transition.
+"""
 TRANSFER_ROOM = 1.3
-"""A partition begins to move where so many times its bytes are free: merges of files need some."""
+"""A partition starts to move only if this multiple of its size is free, to allow for compaction."""
 TRANSFER_BYTES_PER_S, TRANSFER_BUSY_BYTES_PER_S = 27_000_000, 5_000_000
-"""What one node takes in while nobody asks anything, and while clients are served: for plans."""
+"""A node's streaming rate when idle and while serving clients, as estimated in plans."""
 
 EPOCH_US = 500_000
-"""Steps of transfers that are due within this time share an epoch."""
+"""Rebalancing steps that become due within this time are combined into one epoch."""
 STEP_LATE_US = 10_000_000
-"""After so long a step that is due is taken by another member than the first in line."""
+"""If the first member in line has not taken a due step after this time, another member does."""
 
 NODES_MAX = 1_000
-"""Members of a cluster: each keeps a link to every other one."""
+"""The most members of a cluster. Every member keeps a connection to every other."""
 
 KEYSPACES_MAX = 1_024
-"""Keyspaces of a cluster: every node and client keeps them all in memory, in every topology."""
+"""The most keyspaces of a cluster. Every node and client holds all of them in its topology."""
 
 DROPPED_MAX = 1_024
-"""Dropped keyspaces that a topology names: what is left of earlier ones is long gone."""
+"""The most dropped keyspaces that a topology lists. The data of earlier ones is long gone."""
 
 CHANGES_KNOWN = 64
-"""The latest changes of a topology, by which one that is asked for again is made once."""
+"""The number of recent change ids that a topology lists, so that a retry is applied only once."""
 
 SUMMED_MAX = 64
-"""Collections of which a node keeps the sums of runs: those that were compared last."""
+"""The number of most recently compared collections whose chunk digests a node keeps."""
 RUNS_MAX = 65_536
-"""Runs of one collection: past some 130 million records the last one has all that follow."""
+"""The most chunks of one collection. Beyond about 130 million records, the last chunk takes the
+rest.
+"""

@@ -1,10 +1,8 @@
-"""Ranges of storage keys by the names that users give: a keyspace's keys, a collection's entries.
+"""Converts the ranges that users ask for into ranges of storage keys.
 
-Keys lie by their hash, so a prefix of them is found by looking at all of a keyspace's; entries of
-one collection lie together and in order, so a range of these is one of the store.
-
-Laws: what a span means is what its name says; an empty range has no keys. Tests:
-tests/unit/core/test_key_ranges.py.
+Keys are ordered by their hash, so a scan by key prefix must examine the whole keyspace. The entries
+of one collection are stored together and in order, so a range of entries is a contiguous range of
+the store.
 """
 
 from __future__ import annotations
@@ -14,17 +12,19 @@ from kvnode.core.ring.topology import Keyspace
 from kvnode.core.scan_messages import KeyRange
 
 _FIRST = bytes(8)
-"""The least token."""
+"""The lowest token."""
 
 
 def keys_of(keyspace: Keyspace, *, prefix: bytes = b"", is_plain: bool = True) -> KeyRange:
-    """Return the span of a keyspace's keys that begin with `prefix`; not only what users call keys,
-    unless it `is_plain`."""
+    """Return the range of a keyspace's keys that begin with `prefix`.
+
+    Unless `is_plain` is set, it includes entries of collections and parts of large values.
+    """
     return KeyRange(_FIRST, b"", head_of(keyspace.stored, prefix), is_plain=is_plain)
 
 
 def all_entries_of(keyspace: Keyspace, *, prefix: bytes = b"") -> KeyRange:
-    """Return the span of the entries of all collections whose names begin with `prefix`."""
+    """Return the range of the entries of all collections whose names begin with `prefix`."""
     return keys_of(keyspace, prefix=prefix, is_plain=False)._replace(is_entries_only=True)
 
 
@@ -37,9 +37,10 @@ def entries_of(
     end: bytes = b"",
     is_reverse: bool = False,
 ) -> KeyRange:
-    """Return the span of a collection's entries from `start` on, before `end`; empty: all."""
+    """Return the range of a collection's entries in [start, end). An empty bound means no bound."""
     base = encode_key(keyspace.name, collection, life=keyspace.life)
-    low = base + max(start, prefix, b"\x00")  # the key of the collection itself is no entry
+    # The plain key with the collection's name is not an entry.
+    low = base + max(start, prefix, b"\x00")
     bounds = [behind_all(base + prefix)]
     if end:
         bounds.append(base + end)
@@ -48,6 +49,6 @@ def entries_of(
 
 
 def behind_all(prefix: bytes) -> bytes:
-    """Return the least key behind all that begin with `prefix`, which is not all FF."""
+    """Return the lowest key after all keys that begin with `prefix`, which must not be all 0xFF."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,))

@@ -1,19 +1,19 @@
-"""Storage keys: one byte string that orders records by partition and names one key.
+"""Encodes storage keys, which identify records and order them by partition.
 
     token (8, big-endian) | keyspace 00 01 | escape(partition part) 00 01 | sort part
 
-`escape` writes 00 as 00 FF. The token's top bits are the partition, so a partition is one
-contiguous range; records with the same partition part are adjacent and in the order of their
-sort part, for any bytes. A key in a collection has the collection for its partition part and itself
-for its sort part; any other key has no sort part.
+`escape` writes the byte 00 as 00 FF, like FoundationDB's tuple layer. The top bits of the token are
+the partition, so a partition is one contiguous range. For an entry of a collection, the partition
+part is the collection's name and the sort part is the entry's key. Any other key has no sort part.
 
-A keyspace that was made while the cluster ran is stored under its name, 1F and the epoch that made
-it, in digits. So nothing that is left of a dropped one, in a store, a hint or a backup, is ever
-read in a later one of its name. The token is of the name alone.
+A keyspace that was created at run time is stored under its name, the byte 1F and its generation,
+which is the epoch of its creation in decimal digits. Data that a dropped keyspace left in a store,
+a hint or a backup is therefore never read by a later keyspace of the same name. The token does not
+depend on the generation.
 
-Laws: decode inverts encode; distinct keys have distinct storage keys; within one partition part
-the order of storage keys is the order of sort parts. Tests: tests/property/test_key_laws.py.
-Source: the tuple layer of FoundationDB uses the same escape.
+Invariants:
+- Distinct keys have distinct storage keys, and `decode_key` inverts `encode_key`.
+- Storage keys with the same partition part are ordered by their sort parts.
 """
 
 from __future__ import annotations
@@ -28,16 +28,15 @@ Partition = NewType("Partition", int)
 
 _END = b"\x00\x01"
 LIFE_MARK = 0x1F
-"""Between a keyspace's name, which is printable, and its life."""
+"""The byte between a keyspace's name, which is printable, and its generation."""
 _LIFE = chr(LIFE_MARK)
 _TOKEN_BYTES = 8
 _HIDDEN = b"\x00\xffkvnode.part\x00\xff"
-"""How the partition parts begin, as they are stored, of what large values consist of: see
-kvproto.parts."""
+"""The escaped prefix of the keys that hold the parts of large values (kvproto.parts)."""
 
 
 class KeyName(NamedTuple):
-    """What a user calls a key."""
+    """A key as the user names it."""
 
     keyspace: str
     partition_part: bytes
@@ -45,12 +44,14 @@ class KeyName(NamedTuple):
 
 
 def stored_name(keyspace: str, life: int) -> str:
-    """Return what the records of one life of a keyspace are stored under; the first has no mark."""
+    """Return the name under which a generation of a keyspace is stored. Generation 0 has no
+    suffix.
+    """
     return f"{keyspace}{_LIFE}{life}" if life else keyspace
 
 
 def split_stored(stored: str) -> tuple[str, int]:
-    """Return the name and the life that `stored_name` was given."""
+    """Split a stored keyspace name into the name and the generation."""
     name, _, life = stored.partition(_LIFE)
     return name, int(life or 0)
 
@@ -58,7 +59,7 @@ def split_stored(stored: str) -> tuple[str, int]:
 def encode_key(
     keyspace: str, partition_part: bytes, sort_part: bytes = b"", *, life: int = 0
 ) -> StorageKey:
-    """Return the storage key. Costs one hash of the partition part, the same in all lives."""
+    """Return the storage key. Its token is the same in every generation of the keyspace."""
     part = partition_part
     if b"\x00" in part:
         part = part.replace(b"\x00", b"\x00\xff")
@@ -72,7 +73,7 @@ def _stored_bytes(keyspace: str, life: int) -> bytes:
 
 
 def decode_key(key: StorageKey) -> KeyName:
-    """Return the name that `encode_key` was given.
+    """Return the keyspace and key that a storage key encodes.
 
     Raises:
         ValueError: `key` is not a storage key.
@@ -83,8 +84,10 @@ def decode_key(key: StorageKey) -> KeyName:
 
 
 def called(key: bytes) -> bytes:
-    """Return what a user calls a key, or an entry of the collection that he has named: the last
-    part of `decode_key`, in a third of its time."""
+    """Return the user's key, or for an entry its key within the collection.
+
+    This is three times as fast as `decode_key`.
+    """
     start = key.index(b"\x00", _TOKEN_BYTES) + 2
     end = key.index(_END, start)
     if end + 2 < len(key):
@@ -93,7 +96,7 @@ def called(key: bytes) -> bytes:
 
 
 def is_storage_key(key: bytes) -> bool:
-    """Say whether `decode_key` and `keyspace_of` take these bytes. Costs about 0.4 microseconds."""
+    """Return whether these bytes are a well-formed storage key. Takes about 0.4 µs."""
     first = key.find(b"\x00", _TOKEN_BYTES)
     if first < 0 or key[first : first + 2] != _END or key.find(_END, first + 2) < 0:
         return False
@@ -101,19 +104,17 @@ def is_storage_key(key: bytes) -> bool:
 
 
 def keyspace_of(key: StorageKey) -> str:
-    """Return what the key's keyspace is stored under, with the mark of its life; the name holds no
-    NUL, so the first one ends it."""
+    """Return the stored name of the key's keyspace, including its generation."""
     return key[_TOKEN_BYTES : key.index(b"\x00", _TOKEN_BYTES)].decode()
 
 
 def sort_part_at(key: bytes) -> int:
-    """Return where a storage key's sort part begins: at its end, if it has none."""
+    """Return the offset of a storage key's sort part, which is the key's length if it has none."""
     return key.index(_END, key.index(b"\x00", _TOKEN_BYTES) + 2) + 2
 
 
 def is_plain(key: bytes) -> bool:
-    """Say whether this is what a user calls a key: no entry of a collection, nor part of a value.
-    Costs half a microsecond."""
+    """Return whether this is an ordinary key, not a collection's entry or a large value's part."""
     name = key.index(b"\x00", _TOKEN_BYTES) + 2
     return key.index(_END, name) + 2 == len(key) and not key.startswith(_HIDDEN, name)
 
@@ -124,18 +125,17 @@ def is_part(key: bytes) -> bool:
 
 
 def is_entry(key: bytes) -> bool:
-    """Say whether this is an entry of a collection."""
+    """Return whether this is the key of an entry of a collection."""
     return sort_part_at(key) < len(key)
 
 
 def has_head(key: bytes, head: bytes) -> bool:
-    """Say whether what follows the key's token begins like this."""
+    """Return whether the bytes after the key's token begin with `head`."""
     return key.startswith(head, _TOKEN_BYTES)
 
 
 def head_of(stored: str, prefix: bytes = b"") -> bytes:
-    """Return what follows the token in all storage keys of a keyspace, as its records are stored,
-    whose partition part begins with `prefix`."""
+    """Return the bytes after the token that all keys with this prefix in a keyspace share."""
     return stored.encode() + _END + prefix.replace(b"\x00", b"\x00\xff")
 
 
@@ -171,5 +171,5 @@ def _take(data: bytes) -> tuple[bytes, bytes]:
     """Split at the first terminator; an escaped NUL is followed by FF, never by 01."""
     end = data.find(_END)
     if end < 0:
-        raise ValueError("not a storage key: a terminator is missing")
+        raise ValueError("invalid storage key: a terminator is missing")
     return data[:end].replace(b"\x00\xff", b"\x00"), data[end + 2 :]

@@ -1,27 +1,22 @@
-"""Cleanup: what a store still holds of keyspaces that are no more goes, in the background; and of
-those that have fewer copies than before, where this node owns none of them any more.
+"""Removes the local data that a keyspace change has made obsolete, in the background.
 
-    a keyspace was dropped, or has another n; or partitions came to a node that may have had them
-        -> is all cleaned up to that epoch? -> if not, the store is walked:
-        records        -> with what trees, queues and indexes know of them
-        tombstones     -> what is remembered of reaped ones
-        conflict log   -> versions that had lost, of dropped keyspaces
-    Family.META   "cleaned"   u64 epoch up to which all was cleaned | u64 the one that is under way
-                              | u8 which family, and 128 if some was left | where in it
+That is the data of dropped keyspaces, and of keys that this node no longer replicates because n was
+lowered. Such data cannot be read or written, but it takes space and makes replicas appear to
+differ. The cleanup scans the records, then the tombstone index, then the conflict log. It is
+throttled while the node serves clients (kvnode.core.pacing).
 
-Nobody can read any of this, and nothing is added to it (kvnode.core.replica.changes,
-kvnode.core.turns.misrouted_writes): it only takes room, and sets owners apart of whom one is
-further than another. While clients are served it rests after each slice in proportion to the time
-that it took (kvnode.core.pacing).
+Its progress is stored in Family.META under "cleaned":
 
-Laws: nothing goes that is owned here, or that others may lack: of partitions that are others' as a
-whole (kvnode.core.antientropy.former_replica), before a new n is settled, or while copies move: who
-owns it now may have lost it, and that is looked at again; a record goes in one batch with all that
-speaks of it; after a restart the walk goes on where it was, and begins anew where the
-store may have lost something, which may have brought back what had gone; nothing is read where
-there is nothing to remove. Tests: tests/unit/core/test_keyspace_cleanup.py; as whole clusters:
-tests/sim/test_dropped_keyspaces.py. Left out: hints, which go to an owner that drops them
-(kvnode.core.handoff.delivery).
+    u64 cleaned epoch | u64 target epoch | u8 family (+ 128 if data was skipped) | position
+
+Invariants:
+- Data is kept while this node owns it or its owners may lack it: before a new n has taken effect
+  and while the partition is moving. Skipped data is examined again later. Whole partitions that
+  this node has given up are handled by kvnode.core.antientropy.former_replica.
+- A record is removed in the same batch as its index entries.
+- The scan resumes after a restart. It starts over if the store may have lost data, because that may
+  have brought removed records back.
+- Nothing is scanned unless a change can have left something to remove.
 """
 
 from __future__ import annotations
@@ -40,64 +35,65 @@ from kvnode.core.replica.tombstones import key_in
 from kvnode.core.ring.topology import Topology
 
 CLEAN_ID = 0b0110 << 60
-"""The top four bits of the ids of scans that belong to the cleanup."""
+"""The top four bits of the ids of the cleanup's scans."""
 CLEANED = b"cleaned"
 _KEY_IN: dict[Family, Callable[[bytes], StorageKey]] = {
     Family.RECORDS: StorageKey,
     Family.TOMBSTONES: key_in,
     Family.CONFLICT_LOG: key_of,
 }
-"""What is walked, in this order, and how to tell which key an entry is about."""
+"""The families to scan, in order, each with the function that extracts an entry's storage key."""
 _FAMILIES = tuple(_KEY_IN)
 _SLICE, _SLICE_BUSY = 512, 128
-"""Entries that are read at a time; and while clients are served."""
+"""The number of entries in a slice, normally and while the node serves clients."""
 _RETRY_US = 60_000_000
-"""After a slice that cannot be read: the store will be rebuilt."""
+"""The delay after an unreadable slice, during which the store is rebuilt."""
 _ROW = struct.Struct("<QQB")
 _LEFT = 0x80
 
 
 class CleanupProgress(NamedTuple):
-    """How far a store is cleaned."""
+    """The stored progress of the cleanup."""
 
     cleaned: int = 0
-    """Of keyspaces that this epoch or an earlier one dropped nothing is left."""
+    """The latest epoch whose obsolete data has been removed completely."""
     aim: int = 0
-    """What the walk is for that is under way; 0: none is."""
+    """The epoch that the current scan cleans up to, or 0 if no scan is in progress."""
     family: int = 0
-    """By its place in the order in which they are walked."""
+    """The index of the current family in `_FAMILIES`."""
     place: bytes = b""
     has_left: bool = False
-    """Whether something is still here since its partition moved."""
+    """Whether some data was skipped because its partition was moving."""
 
     def encode(self) -> bytes:
-        """Return the value of the row."""
+        """Return the stored form."""
         cleaned, aim, family, place, has_left = self
         return _ROW.pack(cleaned, aim, family | _LEFT * has_left) + place
 
     @classmethod
     def decode(cls, data: bytes) -> CleanupProgress:
-        """Return what `encode` was given."""
+        """Decode the stored form."""
         cleaned, aim, family = _ROW.unpack_from(data)
         return cls(cleaned, aim, family & ~_LEFT, data[_ROW.size :], family >= _LEFT)
 
 
 def _latest(topology: Topology, number: NodeNumber) -> int:
-    """Return the last epoch that left something to remove, or may have; 0: none ever did."""
-    # Whoever owns anything of a partition owns what has most copies. As that gets more of them, he
-    # owns some again that were others' as a whole, with what is left there of all else.
+    """Return the latest epoch that may have left obsolete data on this node, or 0."""
+    # Every owner of a partition replicates the keyspace with the largest n. When that n grows, a
+    # node can regain a partition that still holds its old data of other keyspaces.
     settled = 0
     if any(each.n < topology.replicas for each in topology.keyspaces):
         settled = max((each.since for each in topology.keyspaces if each.other is None), default=0)
         if not (topology.transfers or topology.goals):
-            # So he does who comes back at another place in the row, before what he held had gone.
+            # The same holds for a node that returns at another position in the preference list
+            # before its old data was dropped.
             began = (each.epoch for each in topology.terms if each.owner == number)
             settled = max([settled, *began])
     return max(settled, topology.dropped[-1].epoch if topology.dropped else 0)
 
 
 class KeyspaceCleanup:
-    """The walk of one node through its store."""
+    """Scans one node's store for obsolete data and removes it."""
 
     __slots__ = (
         "_began", "_is_busy", "_latest", "_limit", "_progress", "_replica", "_scan", "_state",
@@ -108,29 +104,32 @@ class KeyspaceCleanup:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._progress: CleanupProgress | None = None
-        """None: nobody has looked yet."""
+        """None until the stored progress has been read."""
         self._topology: Topology | None = None
         self._latest = 0
-        """What `_latest` says of that."""
+        """The cached result of `_latest` for that topology."""
         self._scan = 0
-        """The slice that is awaited; 0: none."""
+        """The id of the outstanding scan, or 0."""
         self._limit = _SLICE
         self._state = (0, 0, 0, 0)
-        """The epoch when it was asked for, and what others had removed and added: it may show
-        something else."""
+        """The epoch and change counters when the slice was requested. If they differ, it may be
+        stale.
+        """
         self._began = self._wakes_at = Instant(0)
         self._is_busy = False
         self.cleaned = 0
-        """Records that were removed, in this life."""
+        """The number of records removed since the process started."""
         self.given_up = 0
-        """Partitions that went as a whole."""
+        """The number of whole partitions dropped since the process started."""
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; None: nothing is left, or it waits."""
+        """Return when `on_time` must be called next, or None if it is idle or waiting for a
+        scan.
+        """
         return self._wakes_at if self._is_due and not self._scan else None
 
     def on_time(self, now: Instant, out: Outbox, *, is_busy: bool) -> None:
-        """Read on, if it is time. Costs two comparisons where nothing was dropped."""
+        """Request the next slice if one is due."""
         if not self._is_due or self._scan or now < self._wakes_at:
             return
         self._began, self._is_busy = now, is_busy
@@ -146,7 +145,7 @@ class KeyspaceCleanup:
         out.scans.append(Scan(self._scan, family, place, None, self._limit))
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """A slice was read."""
+        """Process a slice that has been read."""
         if event.id != self._scan:
             return
         self._scan = 0
@@ -154,24 +153,25 @@ class KeyspaceCleanup:
         if event.pairs is None:
             self._wakes_at = Instant(now + _RETRY_US)
         elif self._progress is None:
-            # A table that was lost may have held what had removed some.
+            # If the store has lost a file, that file may have held the deletions.
             is_known = bool(event.pairs) and self._replica.is_proven
             self._progress = (
                 CleanupProgress.decode(event.pairs[0][1]) if is_known else CleanupProgress()
             )
-        elif self._state == self._now():  # else it is read again
+        elif self._state == self._now():  # Otherwise the slice is read again.
             is_last = not event.is_cut and is_end(event.pairs, self._limit)
             self._take(self._progress, event.pairs, is_last=is_last)
 
     def give_up(self, partition: Partition) -> None:
-        """This node has no part in a partition any more, and others have all that it held."""
+        """Drop a partition that this node no longer owns and has handed over completely."""
         self._replica.clear(partition)
         self.given_up += 1
 
     @property
     def _is_due(self) -> bool:
         topology = self._replica.topology
-        if topology is not self._topology:  # asked twice a turn, and seldom another one
+        # This runs twice per turn, and the topology rarely changes.
+        if topology is not self._topology:
             self._topology = topology
             self._latest = _latest(topology, self._replica.number)
         latest, progress = self._latest, self._progress
@@ -206,14 +206,14 @@ class KeyspaceCleanup:
         self._replica.batch.put(Family.META, CLEANED, progress.encode())
 
     def _is_left(self, family: Family, key: StorageKey) -> bool:
-        """Say whether something is here that this node is not to have."""
+        """Return whether an entry is obsolete on this node."""
         replica = self._replica
         if replica.is_dropped(key) or family is Family.CONFLICT_LOG:
             return replica.is_dropped(key)
         return replica.is_stray(key)
 
     def _may_go(self, key: StorageKey) -> bool:
-        """Say whether others have it, or nobody is to."""
+        """Return whether an obsolete key may be removed now: it is dropped or no longer moving."""
         replica = self._replica
         partition = replica.trees.partition_of(key)
         return replica.is_dropped(key) or replica.topology.transfer(partition) is None

@@ -1,9 +1,11 @@
-"""What a node hears and says: events in (past facts), messages out (for the runtime to carry).
-Events come in batches, one a turn. Messages are plain tuples: the codec makes columns of one frame
-of them. Nodes are named by their member number. Instants are monotonic microseconds; `deadline_us`
-is on the clock of the node that holds the message.
+"""The events that a node's core receives and the messages that it sends.
 
-Tuples rather than frozen dataclasses where there is one for each operation: a third of the cost.
+A turn takes a batch of events and produces messages for the runtime to deliver. Nodes are
+identified by their member numbers. Instants are monotonic microseconds, and `deadline_us` refers to
+the clock of the node that holds the message.
+
+Messages that exist once per operation are named tuples, which cost a third as much to create as
+frozen dataclasses.
 """
 
 from __future__ import annotations
@@ -45,14 +47,14 @@ from kvnode.core.versions.record import Encoded
 Instant = NewType("Instant", int)  # monotonic microseconds
 NodeNumber = int
 SessionId = NewType("SessionId", int)
-"""One client's stream at this node."""
+"""Identifies one client's stream on this node."""
 
 
 # ---- between nodes --------------------------------------------------------------------------
 
 
 class ReplicaWrite(NamedTuple):
-    """Take this state of a key."""
+    """Requests that a replica merge this record."""
 
     id: int
     key: StorageKey
@@ -60,48 +62,48 @@ class ReplicaWrite(NamedTuple):
     deadline_us: Instant
     kind: WriteKind
     version: int
-    """Index of the version that is being written (WRITE only)."""
+    """For a WRITE, the index of the version that is being written."""
     stand_in_for: NodeNumber = 0
-    """The owner for whom the receiver, which is none, is to keep this; 0: it is meant itself."""
+    """If the receiver is a fallback node, the owner to store a hint for; otherwise 0."""
 
 
 class ReplicaWriteReply(NamedTuple):
-    """The state is durable here (DONE), or was refused."""
+    """The reply to ReplicaWrite. DONE means that the record is durable."""
 
     id: int
     status: Status
     record: Encoded
-    """What is held now, where that is another state than was sent; else empty."""
+    """The replica's merged record if it differs from the one that was sent; otherwise empty."""
     more: int = 0
-    """So many further ids, which follow, are answered likewise: done, and nothing else to say."""
+    """The number of consecutive ids after this one that the reply also acknowledges."""
 
 
 class ReplicaRead(NamedTuple):
-    """Say what you hold of a key."""
+    """Requests a replica's record of a key."""
 
     id: int
     key: StorageKey
     deadline_us: Instant
     watermark: bytes
     is_stand_in: bool = False
-    """The receiver owns nothing of the key: what does it keep for those who do?"""
+    """Whether the receiver is a fallback node, which answers from its hints."""
     core_will_do: bool = False
-    """The sender holds a copy: the payload may be left out."""
+    """Whether the metadata alone is enough, because the sender holds a replica itself."""
 
 
 class ReplicaReadReply(NamedTuple):
-    """What is held: durable, and with sound checksums."""
+    """The reply to ReplicaRead. Its record is durable and has valid checksums."""
 
     id: int
     status: Status
     record: Encoded
-    """Empty: absent. Or its core alone, if that was asked for."""
+    """The record, or only its metadata if that was requested. It is empty if the key is absent."""
     covers: bool
-    """Everything up to the request's watermark has been here."""
+    """Whether the replica has seen every write up to the request's watermark."""
 
 
 class ClientGet(NamedTuple):
-    """A client's read, checked at the edge."""
+    """A client's read, which has already been validated."""
 
     id: int
     key: StorageKey
@@ -112,13 +114,13 @@ class ClientGet(NamedTuple):
     watermark: bytes
     explain: bool
     epoch: int = 0
-    """What this node holds will do, by the topology of this epoch; 0: it will not."""
+    """For a direct read from this node alone, the client's epoch; 0 for a quorum read."""
     sealed: bytes = b""
-    """`seen`, as the client holds it."""
+    """`seen` in the signed form that the client holds."""
 
 
 class ClientDigest(NamedTuple):
-    """A client wants to know whether this owner holds the same as others, by that topology."""
+    """A client's request for the digest of this owner's record, as part of a direct read."""
 
     id: int
     key: StorageKey
@@ -127,7 +129,7 @@ class ClientDigest(NamedTuple):
 
 
 class ClientPut(NamedTuple):
-    """A client's write (a delete is a write of nothing), checked at the edge."""
+    """A client's write or delete, which has already been validated."""
 
     id: int
     key: StorageKey
@@ -144,8 +146,8 @@ class ClientPut(NamedTuple):
     is_increment: bool = False
     is_touch: bool = False
     beside: RemoteCounterState | None = None
-    """What other owners hold of a counter; None: they were not asked. It leaves no node."""
-    found: Record | None = None  # the same of what is touched
+    """The other owners' state of a counter, or None if it was not requested. It is never sent."""
+    found: Record | None = None  # The other owners' record for a touch.
 
 
 # ---- to clients -----------------------------------------------------------------------------
@@ -169,17 +171,18 @@ PeerMessage = (
     | Ballot
     | MemberStatus
 )
-"""Between nodes. A ClientPut is one that is forwarded; PutResult and Failure answer it. Requests
-with id 0, and no others, are never answered."""
+"""A message between nodes. A ClientPut is a forwarded write, which PutResult or Failure answers.
+Only requests with id 0 get no response.
+"""
 
 
 # ---- to the local store ---------------------------------------------------------------------
 
 
 class Scan(NamedTuple):
-    """Read a slice of a range of the local store; `Scanned` answers it in a later turn.
+    """Requests a slice of the local store. A `Scanned` event delivers it in a later turn.
 
-    What comes back is of the instant of the scan: turns may have changed it since.
+    The result shows the store at the time of the scan, and turns may have changed it since.
     """
 
     id: int
@@ -207,21 +210,21 @@ class ClientOps:
 
 @dataclass(slots=True)
 class PeerRequests:
-    """Requests from another node (or, `sender` being this one, from itself)."""
+    """Requests from a node, which may be this node itself."""
 
     sender: NodeNumber
     writes: Sequence[ReplicaWrite] = ()
     reads: Sequence[ReplicaRead] = ()
     forwards: Sequence[ClientPut] = ()
     in_runs: bool = False
-    """Its sender takes one answer to several writes."""
+    """Whether the sender accepts one reply for a range of write ids."""
     epoch: int = 0
-    """Of the topology by which its sender went; 0: it is this node itself."""
+    """The epoch of the sender's topology, or 0 if the sender is this node."""
 
 
 @dataclass(slots=True)
 class PeerReplies:
-    """Answers from another node (or from itself, once its log is durable)."""
+    """Replies from another node, or from this node once its write-ahead log is durable."""
 
     sender: NodeNumber
     writes: Sequence[ReplicaWriteReply] = ()
@@ -238,28 +241,28 @@ class PeerUp:
 
 @dataclass(slots=True)
 class PeerDown:
-    """The link to a peer is gone; what was unanswered on it will stay so."""
+    """The link to a peer is lost. Its outstanding requests will get no response."""
 
     node: NodeNumber
 
 
 @dataclass(slots=True)
 class PeerSuspect:
-    """A peer owes answers and says nothing, or is about to stop: it may still answer."""
+    """A peer is suspected: it is unresponsive or shutting down, but it may still respond."""
 
     node: NodeNumber
 
 
 @dataclass(slots=True)
 class PeerResponsive:
-    """A peer that was silent is there after all."""
+    """A suspected peer is responding again."""
 
     node: NodeNumber
 
 
 @dataclass(slots=True)
 class PeerClock:
-    """A peer's physical clock showed this time, in ms since 1970, at this instant of ours."""
+    """A reading of a peer's wall clock in ms since 1970, taken at this node's instant `at`."""
 
     node: NodeNumber
     wall_ms: int
@@ -268,25 +271,29 @@ class PeerClock:
 
 @dataclass(slots=True)
 class SyncedUpTo:
-    """The log is durable up to and with this turn."""
+    """The write-ahead log is durable up to and including this turn."""
 
     turn: int
 
 
 @dataclass(slots=True)
 class Scanned:
-    """A slice that was asked for: fewer pairs than its limit mean that the range ends there, unless
-    it was cut. None: something in it cannot be read."""
+    """The result of a Scan. `pairs` is None if the slice could not be read.
+
+    Unless `is_cut` is set, `kvnode.core.batch.is_end` says whether the range has ended.
+    """
 
     id: int
     pairs: list[tuple[bytes, bytes]] | None
     is_cut: bool = False
-    """What belongs to more of it does not go into one turn: go on from the last pair."""
+    """Whether the slice was shortened to fit into one turn. The scan continues after its last
+    pair.
+    """
 
 
 @dataclass(slots=True)
 class PeerBallots:
-    """A member votes on the next topology, or asks for a vote."""
+    """A member's Paxos messages about the next topology."""
 
     sender: NodeNumber
     ballots: Sequence[Ballot]
@@ -294,7 +301,7 @@ class PeerBallots:
 
 @dataclass(slots=True)
 class PeerStatus:
-    """A member tells how it stands, for those who have copies move."""
+    """A member's status report, which rebalancing uses."""
 
     sender: NodeNumber
     standing: MemberStatus
@@ -302,19 +309,19 @@ class PeerStatus:
 
 @dataclass(slots=True)
 class TopologyChanged:
-    """A newer topology is in force."""
+    """A newer topology has been installed."""
 
     topology: Topology
 
 
 @dataclass(slots=True)
 class ConflictsRestored:
-    """An operator brings entries of the conflict log back, out of a backup."""
+    """An operator is restoring conflict log entries from a backup."""
 
     entries: Sequence[tuple[bytes, bytes]]
-    """Names and values, as they are stored."""
+    """The entries' keys and values as they are stored."""
     id: int
-    """Of whoever waits until they are durable."""
+    """Identifies the request that waits until they are durable."""
 
 
 Event = (
@@ -340,7 +347,9 @@ Event = (
 
 @dataclass(slots=True)
 class Outbox:
-    """What one turn sends. `held` leaves once everything written so far is durable."""
+    """The messages that one turn sends. The `held_` ones wait until all writes so far are
+    durable.
+    """
 
     peers: dict[NodeNumber, list[PeerMessage]] = field(default_factory=dict)
     clients: dict[SessionId, list[Result]] = field(default_factory=dict)
@@ -349,15 +358,15 @@ class Outbox:
     scans: list[Scan] = field(default_factory=list)
     pages: list[tuple[SessionId, ListResult | Failure]] = field(default_factory=list)
     held_restored: list[tuple[int, bool]] = field(default_factory=list)
-    """The ids of `ConflictsRestored`, each with whether there was room."""
+    """The id of each `ConflictsRestored` event, and whether the log had space for its entries."""
 
     @property
     def is_holding(self) -> bool:
-        """Whether anything waits for the log."""
+        """Whether any message is waiting for the write-ahead log to be synced."""
         return bool(self.held_peers or self.held_clients or self.held_restored)
 
     def send(self, node: NodeNumber, message: PeerMessage, *, durable: bool = False) -> None:
-        """Queue a message; `durable`: it may leave only after the log is synced up to here."""
+        """Queue a message for a node. With `durable`, it is held until the log has been synced."""
         box = self.held_peers if durable else self.peers
         queue = box.get(node)
         if queue is None:
@@ -366,6 +375,6 @@ class Outbox:
             queue.append(message)
 
     def answer(self, session: SessionId, result: Result, *, durable: bool = False) -> None:
-        """Queue a client's answer; `durable`: likewise."""
+        """Queue a result for a client. With `durable`, it is held until the log has been synced."""
         box = self.held_clients if durable else self.clients
         box.setdefault(session, []).append(result)

@@ -1,11 +1,8 @@
-"""How the background yields to clients: after each stretch of work it rests several times as long.
+"""Throttles background work: after each step it pauses for a multiple of the step's duration.
 
-A stretch takes longer the busier any part in it is: this node, its disk, a peer, or the machine
-that they share. So nobody needs to know which it is, or how many of these there are.
-
-Laws: at most a quarter of the time is spent on what rests as long as is usual; no rest exceeds a
-second.
-Tests: tests/unit/core/test_pacing.py. Left out: whether clients are served (kvnode.core.node).
+A step takes longer when any part of it is busy, whether that is this node, its disk, a peer or a
+shared machine. The throttle therefore adapts without knowing the bottleneck. With the default
+settings, background work takes at most a quarter of the time, and no pause exceeds a second.
 """
 
 from __future__ import annotations
@@ -17,11 +14,10 @@ from kvnode.core.messages import Instant
 def rests_until(
     began: Instant, now: Instant, *, times: int = REST_TIMES, most_us: int = REST_US_MAX
 ) -> Instant:
-    """Return until when to rest after a stretch that began then and has ended now: so many times as
-    long as it took."""
+    """Return when the pause ends after a step that ran from `began` until `now`."""
     return Instant(now + min(times * (now - began), most_us))
 
 
 def page_rests_until(began: Instant, now: Instant) -> Instant:
-    """Return the same after a step of a listing, for which a client waits."""
+    """Return when the shorter pause ends after a step of a scan, for which a client is waiting."""
     return rests_until(began, now, times=PAGE_REST_TIMES, most_us=PAGE_REST_US)

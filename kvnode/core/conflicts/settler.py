@@ -1,30 +1,29 @@
-"""Settling: takes the losers of a conflict out of the way once all owners agree who they are.
+"""Settles conflicts: removes the losing siblings once all owners agree on the winner.
 
-The first owner of a key is its settler. It walks its open conflicts again and again and asks all
-owners what they hold. Once all have held the same, votes included, for `settle_after_ms`, it has
-the losers logged and then pruned. A conflict with an owner away or in doubt is left alone, or whose
-copies move.
+The first owner of a key is its settler. It repeatedly scans its open conflicts and requests every
+owner's record. Once all owners have held the same record, including the votes, for
+`settle_after_ms`, the settler has them log the losers and then prune them. It skips a conflict
+while an owner is down or unproven, or while the partition is moving. The wait only matters for
+votes: as long as a write may be in flight, so may a vote for it.
 
-Why no value is lost without a trace: losers are pruned only after w owners have them in their logs.
-Why no answer changes, as long as nobody writes the key: what is pruned is decided on one record,
-votes included, that all n owners held. A settler that had seen another record cannot have its
-prunes carried out beside this one's: an owner prunes only if its record, its life and its epoch are
-those that it told of, within one life and epoch records only grow, and what one prune took out
-every later record lacks. Two that saw the same record decide the same, but for what has expired
-between: then one's losers are among the other's (kvnode.core.versions.resolve.settle). So two
-settlers at once, frames that come late or twice, and a settler that dies at any step do no harm.
-Waiting matters for votes alone: as long as a write may be under way, a vote for it may.
+No value is lost without a trace, because losers are pruned only after w owners have logged them.
 
-A write that comes between the states and the prunes may supersede the winner alone. Owners that
-have it keep the losers, the others prune them, and so they are gone: the new value stands, even
-where a loser would have had more votes than it. They are in the logs.
+Settling does not change the result of a read, unless the key is written meanwhile:
 
-Laws: never more than the window under way, nor more than the rate begun; what is remembered of keys
-that wait is bounded; whatever is given up is found again by a later walk. Tests:
-tests/unit/core/conflicts/test_settler.py, tests/property/test_settling_laws.py; as whole clusters:
-tests/sim/test_settling.py. Source: docs/internals/conflicts.md. Left out: the steps of one conflict
-(kvnode.core.conflicts.settlement), the owner's part (kvnode.core.conflicts.pruning), the log's
-format (kvnode.core.replica.conflict_log).
+- The decision is made on one record, including the votes, that all n owners held.
+- An owner prunes only if its record, incarnation and epoch are the ones that it reported. Within
+  one incarnation and epoch a record only grows, and a pruned version never returns. So the prune
+  requests of a settler that saw another record have no effect.
+- Two settlers that saw the same record make the same decision. If a version expired in between, the
+  losers of one are a subset of the other's (kvnode.core.versions.resolve.settle).
+
+Concurrent settlers, late or duplicate messages, and a settler that crashes are therefore harmless.
+
+A write that arrives between the comparison and the prune may supersede only the winner. Owners that
+have the write keep the losers, the others prune them, and merging then removes them everywhere. The
+new value stands, even if a loser had more votes. The losers remain in the logs.
+
+Concurrency, rate and memory are bounded. A later scan finds any conflict that was skipped.
 """
 
 from __future__ import annotations
@@ -47,36 +46,38 @@ from kvnode.core.versions.record import decode
 from kvnode.core.versions.resolve import settle
 
 SETTLE_ID = 0b0111 << 60
-"""The top four bits of ids that belong to settling: of asks, of repairs and of scans."""
+"""The top four bits of the ids of settlement requests, repairs and scans."""
 _PURGE = SETTLE_ID
-"""The scan for entries of the log that are too old."""
+"""The id of the scan for expired entries of the conflict log."""
 _SLICE = 64
 _PURGE_SLICE = 128
 _TIMEOUT_US = 10_000_000
 _BUSY_SHARE = 4
 _GAP_US = 20_000
 _WALK_PACE_US = 250_000
-"""Between two walks through the index at least, however soon conflicts are to be settled."""
+"""The minimum interval between scans of the conflict index, whatever `settle_after_ms` is."""
 _REST_US = 60_000_000
-"""Between two looks for entries that are too old."""
+"""The interval between checks for expired log entries."""
 _OFF_US = 1_000_000
-"""Between two looks whether this node's clock is confirmed again."""
+"""The interval between checks whether the peers confirm this node's clock again."""
 _NEVER = Instant(0)
 
 
 class _Agreed(NamedTuple):
-    """A conflict of which all owners have told the same."""
+    """A conflict for which all owners have reported the same record."""
 
     digest: bytes
     since: Instant
     walk: int
-    """The last one that found it."""
+    """The number of the last index scan that found this conflict."""
     time_ms: int
-    """Of its entries in the log, once they were asked for; 0: not yet."""
+    """The time in its log entries, or 0 if logging has not been requested yet."""
 
 
 class Settler:
-    """The conflicts that one node settles, and the purging of its log."""
+    """Settles the conflicts of the keys whose first owner is this node, and purges its conflict
+    log.
+    """
 
     __slots__ = (
         "_agreed", "_changes", "_counted", "_cursor", "_is_healthy", "_is_resting", "_jobs",
@@ -104,43 +105,43 @@ class Settler:
         self._tokens_at = _NEVER
         self._wakes_at = _NEVER
         self._scan = 0
-        """The slice of the index that is awaited; 0: none."""
+        """The id of the outstanding scan of the conflict index, or 0."""
         self._cursor = b""
-        """Empty: the next walk has not begun."""
+        """The position in the conflict index. It is empty between two passes."""
         self._counted = 0
-        """Conflicts that this walk has come by."""
+        """The number of conflicts that the current pass has seen."""
         self._changes = 0
-        """Of their number, when it began."""
+        """The conflict index's change counter at the start of the pass."""
         self._walk = 0
         self._walks_at = _NEVER
         self._purges_at = _NEVER
         self._recounts_at = _NEVER
         self._removed = 0
-        """Entries of the log that had gone when old ones were asked for."""
+        """How many log entries had been removed when the scan for expired ones was requested."""
         self._is_resting = False
-        """There was no conflict, so no walk is due but the one that counts them."""
+        """Whether there are no open conflicts, so that only the periodic recount is scheduled."""
         self.settled = 0
-        """Conflicts whose losers this node had pruned, in this life."""
+        """The number of conflicts that this node has settled since the process started."""
 
     @property
     def walks(self) -> int:
-        """How often this node has begun to look through its open conflicts."""
+        """The number of passes over the conflict index that this node has started."""
         return self._walk
 
     @property
     def under_way(self) -> int:
-        """How many conflicts are being looked at."""
+        """The number of settlements in progress."""
         return len(self._jobs)
 
-    # ---- what happens --------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------
 
     def on_down(self, node: NodeNumber) -> None:
-        """A node cannot be reached: no conflict of its keys can be settled now."""
+        """Abort the settlements that involve a node that has gone down."""
         for number in [number for number, job in self._jobs.items() if node in job.owners]:
             del self._jobs[number]
 
     def follow(self, changed: Set[Partition]) -> None:
-        """These partitions have other owners: what was told of their conflicts is void."""
+        """Discard the state of conflicts in partitions whose owners have changed."""
         bits = self._replica.topology.partition_bits
 
         def stays(key: StorageKey) -> bool:
@@ -153,7 +154,7 @@ class Settler:
     def on_scanned(
         self, scan: int, pairs: Sequence[tuple[bytes, bytes]] | None, now: Instant
     ) -> None:
-        """A slice of the index of conflicts, or of the log, was read."""
+        """Handle a slice of the conflict index or of the conflict log."""
         self._now = self._wakes_at = now
         if scan == _PURGE:
             self._purge(pairs or ())
@@ -173,13 +174,14 @@ class Settler:
     def on_tell(
         self, sender: NodeNumber, tell: SettleTell, now: Instant, wall_ms: int, out: Outbox
     ) -> None:
-        """An owner answers."""
+        """Handle an owner's response."""
         job = self._jobs.get(tell.id)
         if job is None or sender not in job.owners:
             return
         self._now, self._wall_ms, self._out = now, wall_ms, out
         keyspace, _ = self._place(job.key)
-        if keyspace is None:  # changed by a topology that this turn has yet to hear of
+        # A new topology has removed or moved the key, and its event has not been handled yet.
+        if keyspace is None:
             del self._jobs[tell.id]
             return
         had_pruned = job.has_pruned
@@ -194,7 +196,7 @@ class Settler:
     def on_write_reply(
         self, sender: NodeNumber, reply: ReplicaWriteReply, now: Instant, out: Outbox
     ) -> None:
-        """An owner has merged a repair."""
+        """Handle an owner's reply to a repair."""
         job = self._jobs.get(reply.id)
         if job is not None and sender in job.owners:
             self._now = now
@@ -204,14 +206,14 @@ class Settler:
     def on_time(
         self, now: Instant, wall_ms: int, out: Outbox, *, is_busy: bool, is_allowed: bool
     ) -> None:
-        """Begin what is due, within window and rate. Costs two comparisons where nothing is.
+        """Start the settlements and scans that are due, within the concurrency and rate limits.
 
         Args:
-            now: monotonic microseconds.
-            wall_ms: physical time, ms since 1970.
-            out: what this turn sends.
-            is_busy: clients are being served.
-            is_allowed: others confirm this node's clock.
+            now: The time in monotonic microseconds.
+            wall_ms: The wall-clock time in ms since 1970.
+            out: The outbox of this turn.
+            is_busy: Whether the node is serving clients.
+            is_allowed: Whether a majority of the members confirm this node's clock.
         """
         log = self._replica.conflicts
         if now < self._wakes_at and not (self._is_resting and log.open):
@@ -228,10 +230,10 @@ class Settler:
         self._wakes_at = self._earliest() if is_allowed else Instant(now + _OFF_US)
 
     def next_wake(self) -> Instant:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next."""
         return self._wakes_at
 
-    # ---- walking -------------------------------------------------------------------------
+    # ---- scanning the conflict index -----------------------------------------------------
 
     @property
     def _can_begin(self) -> bool:
@@ -244,7 +246,9 @@ class Settler:
         self._tokens_at = self._now
 
     def _walk_on(self) -> None:
-        """Read the next slice of the index, once all keys of the last one have had their turn."""
+        """Request the next slice of the index once all keys of the previous slice have been
+        started.
+        """
         if self._scan or self._queue or self._tokens < 1:
             return
         log = self._replica.conflicts
@@ -254,7 +258,7 @@ class Settler:
             self._walk += 1
             self._counted, self._changes = 0, log.changes
             self._recounts_at = Instant(self._now + _REST_US)
-            # Twice as often as a conflict must last, so that it lasts little longer than it must.
+            # Scan twice per `settle_after_ms`, so that a conflict is settled soon after that time.
             pace_us = max(_WALK_PACE_US, 500 * self._limits.settle_after_ms)
             self._walks_at = Instant(self._now + pace_us)
         self._tokens -= 1
@@ -265,12 +269,13 @@ class Settler:
         self._cursor = b""
         log = self._replica.conflicts
         if is_whole and log.changes == self._changes:
-            log.open = self._counted  # what replaced a damaged record could not be counted
+            # Replacing a damaged record can leave the running count wrong.
+            log.open = self._counted
         for key in [key for key, agreed in self._agreed.items() if agreed.walk < self._walk]:
             del self._agreed[key]
 
     def _is_due(self, key: StorageKey) -> bool:
-        """Say whether a conflict is this node's to settle, and worth a look now."""
+        """Return whether this node is the conflict's settler and should examine it now."""
         keyspace, owners = self._place(key)
         if keyspace is None or keyspace.resolve is Resolve.SIBLINGS:
             return False
@@ -283,14 +288,18 @@ class Settler:
         return self._has_lasted(agreed)
 
     def _is_settler(self, owners: tuple[NodeNumber, ...]) -> bool:
-        """One is enough. All owners must answer anyway, so no other could do it in its place."""
+        """Return whether this node is the first owner. No backup is needed, as all owners must be
+        up.
+        """
         return owners[0] == self._replica.number
 
     def _has_lasted(self, agreed: _Agreed) -> bool:
         return self._now >= agreed.since + 1_000 * self._limits.settle_after_ms
 
     def _place(self, key: StorageKey) -> tuple[Keyspace | None, tuple[NodeNumber, ...]]:
-        """Return a key's keyspace and owners; none if that is no more, or while its copies move."""
+        """Return a key's keyspace and owners, or (None, ()) if it is dropped, moving or being
+        altered.
+        """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None or keyspace.other is not None:
@@ -315,7 +324,7 @@ class Settler:
         return min(instants)
 
     def _lacks_us(self) -> int:
-        """Return how long it takes, at the earliest, until the next look may be paid for."""
+        """Return the shortest time until the rate limit allows the next step."""
         return int(max(0.0, 1 - self._tokens) * 1e6 / self._limits.settle_keys_per_s)
 
     # ---- purging -------------------------------------------------------------------------
@@ -332,7 +341,8 @@ class Settler:
 
     def _purge(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
         if self._replica.conflicts.removed != self._removed:
-            self._purges_at = Instant(self._now + _GAP_US)  # some of these may be gone
+            # Some of these entries may already be removed.
+            self._purges_at = Instant(self._now + _GAP_US)
             return
         end = end_before(self._wall_ms - self._limits.conflict_log_ms)
         count = self._replica.conflicts.purge(self._replica.batch, pairs, end=end)
@@ -358,7 +368,9 @@ class Settler:
         job.start(self._out)
 
     def _on_agreed(self, job: Settlement, keyspace: Keyspace) -> None:
-        """All owners hold the same. Once they have for long enough, the losers may go."""
+        """Handle a conflict on which all owners agree. Settle it if they have agreed for long
+        enough.
+        """
         verdict = settle(
             decode(job.key, job.record),
             owners=job.owners,
@@ -381,8 +393,10 @@ class Settler:
             job.log(verdict, time_ms, self._out)
 
     def _time_of(self, agreed: _Agreed) -> int:
-        """Return the instant that names the entries: of the first attempt, if that is not long ago,
-        so that one that is repeated logs nothing twice."""
+        """Return the time for the log entries' keys.
+
+        A retry reuses the time of a recent first attempt, so that it does not log a version twice.
+        """
         is_recent = self._wall_ms - agreed.time_ms < self._limits.conflict_log_ms // 4
         return agreed.time_ms if is_recent else self._wall_ms
 

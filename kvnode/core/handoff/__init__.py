@@ -1,1 +1,1 @@
-"""Hints: what is kept for owners that are away, and how it reaches them."""
+"""Hinted handoff: stores writes for unreachable owners and delivers them later."""

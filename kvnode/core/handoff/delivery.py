@@ -1,20 +1,19 @@
-"""Handoff: brings hints to their owners once these can be reached, and gives up what is too old.
+"""Delivers hints to their owners once these are reachable, and expires hints that are too old.
 
-    ASLEEP --owner up--> WALKING --slice scanned--> sent --acknowledged durably--> entry deleted
-       ^                   |  ^------window and rate allow------------------------------|
-       '----end of range---'
+The node scans each owner's hints in slices that are no larger than it may send at once, so no hints
+queue up in memory. While it serves clients, it keeps one small slice in flight per owner, uses a
+lower rate, and pauses after each slice (kvnode.core.pacing).
 
-An owner's range is walked in slices no longer than what may be sent at once, so nothing waits in
-memory. An entry for a node that no longer owns the key goes to all who own it now; one of a
-keyspace that is no more goes to any of them, who stores nothing and notes that the write is
-superseded: else floors would wait for it for ever. While clients are served, one small slice at a
-time is under way to an owner, fewer go in a second, and each is followed by a rest
-(kvnode.core.pacing).
+A hint for a node that no longer owns the key goes to all current owners. A hint for a dropped
+keyspace goes to any one owner, which stores nothing but records the write's dot. Its node clock
+would otherwise wait for that dot forever.
 
-Laws: an entry is deleted only after every addressee acknowledged it durably; a lost acknowledgement
-costs a second delivery and nothing else; never more than the window under way to one owner.
-Tests: tests/unit/core/handoff/test_delivery.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md.
+Invariants:
+- A hint is deleted only after every recipient has acknowledged it durably.
+- A lost acknowledgement only causes a second delivery.
+- At most `hint_window` hints are in flight to one owner.
+
+See Dynamo (SOSP 2007), section 4.6, and docs/internals/hinted-handoff.md.
 """
 
 from __future__ import annotations
@@ -44,56 +43,61 @@ from kvnode.core.versions.dvvset import Record, covers
 from kvnode.core.versions.record import DamagedRecord, decode, verify
 
 HANDOFF_ID = 0b1000 << 60
-"""The top four bits of ids that belong to handoff: of requests and of scans."""
+"""The top four bits of the ids of handoff requests and scans."""
 _SLICE = 32
 _REST_US = 1_000_000
-"""Between two walks over the entries of one owner, of which some would not go."""
+"""The interval between passes over an owner's hints when some could not be delivered."""
 _LONG_REST_US = 60_000_000
-"""Between two looks at entries of an absent owner: some may be too old, or be for others by now who
-could not be reached either."""
+"""The interval between passes over the hints for an unreachable owner. Some may have expired, or
+may now belong to other owners.
+"""
 _TIMEOUT_US = 10_000_000
 _IDLE_FACTOR = 4
 _BUSY_SHARE = 4
 _SOON_US = 10_000
-"""At least so much of the rate is spent at a time: a slice costs more than a hint in it."""
+"""The shortest wait for the rate limit, because a scan costs more than the hints in it."""
 _NEVER_YET = Instant(0)
 
 OwnersOf = Callable[[StorageKey], Sequence[NodeNumber]]
 
 
 def is_handoff(number: int) -> bool:
-    """Say whether an id belongs to handoff."""
+    """Return whether a request or scan id belongs to hinted handoff."""
     return number >> 60 == HANDOFF_ID >> 60
 
 
 @dataclass(slots=True)
 class _Walk:
-    """Where the walk over one owner's entries stands."""
+    """The state of a pass over one owner's hints."""
 
     reroutes: bool = True
-    """Some entries may be for others by now: look at each, though its owner may be away."""
+    """Whether some hints may now belong to other owners, so that all are checked even if this one
+    is down.
+    """
     has_strays: bool = False
-    """This walk has met such entries, or some that are under way: it is not the last."""
+    """Whether this pass met such hints, or hints in flight, so that another pass is needed."""
     cursor: bytes = b""
-    """Empty: at the beginning."""
+    """The next key to scan; empty at the start of a pass."""
     rests_until: Instant = _NEVER_YET
     scan: int = 0
-    """The scan that is awaited; 0: none."""
+    """The id of the outstanding scan, or 0."""
     under_way: int = 0
     began: Instant = _NEVER_YET
-    """When the first of those under way was sent; never: none is."""
+    """When the first of the hints in flight was sent; 0 if none is in flight."""
 
 
 @dataclass(slots=True)
 class _Request:
-    """An entry that was sent, or (too old) that is being asked about."""
+    """A hint that is being delivered, or an expired hint that is being checked against the
+    owners.
+    """
 
     name: bytes
     walk: _Walk
     gives_up_at: Instant
     asked: Sequence[NodeNumber]
     record: Record | None = None
-    """Of an entry that is too old: what w owners must cover."""
+    """For an expired hint, the record that w owners must have before the hint is dropped."""
     w: int = 0
     covered_by: list[NodeNumber] = field(default_factory=list)
     waits_for: list[NodeNumber] = field(init=False)
@@ -103,7 +107,7 @@ class _Request:
 
 
 class Handoff:
-    """All deliveries of one node."""
+    """Delivers all the hints that this node holds."""
 
     __slots__ = (
         "_hints",
@@ -137,56 +141,64 @@ class Handoff:
         self._walks: dict[NodeNumber, _Walk] = {}
         self._requests: dict[int, _Request] = {}
         self._up: dict[NodeNumber, None] = {number: None}
-        """Who can be reached; this node can reach itself, should it come to own a key."""
+        """The reachable nodes. This node is included, because it may become an owner of a hinted
+        key.
+        """
         self._tokens = 0.0
         self._tokens_at = Instant(0)
         self._wakes_at: Instant | None = None
         self.alarms: list[str] = []
-        """For people: collected in a turn, taken by the node."""
+        """Alarms for the operator, which the node collects at the end of the turn."""
         self.is_dropped: Callable[[StorageKey], bool] = lambda _: False
-        """Says whether a key's keyspace is no more."""
+        """Returns whether a key's keyspace has been dropped."""
         self.is_moving: Callable[[StorageKey], bool] = lambda _: False
-        """Says whether a key's copies move: w of all who hold it are then not w of each row, so
-        nothing is given up for its age."""
+        """Returns whether a key's replicas are moving. Its hints then do not expire, because w
+        replicas in total are not a quorum of each preference list.
+        """
 
     @property
     def under_way(self) -> int:
-        """How many requests are unanswered."""
+        """The number of outstanding requests."""
         return len(self._requests)
 
     def on_up(self, node: NodeNumber) -> None:
-        """A node can be reached: what is kept for it may go."""
+        """Start delivering hints to a node that has become reachable."""
         self._up[node] = None
         for owner, walk in self._walks.items():
-            if owner == node or walk.reroutes:  # it may be who an entry waits for
+            if owner == node or walk.reroutes:  # A rerouted hint may be waiting for this node.
                 walk.rests_until, walk.cursor = Instant(0), b""
 
     def on_topology(self) -> None:
-        """Owners may have changed: entries of former ones go to those who own the keys now."""
+        """Recheck all hints after a topology change, because their keys may have new owners."""
         for owner in self._hints.ledgers:
             walk = self._walks.setdefault(owner, _Walk())
             walk.reroutes, walk.cursor, walk.rests_until = True, b"", _NEVER_YET
 
     def on_down(self, node: NodeNumber) -> None:
-        """A node cannot be reached: what was under way to it stays here, and so does what it has
-        already answered for: it may come back on another disk."""
+        """Abort the requests to a node that has gone down, and keep their hints.
+
+        This includes requests that it has already acknowledged while other recipients have not,
+        because it may return with an empty disk.
+        """
         self._up.pop(node, None)
         for request_id, request in list(self._requests.items()):
             if node in request.asked:
                 self._end(request_id, request)
 
     def hurry(self) -> None:
-        """Walk on now, wherever a walk to a reachable owner rests. Window and rate hold on."""
+        """End the pauses of deliveries to reachable owners. The window and the rate limit still
+        apply.
+        """
         for owner, walk in self._walks.items():
             if owner in self._up:
                 walk.rests_until = Instant(0)
 
     def next_wake(self) -> Instant | None:
-        """Return when there is something to do without an event; None: never."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return self._wakes_at
 
     def on_time(self, now: Instant, wall_ms: int, out: Outbox, *, is_busy: bool) -> None:
-        """Walk on wherever window and rate allow. Costs next to nothing where nothing is kept."""
+        """Continue the deliveries that the window and the rate limit allow."""
         if not self._requests and not self._hints.ledgers:
             self._wakes_at = None
             return
@@ -206,7 +218,7 @@ class Handoff:
         self, scan: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant, wall_ms: int,
         out: Outbox,
     ) -> None:  # fmt: skip
-        """A slice is here; each entry is sent as it is in this turn."""
+        """Send the hints of a scanned slice, using their contents as of this turn."""
         found = [(n, walk) for n, walk in self._walks.items() if walk.scan == scan]
         if not found:
             return
@@ -229,7 +241,7 @@ class Handoff:
             walk.began = now
 
     def on_write_reply(self, sender: NodeNumber, reply: ReplicaWriteReply) -> None:
-        """An addressee has an entry durably, or refused it."""
+        """Handle a recipient's acknowledgement or refusal of a hint."""
         request = self._requests.get(reply.id)
         if request is None or sender not in request.waits_for:
             return
@@ -242,7 +254,7 @@ class Handoff:
             self._end(reply.id, request)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply) -> None:
-        """An owner says what it holds of an entry that is too old."""
+        """Handle an owner's record for an expired hint, and drop the hint once w owners have it."""
         request = self._requests.get(reply.id)
         if request is None or request.record is None or sender not in request.waits_for:
             return
@@ -256,10 +268,10 @@ class Handoff:
         elif not request.waits_for:
             self._end(reply.id, request)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _expire(self, now: Instant) -> None:
-        # All wait equally long, so the oldest is due first.
+        # All requests have the same timeout, so the oldest expires first.
         while self._requests:
             number, request = next(iter(self._requests.items()))
             if now < request.gives_up_at:
@@ -283,12 +295,14 @@ class Handoff:
         return self._limits.hint_rate * (1 if is_busy else _IDLE_FACTOR)
 
     def _slice(self, *, is_busy: bool) -> int:
-        """Return how many hints go to an owner at once, if the rate allows."""
+        """Return how many hints may be sent to one owner at once, apart from the rate limit."""
         window = self._limits.hint_window
         return min(_SLICE, max(1, window // _BUSY_SHARE) if is_busy else window)
 
     def _has_room(self, walk: _Walk, *, is_busy: bool) -> bool:
-        """Say whether a slice may be sent. If not, a turn that brings what is awaited will tell."""
+        """Return whether another slice may be requested. If not, an outstanding response will wake
+        us.
+        """
         if walk.scan:
             return False
         if is_busy:
@@ -296,7 +310,9 @@ class Handoff:
         return walk.under_way + self._slice(is_busy=False) <= self._limits.hint_window
 
     def _rest(self, walk: _Walk, now: Instant, *, is_busy: bool) -> None:
-        """All that was under way has ended."""
+        """Start the pause after all hints in flight have completed, if the node is serving
+        clients.
+        """
         if is_busy:
             walk.rests_until = max(walk.rests_until, rests_until(walk.began, now))
         walk.began = _NEVER_YET
@@ -325,8 +341,8 @@ class Handoff:
         out.scans.append(Scan(walk.scan, Family.HINTS, walk.cursor or first, end, count))
 
     def _may_walk(self, owner: NodeNumber, wall_ms: int) -> bool:
-        """Reachable, or with entries that are too old."""
-        # The ledger knows the second alone; by its end all entries of that second are too old.
+        """Return whether the owner is reachable or has expired hints."""
+        # The ledger has a resolution of one second, so use the end of that second.
         oldest_ms = self._hints.ledgers[owner].oldest_ms + 999
         return owner in self._up or self._is_aged(oldest_ms, wall_ms)
 
@@ -341,7 +357,7 @@ class Handoff:
             verify(key, hint.record)
         except DamagedRecord as exc:
             self._hints.drop_damaged(name)
-            self.alarms.append(f"a hint for node {owner} is damaged and was dropped: {exc}")
+            self.alarms.append(f"dropped a damaged hint for node {owner}: {exc}")
             return
         targets = self._addressees(owner, key)
         walk.has_strays |= targets != [owner]
@@ -356,7 +372,7 @@ class Handoff:
             self._ask_about(name, hint, walk, deadline, out)
 
     def _addressees(self, owner: NodeNumber, key: StorageKey) -> list[NodeNumber]:
-        """Return who must take an entry that is kept for an owner."""
+        """Return the nodes that must receive a hint that was stored for `owner`."""
         owners = self._owners_of(key)
         if self.is_dropped(key):
             return [next((node for node in owners if node in self._up), owner)]
@@ -388,7 +404,7 @@ class Handoff:
 
 
 def _covers(key: StorageKey, reply: ReplicaReadReply, record: Record) -> bool:
-    """Say whether an owner has seen every version of the entry."""
+    """Return whether an owner's record covers every version in the hint."""
     if not reply.record:
         return False
     try:

@@ -1,14 +1,15 @@
-"""The stand-in's part: what a node does with a key of which it owns nothing, for owners that
-cannot be reached.
+"""The fallback role: handles writes and reads for a key that this node does not own.
 
-It takes writes as an owner would (a plain put supersedes what is older), under hints of their own;
-it answers reads with what it keeps; where no owner at all can be reached it applies a client's
-write itself, under a dot of its own. It casts no vote and notes no floor: both are owners' facts.
+A fallback node merges writes as the unreachable owner would, and stores them as hints. It answers
+reads from those hints. If no owner is reachable, it also coordinates a client's write under a dot
+of its own. It casts no votes and does not update its node clock, because only owners do that.
 
-Laws: nothing is acknowledged or shown before it is durable; damage is an abstention; that nothing
-is kept is never said to be an absence of the key.
-Tests: tests/unit/core/handoff/test_fallback.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md.
+Invariants:
+- A write is acknowledged or returned only once it is durable.
+- The node abstains if a hint is damaged.
+- The absence of a hint is never reported as the absence of the key.
+
+See Dynamo (SOSP 2007), section 4.6, and docs/internals/hinted-handoff.md.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _NOTHING = Encoded(b"")
 
 
 class Fallback:
-    """The hints of one node, as coordinators see them."""
+    """Serves coordinators' reads and writes from this node's hints."""
 
     __slots__ = ("_forgot_own", "_hints", "_last_own", "_replica", "_unsynced")
 
@@ -51,13 +52,18 @@ class Fallback:
         self._hints = hints
         self._unsynced = UnsyncedKeys()
         self._last_own: dict[StorageKey, tuple[Timestamp, int]] = {}
-        """The newest stamp and the last counter of each key that this life wrote itself: what it
-        handed over is no longer here, and must not be buried by a later write of the same actor."""
+        """The newest timestamp and last counter that this incarnation issued for each key. A
+        delivered hint is gone from here, and a later write by the same actor must not supersede it
+        by accident.
+        """
         self._forgot_own = False
 
     def owners_of(self, key: StorageKey) -> Sequence[NodeNumber]:
-        """Return the numbers of all who hold a key, of both rows while its copies move; of a
-        keyspace that is no more, all who have its partition; none if it is unknown here."""
+        """Return the nodes that replicate a key, including pending replicas.
+
+        For a dropped keyspace these are all owners of the partition. For an unknown one there are
+        none.
+        """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None and not self._replica.is_dropped(key):
@@ -67,7 +73,7 @@ class Fallback:
         return topology.holders(partition, keyspace.copies if keyspace else width)
 
     def is_moving(self, key: StorageKey) -> bool:
-        """Say whether a key has two rows of owners, or its keyspace two sets of numbers."""
+        """Return whether a key's partition is moving or its keyspace's n, r or w is changing."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key)) if topology.altering else None
         if keyspace is not None and keyspace.other is not None:
@@ -75,27 +81,27 @@ class Fallback:
         return topology.transfer(partition_of_key(key, topology.partition_bits)) is not None
 
     def names_of(self, key: StorageKey) -> list[bytes]:
-        """Return the entries in which something of a key may be kept."""
+        """Return the hint keys under which this node may hold data for a key."""
         return [hint_key(owner, key) for owner in self.owners_of(key)]
 
     def on_synced(self, turn: int) -> None:
-        """The log is durable up to and with this turn."""
+        """Record that the write-ahead log is durable up to and including this turn."""
         self._unsynced.on_synced(turn)
 
     def is_dirty(self, key: StorageKey) -> bool:
-        """Say whether what is kept of the key could still be lost in a crash."""
+        """Return whether the hints for a key could still be lost in a crash."""
         return key in self._unsynced
 
     def can_coordinate(self, owner: NodeNumber, key: StorageKey) -> bool:
-        """Say whether this turn sees what is kept of a key for an owner."""
+        """Return whether this turn has fetched the hint for this owner and key."""
         return self._hints.has_fetched(owner, key)
 
     def coordinate(self, request: ClientPut, owner: NodeNumber) -> LocalWrite:
-        """Apply a client's write here for an owner, under a new dot, or find that of an earlier
+        """Apply a client's write to the hint for an owner, or find the version of an earlier
         attempt.
 
         Raises:
-            Unreadable, RecordLimitExceeded, HintsFull: nothing was changed.
+            UnreadableRecord, RecordLimitExceeded, HintsFull: The write was not applied.
         """
         key = request.key
         mine = self._held(key, (owner,))
@@ -111,7 +117,7 @@ class Fallback:
         return LocalWrite(version, mine, encoded, mine.versions.index(version))
 
     def on_write(self, request: ReplicaWrite, now: Instant) -> ReplicaWriteReply:
-        """Keep a state for an owner; the reply waits for the log."""
+        """Store a write as a hint. The caller holds the reply until the write is durable."""
         if now > request.deadline_us:
             return ReplicaWriteReply(request.id, Status.REFUSED_LATE, _NOTHING)
         try:
@@ -121,11 +127,13 @@ class Fallback:
         except HintsFull:
             return ReplicaWriteReply(request.id, Status.REFUSED_FULL, _NOTHING)
         except (DamagedRecord, RecordLimitExceeded) as exc:
-            self._replica.alarms.append(f"refused a hint of another node: {exc}")
+            self._replica.alarms.append(f"refused to store a hint from another node: {exc}")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
     def on_read(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
-        """Say what is kept of a key, whichever of its owners it is for; empty: nothing."""
+        """Return the merged hints for a key, for all of its owners. The record is empty if none
+        exists.
+        """
         if now > request.deadline_us:
             return ReplicaReadReply(request.id, Status.REFUSED_LATE, _NOTHING, False)
         if self._replica.is_dropped(request.key):
@@ -140,9 +148,10 @@ class Fallback:
     def _take(self, request: ReplicaWrite) -> ReplicaWriteReply:
         key, owner = request.key, request.stand_in_for
         if self._replica.is_dropped(key):
-            return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)  # nobody will ask for it
+            # Nobody can read it any more.
+            return ReplicaWriteReply(request.id, Status.DONE, _NOTHING)
         if owner not in self.owners_of(key):
-            # Not any more, or not yet: who asks has another topology than this node.
+            # The sender has an older or a newer topology than this node.
             return ReplicaWriteReply(request.id, Status.REFUSED_EPOCH, _NOTHING)
         theirs = self._replica.decoded(key, request.record)
         refusal = self._replica.refusal_of(request, theirs)
@@ -150,13 +159,13 @@ class Fallback:
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = self._held(key, (owner,))
         if clashing := clashes(mine, theirs):
-            raise DamagedRecord(f"one dot, two payloads: {clashing[0]}")
+            raise DamagedRecord(f"dot {clashing[0]} has two different payloads")
         if request.kind is WriteKind.WRITE:
             merged = accept(mine, theirs, theirs.versions[request.version].dot)
         else:
             merged = sync(mine, theirs)
         keyspace = self._replica.topology.stored(keyspace_of(key))
-        assert keyspace is not None, "it has owners"
+        assert keyspace is not None, "a key with owners has a keyspace"
         merged = drop_duplicates(merged, mine, theirs)
         encoded = self._keep(owner, key, merged, w=keyspace.w)
         for version in theirs.versions:
@@ -165,9 +174,11 @@ class Fallback:
         return ReplicaWriteReply(request.id, Status.DONE, _NOTHING if is_same else encoded)
 
     def _covers_own(self, mine: Record, request: ClientPut) -> bool:
-        """Say whether a write supersedes whatever this life ever issued for its key: by its time,
-        or since its writer has seen all of that. Else its dot stands alone in the context, and many
-        such would fill it."""
+        """Return whether a write supersedes every write that this incarnation issued for the key.
+
+        It does if it has a later timestamp or its writer has seen them all. Otherwise its dot must
+        be listed singly in the context, and many single dots would fill the context.
+        """
         last = self._last_own.get(request.key)
         if last is None:
             return not self._forgot_own

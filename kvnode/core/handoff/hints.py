@@ -1,25 +1,24 @@
-"""Hints: writes that this node keeps for owners that could not be reached, one entry for each
-(owner, key), in a family of their own.
+"""Stores hints: writes that this node holds for unreachable owners.
 
-A stand-in plays the absent owner's part: what it takes is merged as that owner would merge it
-(a plain put supersedes what is older), but it casts no vote and touches no floor, for it owns
-nothing of the key. What it holds counts in reads; that it holds nothing says nothing.
+There is one hint for each owner and key, in a column family of its own. Later writes are merged
+into it as the owner would merge them.
 
-    key    u32 owner, big-endian | storage key
-    value  u8 format = 1 | u64 created, ms since 1970 | u8 w | encoded record
-           u8 format = 2 | u64 created | u8 w | u8 count | dots that are gone | u64 their checksum |
-           encoded record
+    key: u32 owner, big-endian | storage key
+    value, format 1: u8 1 | u64 created | u8 w | encoded record
+    value, format 2: u8 2 | u64 created | u8 w | u8 count | dots | u64 checksum of the dots |
+        encoded record
 
-`created` is the oldest write's, w how many owners must hold it before it may go for its age. What a
-stand-in issued and superseded itself no owner would ever hear of, and no floor would rise over its
-dot: so an entry names such dots (`gone`), and its owner takes note of them.
+`created` is the time of the oldest write in ms since 1970, and w is the number of owners that must
+have the record before an expired hint is dropped. The dots (`gone`) belong to writes that were
+superseded on this node. No owner would otherwise learn of them, and node clocks would never advance
+past them.
 
-Laws: an entry leaves only when its owner has it durably, or (too old) when w owners do, or when its
-own bytes are damaged; nothing is taken beyond `hint_bytes`, and what does not fit is refused; the
-ledger's figures are those of a fresh count, and a newer write for an entry under delivery keeps the
-entry. Tests: tests/unit/core/handoff/test_hints.py; as whole clusters: tests/sim/test_hints.py.
-Source: Dynamo (SOSP 2007), section 4.6; docs/internals/hinted-handoff.md. Left out: delivering them
-(kvnode.core.handoff.delivery), choosing stand-ins (kvnode.core.quorum.coordinator).
+Invariants:
+- A hint is removed only if its owner has it durably, it has expired and w owners have it, or it is
+  damaged.
+- A write that would exceed `hint_bytes` is refused.
+- A hint that receives a newer write during its delivery is kept.
+- The ledger always equals a fresh count of the stored hints.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from kvnode.core.versions.record_size import fits
 
 FORMAT, _WITH_GONE = 1, 2
 GONE_MAX = 64
-"""Dots that an entry names, the lowest: the first that is not named keeps floors where they are."""
+"""The most superseded dots that a hint lists. The lowest are kept, since a clock stops at a gap."""
 _OWNER = struct.Struct(">I")
 _HEAD = struct.Struct("<BQB")
 _DOT = struct.Struct("<QQ")
@@ -48,27 +47,27 @@ _SUM = struct.Struct("<Q")
 
 
 class UnreadableHint(Exception):
-    """An entry cannot be read: abstain."""
+    """A stored hint cannot be read, so the node must abstain."""
 
 
 class HintsFull(Exception):
-    """One more entry would exceed the bound on bytes."""
+    """Storing a hint would exceed `hint_bytes`."""
 
 
 class Hint(NamedTuple):
-    """One entry."""
+    """The hint for one owner and key."""
 
     created_ms: int
-    """When the oldest write in it was taken, by this node's clock."""
+    """When its oldest write was accepted, by this node's clock."""
     w: int
-    """How many owners must hold it before it may be given up for its age."""
+    """How many owners must have the record before the hint may be dropped as expired."""
     record: Encoded
     gone: tuple[Dot, ...] = ()
-    """Writes that were superseded here."""
+    """The dots of writes that were superseded within this hint."""
 
 
 class _Sent(NamedTuple):
-    """What must be known of an entry to take it out once its delivery is acknowledged."""
+    """The information needed to remove a hint when its delivery is acknowledged."""
 
     request: int
     size: int
@@ -77,43 +76,47 @@ class _Sent(NamedTuple):
 
 @dataclass(slots=True)
 class HintLedger:
-    """What is kept for one owner, and what became of the rest in this life of the node."""
+    """The pending hints for one owner, and what has happened to others since the process
+    started.
+    """
 
     pending: int = 0
     bytes: int = 0
     delivered: int = 0
     aged: int = 0
-    """Given up for their age, with w owners holding them."""
+    """Hints that were dropped because they had expired and w owners had their records."""
     damaged: int = 0
-    """Lost to the disk: their checksums failed."""
+    """Hints that were dropped because their checksums failed."""
     refused: int = 0
-    """Writes that did not fit."""
+    """Writes that were refused because the hint storage was full."""
     by_second: dict[int, int] = field(default_factory=dict)
-    """How many entries were created in each second."""
+    """The number of pending hints that were created in each second."""
 
     @property
     def oldest_ms(self) -> int:
-        """When the oldest entry was created, to the second; 0 if there is none."""
+        """When the oldest pending hint was created, rounded down to a second; 0 if there is
+        none.
+        """
         return 1_000 * min(self.by_second, default=0)
 
 
 def hint_key(owner: NodeNumber, key: StorageKey) -> bytes:
-    """Return the entry's key."""
+    """Return the key under which a hint is stored."""
     return _OWNER.pack(owner) + key
 
 
 def split_hint_key(data: bytes) -> tuple[NodeNumber, StorageKey]:
-    """Return the owner and the storage key of an entry's key."""
+    """Return the owner and the storage key in a hint's key."""
     return _OWNER.unpack_from(data)[0], StorageKey(data[_OWNER.size :])
 
 
 def owner_bounds(owner: NodeNumber) -> tuple[bytes, bytes]:
-    """Return the range [first, end) of an owner's entries."""
+    """Return the key range [first, end) of the hints for an owner."""
     return _OWNER.pack(owner), _OWNER.pack(owner + 1)
 
 
 def encode_hint(hint: Hint) -> bytes:
-    """Return an entry's value."""
+    """Return the stored form of a hint."""
     if not hint.gone:
         return _HEAD.pack(FORMAT, hint.created_ms, hint.w) + hint.record
     head = _HEAD.pack(_WITH_GONE, hint.created_ms, hint.w) + bytes((len(hint.gone),))
@@ -122,7 +125,11 @@ def encode_hint(hint: Hint) -> bytes:
 
 
 def decode_hint(data: bytes) -> Hint:
-    """Return the entry. Raises: UnreadableHint, for another format or fewer bytes than a head."""
+    """Decode a stored hint.
+
+    Raises:
+        UnreadableHint: The format is unknown or the value is truncated.
+    """
     if len(data) <= _HEAD.size or data[0] not in (FORMAT, _WITH_GONE):
         raise UnreadableHint
     form, created_ms, w = _HEAD.unpack_from(data)
@@ -134,7 +141,8 @@ def decode_hint(data: bytes) -> Hint:
         raise UnreadableHint
     record = Encoded(data[end + _SUM.size :])
     if _SUM.unpack_from(data, end)[0] != _checksum(data[first:end]):
-        return Hint(created_ms, w, record)  # names are a help: a wrong one would cost another write
+        # The dots are optional, and a wrong one could supersede an unrelated write.
+        return Hint(created_ms, w, record)
     gone = tuple(Dot(*_DOT.unpack_from(data, at)) for at in range(first, end, _DOT.size))
     return Hint(created_ms, w, record, gone)
 
@@ -145,7 +153,7 @@ def _checksum(names: bytes) -> int:
 
 
 def told(key: StorageKey, hint: Hint) -> Encoded:
-    """Return the record as its owner is told it: its context names what is gone, dot by dot."""
+    """Return the record to deliver, with the hint's superseded dots added to its context."""
     if not hint.gone:
         return hint.record
     record = decode(key, hint.record)
@@ -155,7 +163,7 @@ def told(key: StorageKey, hint: Hint) -> Encoded:
 
 
 def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
-    """Return the dots to be named once `record` takes the place of what was kept."""
+    """Return the superseded dots to list once `record` replaces the hint's previous record."""
     try:
         dots = {version.dot for version in decode(key, before.record).versions}
     except DamagedRecord:
@@ -165,7 +173,9 @@ def _gone(key: StorageKey, before: Hint, record: Record) -> tuple[Dot, ...]:
 
 
 class Hints:
-    """The entries of one node: those of a turn are handed in, the ledger is kept throughout."""
+    """The hints on one node. Each turn supplies the hints that it needs; the ledgers are
+    permanent.
+    """
 
     __slots__ = (
         "_batch",
@@ -189,7 +199,7 @@ class Hints:
         self._sent: dict[bytes, _Sent] = {}
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Count what earlier lives left. Costs a look at every entry."""
+        """Build the ledgers from the stored hints at startup. This reads every hint."""
         for key, value in entries:
             try:
                 hint = decode_hint(value)
@@ -204,7 +214,7 @@ class Hints:
         batch: WriteBatch,
         wall_ms: int,
     ) -> None:
-        """Start a turn with the entries that it needs; changes go to its batch."""
+        """Start a turn with the hints that were fetched for it. Changes are added to `batch`."""
         self._found = dict(found)
         self._unreadable = unreadable
         self._batch = batch
@@ -212,24 +222,24 @@ class Hints:
 
     @property
     def pending(self) -> int:
-        """How many entries are kept."""
+        """The number of stored hints."""
         return sum(ledger.pending for ledger in self.ledgers.values())
 
     def pending_for(self, owner: NodeNumber) -> int:
-        """Return how many entries are kept for one owner."""
+        """Return the number of stored hints for one owner."""
         ledger = self.ledgers.get(owner)
         return 0 if ledger is None else ledger.pending
 
     def has_fetched(self, owner: NodeNumber, key: StorageKey) -> bool:
-        """Say whether this turn sees the entry, or that it cannot be read."""
+        """Return whether this turn has fetched the hint, or has found it unreadable."""
         name = hint_key(owner, key)
         return name in self._found or name in self._unreadable
 
     def held(self, key: StorageKey, owners: Sequence[NodeNumber]) -> Record:
-        """Return all that is kept of a key, whichever of these owners it is for.
+        """Return the merge of the hints for a key and any of these owners.
 
         Raises:
-            UnreadableHint: of something that is kept nobody knows what it is.
+            UnreadableHint: One of the hints is damaged.
         """
         held = EMPTY
         for owner in owners:
@@ -238,10 +248,10 @@ class Hints:
         return held
 
     def keep(self, owner: NodeNumber, key: StorageKey, record: Record, *, w: int) -> Encoded:
-        """Store what is to be kept for an owner in place of what was.
+        """Store a record as the hint for an owner, replacing any previous hint.
 
         Raises:
-            HintsFull: nothing was changed.
+            HintsFull: The hint does not fit. Nothing was changed.
         """
         name = hint_key(owner, key)
         old = self._found.get(name)
@@ -253,7 +263,8 @@ class Hints:
         value = encode_hint(hint)
         growth = len(value) - len(old or b"")
         if hint.gone and growth > 0 and self._bytes + growth > self._bytes_max:
-            value = encode_hint(hint._replace(gone=()))  # rather than refuse a write for its names
+            # Omit the optional dots rather than refuse the write.
+            value = encode_hint(hint._replace(gone=()))
             growth = len(value) - len(old or b"")
         if growth > 0 and self._bytes + growth > self._bytes_max:
             self._ledger(owner).refused += 1
@@ -267,7 +278,7 @@ class Hints:
         return encoded
 
     def current(self, name: bytes) -> Hint | None:
-        """Return an entry of this turn as it is now, or None if it is gone or cannot be read."""
+        """Return the current state of a fetched hint, or None if it is gone or unreadable."""
         value = self._found.get(name)
         try:
             return decode_hint(value) if value else None
@@ -275,34 +286,33 @@ class Hints:
             return None
 
     def is_sent(self, name: bytes) -> bool:
-        """Say whether a request with this very state is under way."""
+        """Return whether the hint's current state is being delivered."""
         return name in self._sent
 
     def note_sent(self, name: bytes, request: int) -> None:
-        """A request carries the entry as it is in this turn."""
+        """Record that a request carries the hint's current state."""
         value = self._found[name]
         assert value is not None
         self._sent[name] = _Sent(request, len(value), decode_hint(value).created_ms)
 
     def forget_sent(self, name: bytes, request: int) -> None:
-        """That request came to nothing: the entry may be sent again."""
+        """Record that a request has ended, so that the hint may be sent again."""
         sent = self._sent.get(name)
         if sent is not None and sent.request == request:
             del self._sent[name]
 
     def on_delivered(self, name: bytes, request: int) -> None:
-        """An owner holds durably what that request carried. The entry stays if a newer write was
-        taken meanwhile."""
+        """Remove a hint whose delivery was acknowledged, unless it has received a newer write."""
         if self._remove(name, request):
             self._ledger(split_hint_key(name)[0]).delivered += 1
 
     def give_up(self, name: bytes, request: int) -> None:
-        """Drop an entry for its age: w owners hold what that request asked about."""
+        """Remove an expired hint that w owners have, unless it has received a newer write."""
         if self._remove(name, request):
             self._ledger(split_hint_key(name)[0]).aged += 1
 
     def drop_damaged(self, name: bytes) -> None:
-        """Drop an entry of this turn that is not what was written: no owner could take it."""
+        """Remove a fetched hint whose checksum is wrong, since no owner would accept it."""
         value = self._found.get(name)
         assert value is not None
         self._strike(name, len(value), decode_hint(value).created_ms)
@@ -311,9 +321,10 @@ class Hints:
         self._ledger(split_hint_key(name)[0]).damaged += 1
 
     def check(self) -> None:
-        """Assert that the ledger adds up."""
+        """Assert that the ledgers are consistent."""
         assert self._bytes == sum(ledger.bytes for ledger in self.ledgers.values())
-        assert self._bytes >= 0  # above the bound only where the bound was lowered since
+        # The total can exceed the limit if an operator has lowered the limit.
+        assert self._bytes >= 0
         for ledger in self.ledgers.values():
             assert ledger.pending == sum(ledger.by_second.values()) >= 0
             assert all(count > 0 for count in ledger.by_second.values())

@@ -1,1 +1,1 @@
-"""Damaged records are found, and brought back from other owners."""
+"""Data integrity: finds damaged records and recovers them from other owners."""

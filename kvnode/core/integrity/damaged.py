@@ -1,12 +1,10 @@
-"""What becomes of damaged records: found by the scrub or by any read, brought back from others.
+"""Coordinates the scrub, the recovery of damaged records and the resolution of disputes.
 
-The roof over kvnode.core.integrity.scrub, recovery and dispute: it gives them their time, takes
-what a turn found, and puts what came back in the place of what was damaged. The floors of a damaged
-record's partition are dropped as soon as it is found: what only it held is lost, and they would
-call that superseded.
+Damage is found by the scrub or by any read. The node then discards the partition's node clock at
+once. Otherwise it would treat the versions that were lost with the record as superseded.
 
-Laws: a damaged key is abstained on until it is replaced; what is sound is never replaced.
-Tests: tests/unit/core/integrity/test_damaged.py, tests/cluster/test_damage.py.
+The node abstains from reads of a damaged key until the record has been recovered. It never replaces
+a valid record.
 """
 
 from __future__ import annotations
@@ -24,12 +22,12 @@ from kvnode.core.versions.dvvset import Record
 
 
 def is_integrity(number: int) -> bool:
-    """Say whether an id of a request belongs to the care of records."""
+    """Return whether a request id belongs to record recovery or to a dispute."""
     return is_recovery(number) or is_dispute(number)
 
 
 class Integrity:
-    """The care that one node takes of its records."""
+    """The scrub, record recovery and disputes of one node."""
 
     __slots__ = ("_now", "_out", "_replica", "disputes", "recovery", "scrub")
 
@@ -42,38 +40,38 @@ class Integrity:
         self.scrub = Scrub(self._on_rotten, bytes_per_s=limits.scrub_bytes_per_s)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when the next timer is due, or None if nothing is scheduled."""
         return earliest(
             self.scrub.next_wake(), self.recovery.next_wake(), self.disputes.next_wake()
         )
 
     @property
     def is_recovering(self) -> bool:
-        """Whether replies may come that `key_of` knows."""
+        """Whether any record is being recovered, so that `key_of` may recognise a reply."""
         return self.recovery.damaged > 0
 
     def key_of(self, number: int) -> StorageKey | None:
-        """Return the key whose record the turn must see to take in the reply with this id."""
+        """Return the key that a turn must fetch to handle the reply with this id, if any."""
         return self.recovery.key_of(number) if is_recovery(number) else None
 
     def on_scanned(self, number: int, pairs: list[tuple[bytes, bytes]] | None) -> None:
-        """A slice was read; others' are left alone."""
+        """Handle the result of a scan if it belongs to the scrub."""
         if is_scrub(number):
             self.scrub.on_scanned(number, pairs, self._now)
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply) -> None:
-        """Another owner says what it holds."""
+        """Handle another owner's record for a damaged or disputed key."""
         if is_recovery(reply.id):
             self.recovery.on_read_reply(sender, reply, self._now)
         elif is_dispute(reply.id):
             self.disputes.on_read_reply(sender, reply, self._now, self._out)
 
     def begin(self, now: Instant, out: Outbox) -> None:
-        """A turn begins."""
+        """Start a turn."""
         self._now, self._out = now, out
 
     def end(self) -> None:
-        """A turn ends: take up what it found, and do what is due."""
+        """End a turn: queue the damaged and disputed keys that it found, and run the timers."""
         now, out = self._now, self._out
         for key in self._replica.damaged:
             self._take_up(key)
@@ -97,7 +95,7 @@ class Integrity:
             self._replica.note_lost(key)
 
     def _owners_of(self, key: StorageKey) -> tuple[NodeNumber, ...]:
-        """Return all n owners of a key; nobody, if this node is none of them."""
+        """Return the n owners of a key, or nothing if this node is not one of them."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None:
@@ -106,7 +104,9 @@ class Integrity:
         return owners if self._replica.number in owners else ()
 
     def _rule_of(self, key: StorageKey) -> RecoveryRule | None:
-        """Say who brings a key back: also to a former owner, whose copy others have yet to get."""
+        """Return the nodes to recover a key from. A former owner recovers too, to hand the key
+        over.
+        """
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         if keyspace is None:
@@ -119,4 +119,4 @@ class Integrity:
         try:
             self._replica.replace_damaged(key, state)
         except (RecordLimitExceeded, UnreadableRecord) as exc:
-            self._replica.alarms.append(f"a damaged record cannot be replaced: {exc}")
+            self._replica.alarms.append(f"cannot replace a damaged record: {exc}")

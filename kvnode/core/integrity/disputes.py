@@ -1,17 +1,13 @@
-"""Disputes: one dot that names different bytes at different owners, all with sound checksums.
+"""Resolves disputes: owners that hold different payloads for one dot, all with valid checksums.
 
-Nothing but damage before a version was sealed, or a node with a bug, can bring this about:
-invariant 3 says that it never happens. If it does, the bytes that most owners hold win, and of
-equally many the greater ones: the end is the same, whoever asks, and in any order.
+A dispute can only result from a bug, or from corruption before the checksum was computed. The
+payload that most owners hold wins, and a tie goes to the greater bytes, so every node reaches the
+same result in any order.
 
-    noticed, by an owner that refused such a state --all asked--> all n answered --> overruled
-       ^                                               |                             are those
-       '--------------one is silent: later-------------'                             who differ
-
-Laws: nobody is overruled before all n owners were heard; whoever is overruled raises an alarm, and
-keeps its votes; who is silent is asked again after a rest, for as long as the dispute is open.
-Tests: tests/unit/core/integrity/test_disputes.py; as whole clusters: tests/sim/test_cluster.py.
-Left out: reads, which decide alike among the owners they heard (kvnode.core.quorum.replies).
+An owner notices a dispute when it refuses a conflicting record. It then requests the records of all
+n owners and overrules those that differ. If an owner does not respond, it retries after a pause. An
+overruled owner raises an alarm and keeps its votes. Reads apply the same rule to the responses that
+they received (kvnode.core.quorum.replies).
 """
 
 from __future__ import annotations
@@ -39,26 +35,26 @@ from kvnode.core.versions.record import DamagedRecord, core_of, decode, encode
 from kvnode.core.versions.record_size import fits
 
 DISPUTE_ID = 0b1111 << 60
-"""The top four bits of ids that belong to disputes."""
+"""The top four bits of the ids of dispute requests."""
 _WINDOW = 8
-"""Keys that are asked about at a time."""
+"""The most disputed keys that are queried at a time."""
 
 
 def is_dispute(number: int) -> bool:
-    """Say whether an id belongs to a dispute."""
+    """Return whether a request id belongs to a dispute."""
     return number >> 60 == DISPUTE_ID >> 60
 
 
 @dataclass(slots=True)
 class _Job(Inquiry):
-    """One disputed key."""
+    """The owners' responses for one disputed key."""
 
     owners: tuple[NodeNumber, ...]
     held: dict[NodeNumber, Record] = field(default_factory=dict)
 
 
 class Disputes:
-    """All disputed keys that one node has noticed."""
+    """The disputed keys that this node has noticed."""
 
     __slots__ = ("_inquiries", "_owners_of", "settled")
 
@@ -67,7 +63,7 @@ class Disputes:
         owners_of: Callable[[StorageKey], tuple[NodeNumber, ...]],
         questions: RequestIdAllocator,
     ) -> None:
-        """`owners_of` a key: all n, this node among them; nobody: it is not this node's."""
+        """`owners_of` returns a key's n owners, or nothing if this node is not one of them."""
         self._owners_of = owners_of
         self._inquiries: Inquiries[_Job] = Inquiries(
             DISPUTE_ID, questions, self._begin, window=_WINDOW, waiting_most=DISPUTED_KEYS_MAX
@@ -76,30 +72,32 @@ class Disputes:
 
     @property
     def open(self) -> int:
-        """How many keys are disputed, as far as this node has noticed."""
+        """The number of unresolved disputes that this node knows of."""
         return self._inquiries.keys
 
     def on_dispute(self, key: StorageKey, now: Instant) -> None:
-        """A state was refused, since it has other bytes under a dot that is held here."""
+        """Queue a key for which a peer sent a different payload under a dot that this node
+        holds.
+        """
         self._inquiries.add(key, now)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Give up on silent owners for now, and begin what the window allows."""
+        """Time out outstanding queries, and start as many new ones as the window allows."""
         self._inquiries.on_time(now, out)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; None: nothing is disputed."""
+        """Return when `on_time` must be called next, or None if there is no dispute."""
         return self._inquiries.next_wake()
 
     def on_read_reply(
         self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant, out: Outbox
     ) -> None:
-        """An owner says what it holds of a disputed key."""
+        """Handle an owner's record for a disputed key."""
         job = self._inquiries.get(reply.id)
         if job is None or sender not in job.owners:
             return
         if reply.status not in (Status.DONE, Status.UNPROVEN):
-            return  # its silence is waited out
+            return  # The query will time out and be retried.
         try:
             job.held[sender] = decode(job.key, reply.record) if reply.record else EMPTY
         except DamagedRecord:
@@ -111,12 +109,12 @@ class Disputes:
     def _settle(self, job: _Job, now: Instant, out: Outbox) -> None:
         chosen = prevailing([job.held[node] for node in job.owners])
         if not chosen:
-            return  # somebody else has settled it
+            return  # Another node has resolved the dispute.
         joined = EMPTY
         for node in job.owners:
             joined = sync(joined, with_payloads(job.held[node], chosen))
         if not fits(joined):
-            return  # no owner could store it: a client must merge the siblings first
+            return  # No owner could store the result. A client must merge the siblings first.
         self.settled += 1
         state, deadline = encode(job.key, joined), Instant(now + TIMEOUT_US)
         for node in job.owners:

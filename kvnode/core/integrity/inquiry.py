@@ -1,16 +1,10 @@
-"""Inquiries: keys about which other owners are asked, a few at a time, until enough has been heard.
+"""A bounded queue of keys for which this node requests the other owners' records.
 
-    noticed --its rest is over, and the window has room--> asked --answered--> closed
-       ^                                                     |
-       '-------- a rest -------- an owner was silent --------'
+Record recovery and disputes both use it. The caller sends the requests, interprets the responses
+and closes the inquiry. An inquiry that times out is retried after a pause.
 
-What is asked, what the answers mean and when they are enough is the caller's
-(kvnode.core.integrity.recovery, kvnode.core.integrity.disputes).
-
-Laws: a key is noticed once, however often it is found; no more than the window is asked about at a
-time, and what is noticed while as many wait as may is forgotten; all are given the same time to
-answer, and rest as long.
-Tests: tests/unit/core/integrity/test_inquiry.py.
+A key is queued only once, however often it is found. At most `window` inquiries are open at a time,
+and keys that are found while the queue is full are ignored.
 """
 
 from __future__ import annotations
@@ -24,31 +18,31 @@ from kvnode.core.messages import Instant, Outbox
 from kvnode.core.request_ids import RequestIdAllocator
 
 REST_US = 5_000_000
-"""Between two attempts at one key."""
+"""The pause between two attempts for one key."""
 TIMEOUT_US = 2_000_000
-"""How long the silent are waited for."""
+"""The timeout for the owners' responses."""
 
 
 @dataclass(slots=True)
 class Inquiry:
-    """One key that is being asked about."""
+    """One attempt to collect the owners' records of a key."""
 
     key: StorageKey
     id: int
-    """Of the requests."""
+    """The id of its requests."""
     ends_at: Instant
     attempt: int
-    """1 for the first."""
+    """The number of the attempt, starting at 1."""
 
 
 InquiryT = TypeVar("InquiryT", bound=Inquiry)
 
 Begin = Callable[[Inquiry, Outbox], InquiryT | None]
-"""Ask about a key; None: it is of no interest any more."""
+"""Sends the requests for a key. Returns None if the key no longer matters."""
 
 
 class Inquiries(Generic[InquiryT]):
-    """The keys of one node that are asked about, or wait for it."""
+    """The open and queued inquiries of one kind."""
 
     __slots__ = ("_begin", "_kind", "_most", "_open", "_questions", "_waiting", "_window")
 
@@ -61,7 +55,7 @@ class Inquiries(Generic[InquiryT]):
         window: int,
         waiting_most: int,
     ) -> None:
-        """Begin without any; `kind`: the top bits of their requests' ids."""
+        """Create an empty queue. `kind` gives the top bits of the request ids."""
         self._kind = kind
         self._questions = questions
         self._begin = begin
@@ -69,15 +63,15 @@ class Inquiries(Generic[InquiryT]):
         self._most = waiting_most
         self._open: dict[int, InquiryT] = {}
         self._waiting: dict[StorageKey, tuple[Instant, int]] = {}
-        """key -> (not before, attempts so far)."""
+        """For each queued key, the earliest time of its next attempt and the attempts so far."""
 
     @property
     def keys(self) -> int:
-        """How many keys are asked about, or wait for it."""
+        """The number of keys that are open or queued."""
         return len(self._waiting) + len(self._open)
 
     def add(self, key: StorageKey, now: Instant) -> bool:
-        """A key was noticed. Returns whether that is news; what does not fit is none."""
+        """Queue a key. Return False if it is already known or the queue is full."""
         known = key in self._waiting or any(each.key == key for each in self._open.values())
         if known or len(self._waiting) >= self._most:
             return False
@@ -85,25 +79,25 @@ class Inquiries(Generic[InquiryT]):
         return True
 
     def get(self, number: int) -> InquiryT | None:
-        """Return the inquiry whose requests have this id."""
+        """Return the open inquiry with this request id, if any."""
         return self._open.get(number)
 
     def close(self, inquiry: InquiryT) -> None:
-        """Enough was heard."""
+        """Close an inquiry that has enough responses."""
         del self._open[inquiry.id]
 
     def retry(self, inquiry: InquiryT, now: Instant) -> None:
-        """Too little was heard: ask again, after a rest."""
+        """Close an inquiry that has too few responses, and queue its key for a later attempt."""
         del self._open[inquiry.id]
         self._waiting[inquiry.key] = (Instant(now + REST_US), inquiry.attempt)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Give up on silent owners for now, and begin what the window allows."""
+        """Time out open inquiries, and start as many new ones as the window allows."""
         if not self._open and not self._waiting:
             return
         for inquiry in [*self._open.values()]:
             if now < inquiry.ends_at:
-                break  # in order: all have the same patience
+                break  # All inquiries have the same timeout, so they expire in order.
             self.retry(inquiry, now)
         for key, (not_before, attempts) in [*self._waiting.items()]:
             if len(self._open) >= self._window:
@@ -113,7 +107,7 @@ class Inquiries(Generic[InquiryT]):
                 self._ask(key, attempts + 1, now, out)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; None: no key is noticed."""
+        """Return when `on_time` must be called next, or None if the queue is empty."""
         if not self._open and not self._waiting:
             return None
         first = next(iter(self._open.values()), None)

@@ -1,19 +1,14 @@
-"""Recovery: brings back a key whose record here is damaged, from its other owners.
+"""Recovers a locally damaged record from the key's other owners.
 
-    found --asked all other owners--> all answered, or on a later attempt n - w + 1 proven ones
-      ^                                 |
-      '---an owner is silent: later-----'--> what is here is replaced by the join of their states
+The node requests the record from all other owners, and replaces its own with the merge of their
+responses. The damaged record itself is never merged or sent anywhere.
 
-What is damaged here is not merged, nor counted, nor spread; it is replaced. The join of n - w + 1
-proven owners holds every acknowledged write of the key, as a write has w of them. What only this
-owner held is lost with the damage, so its partition's floors must go before: they would call it
-superseded.
+The first attempt waits for all other owners. Later attempts also accept n - w + 1 proven owners,
+which together hold every acknowledged write. The record is replaced by nothing only if that many
+proven owners report the key as absent.
 
-Laws: a key is replaced only by what all other owners answered, or enough proven ones; nothing
-anywhere replaces it by nothing only if enough proven ones say so; never more than the window at a
-time; a key is recovered once, however often it is found.
-Tests: tests/unit/core/integrity/test_recovery.py. Source: docs/disk-failures.md.
-Left out: who finds damage, and what becomes of the floors (kvnode.core.integrity.damaged).
+A version that only this node held is lost. kvnode.core.integrity.damaged therefore discards the
+partition's node clock first.
 """
 
 from __future__ import annotations
@@ -31,32 +26,32 @@ from kvnode.core.versions.dvvset import EMPTY, Record, sync
 from kvnode.core.versions.record import DamagedRecord, decode
 
 RECOVERY_ID = 0b1101 << 60
-"""The top four bits of ids that belong to recovery."""
+"""The top four bits of the ids of recovery requests."""
 _WINDOW = 16
-"""Keys that are asked about at a time."""
+"""The most damaged keys that are queried at a time."""
 
 
 class RecoveryRule(NamedTuple):
-    """Who brings a key back."""
+    """The nodes from which a key is recovered, and how many of them must respond."""
 
     others: tuple[NodeNumber, ...]
-    """All its owners but this node, which need not be one."""
+    """The key's owners, except for this node."""
     enough: int
-    """So many of them that are proven hold, between them, every acknowledged write."""
+    """The number of proven owners that together hold every acknowledged write."""
 
 
 Overwrite = Callable[[StorageKey, Record], None]
-"""Put this in the place of what is damaged; a record without versions and context: nothing."""
+"""Replaces a damaged record. An empty record means that the key is absent."""
 
 
 def is_recovery(number: int) -> bool:
-    """Say whether an id belongs to recovery."""
+    """Return whether a request id belongs to record recovery."""
     return number >> 60 == RECOVERY_ID >> 60
 
 
 @dataclass(slots=True)
 class _Job(Inquiry):
-    """One damaged key."""
+    """The owners' responses for one damaged key."""
 
     rule: RecoveryRule
     proven: int = 0
@@ -64,7 +59,7 @@ class _Job(Inquiry):
     joined: Record = EMPTY
 
     def is_decided(self) -> bool:
-        """Say whether what was heard will do."""
+        """Return whether the responses are sufficient to replace the record."""
         is_enough = self.proven >= self.rule.enough
         if len(self.answered) < len(self.rule.others):
             return is_enough and self.attempt > 1
@@ -72,7 +67,7 @@ class _Job(Inquiry):
 
 
 class RecordRecovery:
-    """All damaged keys of one node."""
+    """Recovers the damaged records of one node."""
 
     __slots__ = ("_inquiries", "_overwrite", "_rule_of", "recovered")
 
@@ -82,7 +77,7 @@ class RecordRecovery:
         overwrite: Overwrite,
         questions: RequestIdAllocator,
     ) -> None:
-        """`rule_of` a key that nobody owns is None; it is then left alone."""
+        """`rule_of` returns None for a key without owners, which is then not recovered."""
         self._rule_of = rule_of
         self._overwrite = overwrite
         self._inquiries: Inquiries[_Job] = Inquiries(
@@ -92,35 +87,35 @@ class RecordRecovery:
 
     @property
     def damaged(self) -> int:
-        """How many keys are known to be damaged, and not replaced yet."""
+        """The number of damaged records that have not been replaced yet."""
         return self._inquiries.keys
 
     def on_damage(self, key: StorageKey, now: Instant) -> bool:
-        """A record was found to be damaged. Returns whether that is news."""
+        """Queue a damaged key. Return whether it was newly queued."""
         return self._inquiries.add(key, now)
 
     def key_of(self, number: int) -> StorageKey | None:
-        """Return the key that a reply with this id is about: the turn must see its record."""
+        """Return the key of the reply with this id, which the turn must fetch."""
         job = self._inquiries.get(number)
         return None if job is None else job.key
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Give up on silent owners for now, and begin what the window allows."""
+        """Time out outstanding queries, and start as many new ones as the window allows."""
         self._inquiries.on_time(now, out)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; None: nothing is damaged."""
+        """Return when `on_time` must be called next, or None if no record is damaged."""
         return self._inquiries.next_wake()
 
     def on_read_reply(self, sender: NodeNumber, reply: ReplicaReadReply, now: Instant) -> None:
-        """Another owner says what it holds of a damaged key."""
+        """Handle another owner's record for a damaged key."""
         job = self._inquiries.get(reply.id)
         if job is None or sender not in job.rule.others or sender in job.answered:
             return
         try:
             theirs = decode(job.key, reply.record) if reply.record else EMPTY
         except DamagedRecord:
-            return  # its silence is waited out
+            return  # The query will time out and be retried.
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             return
         job.answered.append(sender)

@@ -1,19 +1,14 @@
-"""Scrub: reads all of this node's store now and then, and finds records whose checksums are wrong.
+"""The scrub periodically reads the whole store to find damaged data.
 
-    RESTING --due--> a slice is asked for --scanned--> verified --rate allows--> the next slice ...
-       ^----------------------------end of the last family----------------------------'
+Without it, corruption in a record that nobody reads might be found only after the other replicas
+are lost too. Reading verifies RocksDB's block checksums in every column family. The scrub also
+verifies each record's own checksums, which catch data that was already wrong when its block was
+written. If a slice cannot be read at all, the runtime rebuilds the store.
 
-A bit that rots in a record nobody reads would be found when the other copies are gone too. Reading
-all blocks finds those that have gone bad; the records' own checksums find what those of blocks
-cannot see: bytes that were wrong when the block was written. Of other families nothing but that
-they can be read is asked.
-
-Laws: one slice is under way at a time; slices take no more than the rate, over any few seconds, and
-are about `SLICE_BYTES` long, so that no turn is held up by one; a pass begins no sooner than
-`PASS_US` after the last one began; a record that is deleted or changed meanwhile is no damage.
-Tests: tests/unit/core/integrity/test_scrub.py. Left out: what becomes of what is found
-(kvnode.core.integrity.recovery), and of slices that cannot be read: the runtime has the store
-rebuilt.
+Invariants:
+- One slice of about `SLICE_BYTES` is in flight at a time, so the scrub delays no turn much.
+- The read rate stays within its limit over any few seconds.
+- A pass starts at least `PASS_US` after the start of the previous one.
 """
 
 from __future__ import annotations
@@ -26,30 +21,32 @@ from kvnode.core.messages import Instant, Outbox, Scan
 from kvnode.core.versions.record import DamagedRecord, verify
 
 SCRUB_ID = 0b1110 << 60
-"""The top four bits of ids of scans that belong to the scrub."""
+"""The top four bits of the ids of the scrub's scans."""
 SLICE_BYTES = 128 << 10
-"""What one slice is meant to hold: some 50 us of checksums."""
+"""The target size of a slice. Verifying its checksums takes about 50 µs."""
 SLICE_KEYS_MAX = 128
-"""So few because the next records may be far larger than the last ones."""
+"""The most records in a slice. It is low because the next records may be far larger than the
+last.
+"""
 FIRST_US = 10_000_000
-"""From a node's start to its first slice: there is enough to do then."""
+"""The delay between a node's start, when it is busy, and its first slice."""
 PASS_US = 3_600_000_000
-"""An hour from the beginning of a pass to that of the next, at least."""
+"""The minimum time between the starts of two passes: one hour."""
 _FAMILIES = (Family.RECORDS, *(family for family in Family if family is not Family.RECORDS))
 _FIRST_SLICE = 16
 _NOT_YET = Instant(0)
-"""Nobody has said yet what time it is."""
+"""The value of an instant before the first call of `on_time`."""
 _PATIENCE_US = 10_000_000
-"""A slice that is not answered by then is asked for again."""
+"""The timeout after which a slice is requested again."""
 
 
 def is_scrub(number: int) -> bool:
-    """Say whether an id belongs to the scrub."""
+    """Return whether a scan id belongs to the scrub."""
     return number >> 60 == SCRUB_ID >> 60
 
 
 class Scrub:
-    """The scrub of one node in one life."""
+    """The position and statistics of this node's scrub."""
 
     __slots__ = (
         "_began_at",
@@ -68,7 +65,7 @@ class Scrub:
     )
 
     def __init__(self, on_damage: Callable[[StorageKey, str], None], *, bytes_per_s: int) -> None:
-        """`bytes_per_s` 0: never. `on_damage` gets a key, and what is wrong."""
+        """`on_damage` receives each damaged key and the reason. A rate of 0 disables the scrub."""
         self._on_damage = on_damage
         self._per_s = bytes_per_s
         self._family = 0
@@ -78,26 +75,28 @@ class Scrub:
         self._under_way = 0
         self._due_at = self._began_at = _NOT_YET
         self.on_sound: Callable[[StorageKey, bytes], object] = _ignore
-        """Gets each record that is sound."""
+        """Called with each valid record."""
         self.passes = 0
-        """Complete ones."""
+        """The number of complete passes."""
         self.verified = 0
-        """Records, in all passes."""
+        """The number of records verified in all passes."""
         self.found = 0
 
     @property
     def progress(self) -> float:
-        """How many of the records this pass has seen, 0 to 1: tokens are spread evenly."""
+        """The share of the records that this pass has seen, estimated from its position on the
+        ring.
+        """
         if self._family:
             return 1.0
         return int.from_bytes(self._place[:8].ljust(8, b"\x00")) / (1 << 64)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; it has been called at the node's start."""
+        """Return when `on_time` must be called next. The node must call it once at startup."""
         return self._due_at if self._per_s and self._due_at != _NOT_YET else None
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Ask for the next slice, if it is due."""
+        """Request the next slice if it is due."""
         if self._due_at == _NOT_YET:
             self._due_at = Instant(now + FIRST_US)
         if not self._per_s or now < self._due_at:
@@ -113,12 +112,12 @@ class Scrub:
     def on_scanned(
         self, number: int, pairs: list[tuple[bytes, bytes]] | None, now: Instant
     ) -> None:
-        """Verify a slice. None: something in it cannot be read."""
+        """Verify a slice. `pairs` is None if the slice could not be read."""
         if number != self._under_way:
-            return  # of an earlier attempt
+            return  # The result belongs to an earlier attempt.
         self._under_way = 0
         if pairs is None:
-            return  # asked for again, should this life go on
+            return  # The slice is requested again, unless the node restarts to rebuild its store.
         size = sum(len(key) + len(data) for key, data in pairs)
         if not self._family:
             self._verify(pairs)
@@ -150,4 +149,4 @@ class Scrub:
 
 
 def _ignore(_key: StorageKey, _data: bytes) -> None:
-    """Nobody wants to know."""
+    """Do nothing. This is the default for `on_sound`."""

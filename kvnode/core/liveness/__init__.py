@@ -1,1 +1,1 @@
-"""Which peers are there, and whose clock is wrong."""
+"""Failure detection and clock skew detection."""

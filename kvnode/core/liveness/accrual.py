@@ -1,12 +1,10 @@
-"""How long echoes take on one link, so that silence is judged by what is usual there.
+"""Tracks the heartbeat round-trip times of one link, to judge silence by what is normal there.
 
-A wait runs from a heartbeat's leaving to the first echo of it or of a later one, so a lost frame
-shows as a longer wait. Phi accrual without its formula: what is longer than mean and deviations
-make likely is suspicious, and how suspicious is for kvnode.core.liveness.detector to say.
-Laws: O(1) for each wait; the window is bounded; a single accident in it changes nothing.
-Tests: tests/unit/core/liveness/test_accrual.py.
-Source: Hayashibara et al., "The phi accrual failure detector" (2004). Left out: a distribution is
-not fitted; ten deviations hold for even waits and for geometric ones.
+A round trip runs from sending a heartbeat to the first echo of it or of a later one, so a lost
+frame appears as a longer round trip. This is a simplified phi accrual detector: it fits no
+distribution, and uses the mean plus ten standard deviations. A single outlier is ignored.
+
+See Hayashibara et al., "The phi accrual failure detector" (2004).
 """
 
 from __future__ import annotations
@@ -14,16 +12,17 @@ from __future__ import annotations
 from collections import deque
 
 WINDOW = 256
-"""Waits remembered: 50 s of heartbeats, or 13 s of probes."""
+"""The number of round trips in the window: 50 s of heartbeats, or 13 s of probes."""
 _FEWEST = 4
-"""Fewer say nothing yet."""
+"""The fewest round trips that give an estimate."""
 _DEVIATIONS = 10
-"""Lost frames make waits geometric: further above their mean once in 60,000, a phi of 4.8. Waits
-that are merely uneven (normal) never are."""
+"""With lost frames, round trips are distributed geometrically, and exceed this many deviations once
+in 60,000 (a phi of 4.8). Normally distributed ones practically never do.
+"""
 
 
 class RoundTripWindow:
-    """How long echoes take on one link, lost heartbeats included: a window of `WINDOW`."""
+    """A sliding window of one link's round-trip times."""
 
     __slots__ = ("_longest_us", "_sum", "_sum_of_squares", "_window")
 
@@ -32,10 +31,10 @@ class RoundTripWindow:
         self._sum = 0
         self._sum_of_squares = 0
         self._longest_us: int | None = None
-        """The last answer, until another wait is noted: it is asked for more often."""
+        """The cached result of `longest_us`, which is read more often than the window changes."""
 
     def add(self, wait_us: int) -> None:
-        """Note one wait, µs."""
+        """Add a round-trip time in microseconds."""
         self._longest_us = None
         self._window.append(wait_us)
         self._sum += wait_us
@@ -46,8 +45,10 @@ class RoundTripWindow:
             self._sum_of_squares -= oldest * oldest
 
     def longest_us(self) -> int:
-        """Return a wait that this link practically never exceeds, µs; 0: not known yet. The
-        longest one remembered is left out: one accident is no habit."""
+        """Return a round-trip time that this link practically never exceeds, or 0 if it is unknown.
+
+        The longest sample is ignored, so that a single outlier has no effect.
+        """
         if self._longest_us is None:
             self._longest_us = self._reckon()
         return self._longest_us

@@ -1,18 +1,16 @@
-"""Whose clock is wrong: what is news of a peer's clock, and what all of them say of this node's.
+"""Detects whether this node's wall clock is wrong, by comparing it with its peers' clocks.
 
-`PeerClockReport` stands beside each link: every heartbeat's answer brings a time, and few are worth
-a turn. `ClockSkews` is the node's: a clock that differs by more than `max_skew_ms` from most of the
-peers that are up is taken to be wrong, and such a node coordinates nothing. A clock that nobody
-says anything against serves clients, but what can be taken back by nobody waits until a majority of
-all members has the same time: a node that is cut off cannot know whether its clock has jumped.
+Every heartbeat response carries the peer's time. `PeerClockReport` filters out the readings that
+bring nothing new. `ClockSkews` considers this node's clock wrong if it differs by more than
+`max_skew_ms` from those of more than half of the reachable peers. Such a node coordinates no
+requests.
 
-All clocks are held against this node's monotonic time. So a node sees in the very turn that its own
-clock has jumped, and not when peers speak again.
+A clock that no peer contradicts is good enough to serve clients. Irreversible work, such as
+reaping, waits until a majority of all members confirm the time, because an isolated node cannot
+know whether its clock has jumped.
 
-Laws: what was told and what is so never differ by more than `NEWS_MS`; a peer that is not up has no
-say; half of the peers are not most of them; without peers that tell, the clock is trusted; a clock
-that is off is never confirmed. Tests: tests/unit/core/liveness/test_clock_skew.py. Source:
-docs/decisions/0021-whose-time-counts.md.
+All clocks are stored relative to this node's monotonic time, so the node notices a jump of its own
+clock in the very next turn. See docs/decisions/0021-whose-time-counts.md.
 """
 
 from __future__ import annotations
@@ -20,11 +18,11 @@ from __future__ import annotations
 from kvnode.core.messages import Instant, NodeNumber, PeerClock
 
 NEWS_MS = 50
-"""A clock is looked at again when it differs by more than this from what was known last."""
+"""A clock is re-evaluated when it has moved by more than this from its last known offset."""
 
 
 class PeerClockReport:
-    """What was told last of one peer's clock."""
+    """Remembers the last reported offset of one peer's clock."""
 
     __slots__ = ("_node", "_told_ms")
 
@@ -33,7 +31,9 @@ class PeerClockReport:
         self._told_ms: int | None = None
 
     def on_clock(self, wall_ms: int, now: Instant) -> PeerClock | None:
-        """A peer said what time it has, in ms since 1970: return it if that is news."""
+        """Return an event for a peer's time (ms since 1970) if its offset has changed, or else
+        None.
+        """
         at_zero_ms, told_ms = _at_zero(wall_ms, now), self._told_ms
         if told_ms is not None and abs(at_zero_ms - told_ms) <= NEWS_MS:
             return None
@@ -41,49 +41,49 @@ class PeerClockReport:
         return PeerClock(self._node, wall_ms, now)
 
     def forget(self) -> None:
-        """The peer is down, and the node knows nothing of its clock now: the next time is news."""
+        """Forget the offset of a peer that has gone down, so that its next reading is reported."""
         self._told_ms = None
 
 
 class ClockSkews:
-    """The clocks of peers beside that of one node."""
+    """Compares this node's clock with those of its peers."""
 
     __slots__ = ("_agreeing", "_max_skew_ms", "_own_ms", "_told_ms", "_up", "is_off")
 
     def __init__(self, *, max_skew_ms: int) -> None:
         self._max_skew_ms = max_skew_ms
         self._own_ms = 0
-        """What this node's clock showed at the monotonic instant 0, or would have."""
+        """This node's wall-clock time at monotonic instant 0."""
         self._told_ms: dict[NodeNumber, int] = {}
-        """Likewise of peers' clocks."""
+        """The same for each peer's clock."""
         self._up: set[NodeNumber] = set()
         self._agreeing = 0
         self.is_off = False
-        """Whether this node's clock is taken to be wrong."""
+        """Whether this node's clock is considered wrong."""
 
     def begin(self, now: Instant, wall_ms: int) -> None:
-        """A turn begins at this instant, and at this time by the node's clock."""
+        """Check this node's own clock at the start of a turn."""
         own_ms = _at_zero(wall_ms, now)
         if abs(own_ms - self._own_ms) > NEWS_MS:
             self._own_ms = own_ms
             self._judge()
 
     def is_confirmed(self, members: int) -> bool:
-        """Say whether most of so many members, this node among them, have the same time."""
+        """Return whether a majority of the members, counting this node, agree with its clock."""
         return 2 * (1 + self._agreeing) > members
 
     def on_clock(self, clock: PeerClock) -> None:
-        """A peer told its time; it may before it is up."""
+        """Record a peer's time, which can arrive before the peer is up."""
         self._told_ms[clock.node] = _at_zero(clock.wall_ms, clock.at)
         self._judge()
 
     def on_up(self, node: NodeNumber) -> None:
-        """A peer has a say."""
+        """Start counting a peer's clock."""
         self._up.add(node)
         self._judge()
 
     def on_down(self, node: NodeNumber) -> None:
-        """A peer has none any more."""
+        """Stop counting a peer's clock."""
         self._up.discard(node)
         self._told_ms.pop(node, None)
         self._judge()
@@ -96,5 +96,5 @@ class ClockSkews:
 
 
 def _at_zero(wall_ms: int, now: Instant) -> int:
-    """Return what a clock that shows this now would have shown at the monotonic instant 0."""
+    """Return the time that a clock would have shown at monotonic instant 0."""
     return wall_ms - now // 1_000

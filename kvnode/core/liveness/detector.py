@@ -1,34 +1,32 @@
-"""Which peers are there, judged by round trips: the failure detector of one node.
+"""The failure detector, which judges each peer by round trips.
 
-    DOWN --linked, and heard for long enough--> UP --owes answers, silent 200 ms--> SILENT
-    SILENT --heard for long enough--> UP;   UP or SILENT --link lost, or silent 1 s--> DOWN
+A peer is in one of three states:
 
-A peer counts as heard when it answers: a heartbeat carries a number and its answer echoes it, and
-answers to requests count too. What merely comes from a peer proves one direction, so a link that
-is cut one way would be down on one side and up on the other.
+- UP: it responds. It becomes SILENT (suspect) if requests are outstanding and nothing arrives for
+  `failover_ms`.
+- SILENT: operations do not wait for it. It becomes UP again after responding for long enough.
+- DOWN: its connection is lost, or nothing has arrived for `silence_ms`.
 
-How long a silence may be is learnt (phi accrual): from the last 256 waits for an echo, as their
-mean and ten standard deviations. Settings bound it from both sides: a clean link is judged by
-`failover_ms` and `silence_ms`, one that loses every fifth frame is given longer, and nobody more
-than twice the one and 1.75 times the other. Heartbeats come four or eight times as fast while an
-answer would decide something: who is accused has missed many. Echoes are owed like answers, once
-somebody waits. Time in which this node itself did not run counts for nobody (Lifeguard's lesson).
-Where several peers owe answers and none at all is heard for `failover_ms`, it is this node that is
-cut off, and no link that is late: what was learnt excuses nobody then.
+Only responses count: the echo of a numbered heartbeat, or the response to a request. Other incoming
+traffic proves only one direction, so a link that is cut one way would appear up on one side.
 
-Accrual over links and not SWIM's gossip: every node talks to every other anyway, and what counts
-is whether *this* node gets answers from that one. A rumour cannot say that, and none is told on.
+The timeouts adapt to the last 256 round trips (phi accrual). A clean link uses `failover_ms` and
+`silence_ms`. A lossy link gets longer, up to 2 and 1.75 times those values. Heartbeats are sent
+four or eight times as often while a response would decide something. Time during which this node
+itself was stalled does not count against its peers, as in Lifeguard. If several peers have
+outstanding requests and none responds for `failover_ms`, this node is the one that is cut off, and
+no link gets extra time.
 
-Laws: a lost link takes a peer down at once; a pause of this node accuses nobody; what returns
-on the same link, or on a new one after less than 3 s, must be heard longer each time, 0.25 s
-doubling up to 30 s, and each false alarm doubles `failover_ms`, until a quiet minute forgets both;
-a new life, or a new link after a longer time, is believed at once: that is no flapping; a peer
-that says that it is stopping is SILENT until it is linked anew. A return needs round trips, so a
-link that is cut one way stays down.
-Tests: tests/unit/core/liveness/test_detector.py, test_cut_off.py;
-tests/property/test_liveness_laws.py.
-Source: Hayashibara et al., "The phi accrual failure detector" (2004); Dadgar et al., "Lifeguard"
-(2018). Left out: a link that is really lost and really back is reported each time.
+There is no gossip, unlike in SWIM. Every node is connected to every other anyway, and what matters
+is whether *this* node gets responses from the peer.
+
+Flapping is damped. A peer that returns on the same connection, or after being up for less than 3 s,
+must respond for 0.25 s before it counts as up, and this time doubles up to 30 s. Each false alarm
+doubles its `failover_ms`. A quiet minute resets both. A restarted peer counts as up at once. A peer
+that announces its shutdown stays SILENT until it reconnects.
+
+See Hayashibara et al., "The phi accrual failure detector" (2004), and Dadgar et al., "Lifeguard"
+(2018).
 """
 
 from __future__ import annotations
@@ -41,43 +39,45 @@ from kvnode.core.messages import Instant, NodeNumber, PeerDown, PeerResponsive, 
 from kvnode.core.settings import Limits
 
 _LONGEST = 1.75
-"""Times `silence_ms` that any peer is given: silence is noticed within 2 s by default."""
+"""The longest timeout as a multiple of `silence_ms`. By default silence is noticed within 2 s."""
 _REDIAL = 3
-"""A link that is silent for so many times `silence_ms` is dialled anew."""
+"""A connection that is silent for this multiple of `silence_ms` is closed and dialled again."""
 _RETURNS = 16
-"""Counted up to here."""
+"""The cap on the counts of returns and false alarms."""
 _QUIET_US = 60_000_000
 _BRIEF_US = 3_000_000
 _LATE_US = 50_000
-"""A look that comes so much later than was asked for is a busy node's, and no absence."""
+"""A poll that is late by up to this much is normal under load, and does not count as a stall."""
 
 
 _COUNTED = {PeerState.UP: WINDOW, PeerState.SILENT: 1, PeerState.DOWN: 0}
-"""How many of the waits that one echo ends say something about the link: an outage says nothing,
-and a short one no more than once."""
+"""How many of the round trips that one echo completes are sampled, by the peer's state. An outage
+says nothing about the link's normal latency, and a short one counts only once.
+"""
 
 
 class PeerStateChange(NamedTuple):
-    """A peer's standing has changed."""
+    """A change of a peer's state, with the reason for the log."""
 
     event: PeerUp | PeerDown | PeerSuspect | PeerResponsive
     why: str
 
 
 class PollResult(NamedTuple):
-    """What is to be done now."""
+    """The actions that result from one poll of the detector."""
 
     changes: list[PeerStateChange]
     beats: list[NodeNumber]
-    """Peers that are to be sent a heartbeat."""
+    """The peers to send a heartbeat to."""
     redials: list[NodeNumber]
-    """Peers whose link is to be given up and dialled anew."""
+    """The peers whose connections must be closed and dialled again."""
 
 
 class FailureDetector:
-    """Judges all peers of one node. Told what happens on links; asked at `next_look`.
+    """Tracks the state of all peers of one node.
 
-    Peers that are not known (any more) are ignored.
+    The runtime reports link events to it, and calls `look` at the time that `next_look` returns.
+    Events of unknown peers are ignored.
     """
 
     def __init__(self, limits: Limits, now: Instant) -> None:
@@ -85,36 +85,38 @@ class FailureDetector:
         self._failover_us = 1_000 * limits.failover_ms
         self._beat_us = 1_000 * limits.heartbeat_ms
         self._patience_us = min(self._failover_us, self._silence_us)
-        """Nobody who was heard since is accused."""
+        """A peer that has responded within this time is never suspected."""
         self._probe_us = min(self._failover_us // 4, self._beat_us)
         self._calm_us = min(self._beat_us + self._probe_us, self._patience_us)
-        """Whoever is up, owes nothing and was heard since is left alone but for heartbeats."""
+        """An idle peer that is up and has responded within this time needs only heartbeats."""
         self._idle_us = max(1_000, self._beat_us // 4)
         self._busy_us = max(1_000, min(self._idle_us, self._failover_us // 8))
         self._peers: dict[NodeNumber, PeerHealth] = {}
         self._due_us: int = now
         self._away_us = 0
-        """How long this node was away in all."""
+        """The total time for which this node was stalled."""
 
-    # ---- what happens on links -----------------------------------------------------------
+    # ---- link events ---------------------------------------------------------------------
 
     def add(self, node: NodeNumber, now: Instant) -> None:
-        """Begin to judge a peer; it is down."""
+        """Start tracking a peer, which is initially down."""
         self._peers[node] = PeerHealth(self._active_time_us(now))
 
     def drop(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
-        """Judge a peer no more."""
+        """Stop tracking a peer."""
         changes = self.on_lost(node, why, now)
         self._peers.pop(node, None)
         return changes
 
     def on_opened(self, node: NodeNumber, life: int, now: Instant) -> list[PeerStateChange]:
-        """Both sides have said hello: a first round trip. `life`: the peer's incarnation."""
+        """Handle a completed handshake, which is a first round trip. `life` is the peer's
+        incarnation.
+        """
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
-        changes = self.on_lost(node, "linked anew", now) if peer.is_open else []
-        if life != peer.life:  # it was started: that is news, and no flapping
+        changes = self.on_lost(node, "reconnected", now) if peer.is_open else []
+        if life != peer.life:  # The peer has restarted, which is not flapping.
             peer.life, peer.returns, peer.waits = life, -1, RoundTripWindow()
         peer.is_open, peer.is_fresh, peer.is_leaving = True, True, False
         peer.beats.clear()
@@ -124,7 +126,7 @@ class FailureDetector:
         return changes + self._hear(node, peer, at)
 
     def on_lost(self, node: NodeNumber, why: str, now: Instant) -> list[PeerStateChange]:
-        """The link is gone."""
+        """Mark a peer as down because its connection is lost."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
@@ -132,13 +134,13 @@ class FailureDetector:
         return self._set(node, peer, PeerState.DOWN, why, at)
 
     def on_asked(self, node: NodeNumber, now: Instant) -> None:
-        """Requests were sent to a peer."""
+        """Record that requests were sent to a peer."""
         peer = self._peers.get(node)
         if peer is not None and peer.asked_at == UNASKED:
             peer.asked_at = self._active_time_us(now)
 
     def on_answered(self, node: NodeNumber, now: Instant, *, owes: bool) -> list[PeerStateChange]:
-        """A peer answered requests. `owes`: there are others that it has not answered."""
+        """Record a peer's responses. `owes` means that other requests are still outstanding."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return []
@@ -146,7 +148,7 @@ class FailureDetector:
         return self._hear(node, peer, at)
 
     def begin_beat(self, node: NodeNumber, now: Instant) -> int:
-        """Return the number of the heartbeat that leaves now; 0 if nobody waits for its echo."""
+        """Return the sequence number for a heartbeat that is sent now, or 0 for an unknown peer."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None:
             return 0
@@ -155,7 +157,7 @@ class FailureDetector:
         return peer.said
 
     def on_echo(self, node: NodeNumber, number: int, now: Instant) -> list[PeerStateChange]:
-        """A heartbeat's answer came. A number that was not said, or was echoed, proves nothing."""
+        """Handle the echo of a heartbeat. An unknown or repeated number is ignored."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None or not peer.echoed < number <= peer.said:
             return []
@@ -169,7 +171,7 @@ class FailureDetector:
         return self._hear(node, peer, at)
 
     def on_leaving(self, node: NodeNumber, now: Instant) -> list[PeerStateChange]:
-        """A peer says that it is about to stop."""
+        """Handle a peer's announcement that it is shutting down."""
         at, peer = self._active_time_us(now), self._peers.get(node)
         if peer is None or not peer.is_open:
             return []
@@ -177,28 +179,29 @@ class FailureDetector:
         silent = peer.standing is PeerState.UP
         return self._set(node, peer, PeerState.SILENT, "stopping", at) if silent else []
 
-    # ---- looking -------------------------------------------------------------------------
+    # ---- polling -------------------------------------------------------------------------
 
     def standing(self, node: NodeNumber) -> PeerState:
-        """Return a peer's standing; of one that is not known, DOWN."""
+        """Return a peer's state. An unknown peer is DOWN."""
         peer = self._peers.get(node)
         return PeerState.DOWN if peer is None else peer.standing
 
     def next_look(self) -> Instant:
-        """Return when `look` is to be called next."""
+        """Return when `look` must be called next."""
         return Instant(self._due_us)
 
     def look(self, now: Instant) -> PollResult:
-        """Judge all peers. Costs a microsecond or two for each."""
+        """Update the states of all peers. Takes a microsecond or two for each."""
         at, found = self._active_time_us(now), PollResult([], [], [])
-        up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us  # looked up once
+        # Local variables are faster in the loop.
+        up, calm_us, beat_us = PeerState.UP, self._calm_us, self._beat_us
         is_busy, is_cut_off = False, self._is_cut_off(at)
         for node, peer in self._peers.items():
             if not peer.is_open:
                 continue
             if (
                 at - peer.heard_at < calm_us and peer.asked_at == UNASKED and peer.standing is up
-            ):  # nearly always
+            ):  # This is the usual case.
                 if at - peer.beat_at >= beat_us:
                     peer.beat_at = at
                     found.beats.append(node)
@@ -217,14 +220,17 @@ class FailureDetector:
         return found
 
     def check(self) -> None:
-        """Assert what always holds."""
+        """Assert the invariants of every peer's state."""
         for peer in self._peers.values():
             peer.check()
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _active_time_us(self, now: Instant) -> int:
-        """Return the time that this node has been there for, µs: what is late was not."""
+        """Return monotonic time minus the time for which this process was stalled.
+
+        A local pause therefore makes no peer look dead.
+        """
         late_us = now - self._due_us - _LATE_US
         if late_us > 0:
             self._away_us += late_us
@@ -234,19 +240,24 @@ class FailureDetector:
         return now - self._away_us
 
     def _spare(self, at: int) -> None:
-        """We were away: what came meanwhile is not read yet. But only once for each silence, or
-        a node that is often away would never notice one."""
+        """Restart the peers' timeouts after a local stall, since their responses may be unread.
+
+        This happens only once per silence, or a node that stalls often would never notice a
+        failure.
+        """
         for peer in self._peers.values():
             if peer.standing is not PeerState.DOWN and not peer.is_spared:
                 peer.is_spared = True
                 peer.heard_at = at
 
     def _is_cut_off(self, at: int) -> bool:
-        """Say whether no peer was heard for `failover_ms`, though several were asked before."""
+        """Return whether no peer has responded for `failover_ms` although several have requests
+        pending.
+        """
         since, owing = at - self._failover_us, 0
         for peer in self._peers.values():
             if peer.heard_at > since:
-                return False  # nearly always
+                return False  # This is the usual case.
             owing += peer.standing is not PeerState.DOWN and UNASKED < peer.asked_at <= since
         return owing > 1
 
@@ -265,23 +276,25 @@ class FailureDetector:
             doubled_us = min(self._failover_us << peer.alarms, self._silence_us)
             usual_us = doubled_us if is_cut_off else max(self._usual_us(peer), doubled_us)
             if at - peer.asked_at >= self._probe_us and owing_us >= usual_us:
-                return self._set(node, peer, PeerState.SILENT, "owes answers", at)
+                return self._set(node, peer, PeerState.SILENT, "requests are unanswered", at)
         return []
 
     def _usual_us(self, peer: PeerHealth) -> int:
-        """Return for how long a peer on this link may be silent though nothing is wrong."""
+        """Return how long this peer can be silent in normal operation."""
         learnt_us, least_us = 2 * self._probe_us + peer.waits.longest_us(), self._failover_us
         return max(least_us, min(learnt_us, 2 * least_us))
 
     def _pace_us(self, peer: PeerHealth, at: int) -> int:
-        """Return the time between heartbeats: less while an answer would decide something."""
+        """Return the heartbeat interval, which is shorter while a response would decide
+        something.
+        """
         silent_us = at - peer.heard_at
         if silent_us >= 2 * self._silence_us:
             return self._beat_us
         calm_us = self._beat_us if peer.asked_at == UNASKED else 0
         if peer.standing is PeerState.UP and silent_us < calm_us + self._probe_us:
             return self._beat_us
-        # Who was accused in vain may say so twice as often.
+        # After a false alarm, probe twice as often.
         return self._probe_us // 2 if peer.alarms else self._probe_us
 
     def _hear(self, node: NodeNumber, peer: PeerHealth, at: int) -> list[PeerStateChange]:

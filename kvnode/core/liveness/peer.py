@@ -1,9 +1,4 @@
-"""What the failure detector knows of one peer: its standing, what it owes, and its past.
-
-Laws: a peer without a link is down; the more often it has returned, the longer it must be heard.
-Tests: tests/unit/core/liveness/test_detector.py. Left out: when a standing changes
-(kvnode.core.liveness.detector).
-"""
+"""The failure detector's state for one peer. kvnode.core.liveness.detector updates it."""
 
 from __future__ import annotations
 
@@ -19,16 +14,18 @@ _LONGEST_HEARING_US = 30_000_000
 
 
 class PeerState(Enum):
-    """What a peer is good for."""
+    """A peer's state as the failure detector sees it."""
 
     DOWN = auto()
     SILENT = auto()
-    """Linked, but not to be waited for."""
+    """Suspect: the peer is connected, but operations do not wait for it."""
     UP = auto()
 
 
 class PeerHealth:
-    """What is known of one peer. Instants are attended time."""
+    """The recent history of one peer. Its instants exclude the time for which this node was
+    stalled.
+    """
 
     __slots__ = (
         "alarms",
@@ -55,48 +52,55 @@ class PeerHealth:
         self.standing = PeerState.DOWN
         self.is_open = False
         self.is_fresh = False
-        """Its link was opened since it was last up."""
+        """Whether a new connection has been opened since the peer was last up."""
         self.is_leaving = False
         self.is_spared = False
-        """Was given another chance since it was last heard, because we were away."""
+        """Whether its timeout was restarted because of a local stall since its last response."""
         self.life = 0
         self.returns = -1
-        """Since the last quiet minute; the coming of a new life is none."""
+        """How often it has returned since the last quiet minute. A restart does not count."""
         self.alarms = 0
-        """False ones since the last quiet minute: it was silent, and back without going down."""
+        """False alarms since the last quiet minute: it was suspected and returned without going
+        down.
+        """
         self.heard_at = at
         self.hearing_since = UNHEARD
         self.changed_at = at
         self.asked_at = UNASKED
-        """Since when it has owed answers."""
+        """Since when it has had outstanding requests."""
         self.beat_at = at
         self.said = 0
         self.echoed = 0
         self.beats: deque[tuple[int, int]] = deque(maxlen=WINDOW)
-        """Number and instant of heartbeats that were not echoed yet."""
+        """The number and send time of each heartbeat that has not been echoed yet."""
         self.waits = RoundTripWindow()
         self.was_brief = False
-        """It was up only briefly the last time."""
+        """Whether it stayed up only briefly the last time."""
 
     @property
     def is_mended(self) -> bool:
-        """Whether what was wrong is over, by all signs: a new link, and no habit of losing it."""
+        """Whether the fault appears to be over: the connection is new and the peer is not
+        flapping.
+        """
         return self.returns < 0 or (self.is_fresh and not self.was_brief)
 
     def hearing_needed_us(self) -> int:
-        """Return how long it must be heard before it is believed to be back. A first false alarm is
-        taken back at once: where all are starved, all would else be gone around for long."""
+        """Return how long the peer must respond before it counts as up again.
+
+        The first false alarm is cleared at once. On an overloaded machine all nodes would otherwise
+        avoid each other for a long time.
+        """
         if self.is_mended or (self.standing is PeerState.SILENT and not self.alarms):
             return 0
         return min(_FIRST_HEARING_US << self.returns, _LONGEST_HEARING_US)
 
     def forget(self) -> None:
-        """A minute was quiet: bear no grudge."""
+        """Reset the flapping counters after a quiet minute."""
         self.returns = min(self.returns, 0)
         self.alarms = 0
 
     def check(self) -> None:
-        """Assert what always holds."""
+        """Assert the invariants of this state."""
         assert self.is_open or self.standing is PeerState.DOWN
         assert self.echoed <= self.said
         assert self.returns >= 0 or self.standing is not PeerState.UP

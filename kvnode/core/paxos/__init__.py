@@ -1,1 +1,1 @@
-"""How members agree on the topology that comes next."""
+"""Paxos, with which the members agree on each new topology."""

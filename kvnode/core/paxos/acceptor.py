@@ -1,11 +1,12 @@
-"""A member as a voter: what it has promised and accepted for the epoch after the one in force.
+"""The Paxos acceptor, which stores this member's promise and vote for the next epoch.
 
-An acceptor of Paxos, one decision for each epoch. Laws: what is promised or accepted is in the
-batch of the turn that says so, and is said only once that is durable; a store that may have
-forgotten a promise has no vote until an epoch names its new life. That it is an
-older copy a store hears only from its peers, so a process first gives them time to say so.
-Tests: tests/unit/core/paxos/test_acceptor.py; as whole clusters: tests/sim/test_agreement.py.
-Source: Lamport, "Paxos Made Simple" (2001).
+There is one Paxos instance for each epoch. See Lamport, "Paxos Made Simple" (2001).
+
+Invariants:
+- A promise or an acceptance is sent only once it is durable.
+- A store that may have lost a promise does not vote until a topology names its new store id.
+- A restored store learns only from its peers that it is outdated, so a new process gives them time
+  to report that before it votes.
 """
 
 from __future__ import annotations
@@ -17,17 +18,17 @@ from kvnode.core.ring.ballots import NO_ROUND, Ballot, BallotKind, Round
 from kvnode.core.ring.topology import Topology
 
 BALLOT = b"ballot"
-"""In Family.META: u64 epoch | rounds promised and accepted | the topology that was accepted."""
+"""The key in Family.META of: u64 epoch | promised and accepted rounds | accepted topology."""
 VOTER = b"voter"
-"""In Family.META: u64 life of the store, by which topologies name who votes; none: its first."""
+"""The key in Family.META of the u64 store id by which topologies name voters. Absent means 0."""
 _HEAD = struct.Struct("<QQQQQ")
 _LIFE = struct.Struct("<Q")
 _MEETING_US = 2_000_000
-"""How long after its start a member waits to meet all others before it votes without that."""
+"""How long a member waits after startup to connect to all others before it votes anyway."""
 
 
 class Acceptor:
-    """The vote of one member."""
+    """The Paxos acceptor state of one member."""
 
     __slots__ = (
         "_accepted",
@@ -40,24 +41,24 @@ class Acceptor:
     )
 
     def __init__(self) -> None:
-        """Begin as a store that has never promised anything."""
+        """Start as a store that has never promised anything."""
         self.life = 0
-        """Of the store, as topologies name it."""
+        """The store id that topologies use for this voter."""
         self._epoch = 0
         self._promised = self._accepted = NO_ROUND
         self._topology = b""
         self.is_meeting = True
-        """Whether a peer that it has not met may be about to say that this store is an old one."""
+        """Whether the node is still waiting for peers that could report its store as outdated."""
         self._meets_until: int | None = None
 
     def on_time(self, now: int) -> None:
-        """Time has passed; the first call is the start of the process."""
+        """Update the startup wait. The first call marks the start of the process."""
         if self._meets_until is None:
             self._meets_until = now + _MEETING_US
         self.is_meeting = now < self._meets_until
 
     def load(self, life: bytes | None, ballot: bytes | None) -> None:
-        """Take what an earlier process kept."""
+        """Load the stored state at startup."""
         if life is not None:
             (self.life,) = _LIFE.unpack(life)
         if ballot is not None:
@@ -66,11 +67,14 @@ class Acceptor:
             self._topology = ballot[_HEAD.size :]
 
     def accepted_after(self, epoch: int) -> bytes:
-        """Return the topology that was accepted to follow an epoch; empty: none was."""
+        """Return the encoded topology that was accepted to follow `epoch`, or empty bytes."""
         return self._topology if self._epoch == epoch else b""
 
     def begin_anew(self, life: int, batch: WriteBatch) -> None:
-        """What was promised may be forgotten: have no vote until an epoch names this life."""
+        """Adopt a new store id because promises may have been lost.
+
+        The member does not vote until a topology names this id.
+        """
         self.life = life
         self._epoch = 0
         batch.put(Family.META, VOTER, _LIFE.pack(life))
@@ -79,17 +83,17 @@ class Acceptor:
     def on_ballot(
         self, ballot: Ballot, topology: Topology, number: int, batch: WriteBatch
     ) -> Ballot | None:
-        """Return what to say to PREPARE and ACCEPT, once the batch is durable; None: nothing.
+        """Handle PREPARE or ACCEPT. Return the reply to send once the batch is durable, if any.
 
         Args:
-            ballot: one of these.
-            topology: in force.
-            number: this member's.
-            batch: of the turn.
+            ballot: The request.
+            topology: The current topology.
+            number: This member's number.
+            batch: The write batch of this turn.
         """
         member = topology.by_number(number)
         if member is None or member.voter != self.life or ballot.epoch != topology.epoch:
-            return None  # who is behind hears of the topology by every frame
+            return None  # A sender that is behind receives the newer topology with any frame.
         if self._epoch != topology.epoch:
             self._epoch, self._topology = topology.epoch, b""
             self._promised = self._accepted = NO_ROUND

@@ -1,9 +1,9 @@
-"""How long who proposes waits for answers before all are asked anew.
+"""The timeout after which a proposer starts a new Paxos round.
 
-A new round voids the answers to the last one, and voters answer once their logs are synced. So on
-slow disks, or with many who propose at once, waits that never grow would have no round ever end.
-Law: each wait in vain doubles the next one, up to a bound; each success halves it.
-Tests: tests/unit/core/paxos/test_backoff.py.
+A new round invalidates the replies to the previous one, and acceptors reply only after syncing
+their logs. With slow disks or many concurrent proposers, a fixed timeout could prevent any round
+from finishing. Each timeout therefore doubles the next one, up to a limit, and each decision halves
+it.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ _LEAST_US, _MOST_US = 500_000, 4_000_000
 
 
 class ProposerBackoff:
-    """One proposer's."""
+    """The current timeout of one proposer."""
 
     __slots__ = ("us",)
 
     def __init__(self) -> None:
         self.us = _LEAST_US
-        """For the next answers."""
+        """The timeout for the next round, in microseconds."""
 
     def on_late(self) -> None:
-        """Answers were waited for in vain."""
+        """Double the timeout after a round has timed out."""
         self.us = min(2 * self.us, _MOST_US)
 
     def on_decided(self) -> None:
-        """A round has ended well, this proposer's or another's."""
+        """Halve the timeout after any proposer's round has succeeded."""
         self.us = max(self.us // 2, _LEAST_US)

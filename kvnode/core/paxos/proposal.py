@@ -1,7 +1,4 @@
-"""A change that somebody wishes for, and what became of it.
-
-Tests: tests/unit/core/paxos/test_proposer.py.
-"""
+"""A requested topology change and its result."""
 
 from __future__ import annotations
 
@@ -15,50 +12,50 @@ from kvnode.core.ring.topology import Topology
 
 
 class ProposalResult(Enum):
-    """What became of a change."""
+    """The result of a proposed topology change."""
 
     MADE = auto()
     IMPOSSIBLE = auto()
-    """It cannot be, or names what is not there; nothing was changed."""
+    """The change is invalid. Nothing was changed."""
     UNKNOWN = auto()
-    """It names what is not there; nothing was changed."""
+    """The change names a node, keyspace or user that does not exist. Nothing was changed."""
     STALE = auto()
-    """The topology is another one than it was wished for; nothing was changed."""
+    """The change was planned for another epoch. Nothing was changed."""
     UNAVAILABLE = auto()
-    """Too few members answer; nothing was changed."""
+    """Too few members responded. Nothing was changed."""
     UNCERTAIN = auto()
-    """It may be made yet: asked for again, by the same id, it is made once."""
+    """The change may still be applied. A retry with the same id applies it at most once."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProposalOutcome:
-    """What became of a change, in words for who asked."""
+    """The result of a proposal, with an explanation for the requester."""
 
     fate: ProposalResult
     epoch: int = 0
-    """Of MADE: the one that has it."""
+    """If the change was made, the epoch that contains it."""
     why: str = ""
 
 
 @dataclass(slots=True)
 class Proposal:
-    """Changes to be made together."""
+    """Topology changes that are applied together or not at all."""
 
     id: bytes
     changes: tuple[Change, ...]
     ends_at: Instant
-    """Until when members are asked."""
+    """The deadline for reaching agreement."""
     done: Callable[[ProposalOutcome], None]
-    """Called once, within a turn."""
+    """Called exactly once, during a turn, with the outcome."""
     epoch: int = 0
-    """That it is for; 0: whatever is in force."""
+    """The epoch that the changes must apply to, or 0 for any."""
     following: Topology | None = None
-    """What is to follow that epoch, whatever `changes` say: a step of partitions that move."""
+    """For a rebalancing step, the complete next topology, which is used instead of `changes`."""
     is_proposed: bool = False
-    """Members were asked to accept it: it may be made, whatever is heard of that."""
+    """Whether ACCEPT has been sent, after which the change may be applied even without replies."""
 
     @property
     def lost(self) -> frozenset[str]:
-        """Members that are gone for good, as who asks says."""
+        """The members that the request declares permanently lost."""
         gone = (each for each in self.changes if isinstance(each, RemoveNode | ReplaceNode))
         return frozenset(each.node for each in gone if each.lost)
