@@ -1,14 +1,12 @@
-"""What other threads have worked out of large values, for the turn that asks for the same.
+"""Caches the results that reader threads have computed for large values before a turn.
 
-To hash and copy a megabyte takes a turn as long as a hundred small operations. But functions from
-bytes to bytes give the same whenever they are called. So a thread calls them once it has read what
-is held, and the turn finds the result. Where it asks for something else, since another write came
-between, it calls the function itself.
+Hashing and copying a megabyte takes as long as a hundred small operations. These are pure
+functions, so a reader thread can call them right after reading the record, and the turn finds the
+result here. If another write has changed the arguments meanwhile, the turn calls the function
+itself.
 
-Laws: what is given is what the function would return; it is given once; what is kept is bounded,
-and gone after a few turns, since all others have to look whether something is there for them.
-Tests: tests/unit/core/test_precompute.py. Left out: what is worked out
-(kvnode.core.turns.precompute).
+Each result is used at most once. The cache is bounded and forgets results after a few turns,
+because every operation must search it while it is not empty.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class _Done:
-    """A call, and what it gave."""
+    """A precomputed call and its result."""
 
     __slots__ = ("about", "arguments", "function", "result", "turn")
 
@@ -41,35 +39,38 @@ class _Done:
 
 
 class Precomputed:
-    """Results that wait for their turn. `work` is for any thread, `call` for that of the turns."""
+    """The cache of precomputed results. Any thread may call `work`; only the event loop `call`s."""
 
     __slots__ = ("_turn", "done")
 
     def __init__(self) -> None:
         self.done: deque[_Done] = deque(maxlen=AHEAD_MAX)
-        """Nearly always empty: who is asked for each operation looks here before it calls, which
-        spares it half a microsecond a time (measured)."""
+        """The cached results. This is almost always empty, and hot paths check that first, which
+        saves half a microsecond per call.
+        """
         self._turn = 0
 
     def begin_turn(self) -> None:
-        """Forget what the latest turns have not asked for."""
+        """Drop the results that recent turns have not used."""
         self._turn += 1
         while self.done and self.done[0].turn < self._turn - AHEAD_MAX:
             self.done.popleft()
 
     def work(self, function: Callable[[A, *Ts], T], about: A, *arguments: *Ts) -> T:
-        """Call a pure function, and keep what it returns. `about`: a key, or a request. Raises what
-        the function does."""
+        """Call a pure function and cache its result. `about` is the key or request that it
+        concerns.
+        """
         result = function(about, *arguments)
         self.done.append(_Done(function, about, arguments, result, self._turn))
         return result
 
     def call(self, function: Callable[[A, *Ts], T], about: A, *arguments: *Ts) -> T:
-        """Return what the function gives for these arguments."""
+        """Return the cached result for these arguments, or call the function."""
         same = [each for each in [*self.done] if each.function is function and each.about == about]
         found = next((each for each in same if each.arguments == arguments), None)
-        for each in same if found is None else (found,):  # else outdated, all of them
-            with suppress(ValueError):  # it has made room for others
+        # Without a match, all results for this key are outdated.
+        for each in same if found is None else (found,):
+            with suppress(ValueError):  # Another thread may have evicted it.
                 self.done.remove(each)
         if found is None:
             return function(about, *arguments)

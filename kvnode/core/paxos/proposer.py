@@ -1,18 +1,18 @@
-"""Agreement: how one node has a change of the topology made, and votes on those of others.
+"""The Paxos proposer, with which any node can have a topology change agreed on.
 
-    wish --PREPARE--> most promise --ACCEPT--> most accept --> decided, in force here, told to all
-           what some have accepted already goes first; the wish is made anew on top of that
+Epoch e + 1 is one Paxos decision among the voters of epoch e, including those that are down. There
+is no leader and no log. The node that receives a request proposes it: it sends PREPARE, and after a
+majority has promised, ACCEPT. If a voter has already accepted another topology, that one is decided
+first, and the request is then applied on top of it. The runtime installs the decided topology and
+spreads it to all members.
 
-Epoch e + 1 is one Paxos decision among the voters of epoch e, dead or not. There is no leader and
-no log: whoever is asked proposes, what a majority accepted and nobody installed is finished by the
-next who proposes, and the epoch is the lock.
+Invariants:
+- At most one topology is decided for each epoch.
+- A proposal is applied at most once, however often it is retried with the same id.
+- Every proposal gets exactly one outcome, at its deadline at the latest.
+- Nothing is proposed while a member may run release 0.1.0, which would drop unknown fields.
 
-Laws: no two topologies are ever decided under one epoch; a wish is made once, however often it is
-asked for by its id; it is answered once, by its time at the latest; nothing is proposed to members
-that may not know how (those of an older version), since they would drop what they do not know.
-Tests: tests/unit/core/paxos/test_proposer.py; as whole clusters: tests/sim/test_agreement.py.
-Source: Lamport, "Paxos Made Simple" (2001). Left out: installing what is decided
-(kvnode.runtime.peers.identity), which changes there are (kvnode.core.ring.changes).
+See Lamport, "Paxos Made Simple" (2001).
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from kvnode.core.ring.topology import Member, Topology
 from kvnode.core.timer_wheel import earliest
 
 _AGAIN_US = 500_000
-"""Between two looks whether members are there that know how to vote."""
+"""The interval between checks whether all members are known to support voting."""
 _YIELD_US = 20_000
-"""Times one more for each attempt that a later one has overtaken: two who propose take turns."""
+"""The base of the backoff after a round was preempted. It grows with each preemption."""
 _NAMING_US = 10_000_000
-"""For this member's new life to be named, before that is asked for again."""
+"""The timeout for the proposal that names this member's new store id. It is then retried."""
 _STEP_US = 5_000_000
-"""For a step of partitions that move: then somebody looks again what is due."""
+"""The timeout for a rebalancing step. The due steps are then computed again."""
 _ASKED = (BallotKind.PREPARE, BallotKind.ACCEPT)
 _NAMING_ID = struct.Struct("<QQ")
 
 
 class _Attempt:
-    """One round of one wish."""
+    """The state of one Paxos round."""
 
     __slots__ = ("accepted", "best", "is_own", "promised", "round", "topology")
 
@@ -55,12 +55,14 @@ class _Attempt:
         self.accepted: set[NodeNumber] = set()
         self.best = NO_ROUND
         self.topology = b""
-        """What is to be accepted; until most have promised, what one of them accepted last."""
+        """The topology to accept. Before a majority has promised, the latest one that any has
+        accepted.
+        """
         self.is_own = False
 
 
 class Proposer:
-    """One member's part in deciding topologies."""
+    """Proposes topology changes, and passes other members' ballots to this member's acceptor."""
 
     __slots__ = (
         "_able", "_actor", "_again_at", "_attempt", "_decided", "_encode", "_lives",
@@ -78,15 +80,15 @@ class Proposer:
         encode: Callable[[Topology], bytes] = lambda _: b"",
         decode: Callable[[bytes], Topology] | None = None,
     ) -> None:
-        """Begin with no wish.
+        """Create a proposer without proposals.
 
         Args:
-            number: this member's.
-            actor: the life of this process: no other has the same.
-            topology: in force.
-            voter: what its store has promised.
-            encode: a topology as others take it.
-            decode: the reverse.
+            number: This member's number.
+            actor: The incarnation of this process, which makes its rounds unique.
+            topology: The current topology.
+            voter: The acceptor, loaded from the store.
+            encode: Converts a topology to its wire form.
+            decode: Converts the wire form to a topology.
         """
         self.voter = voter or Acceptor()
         self._number = number
@@ -99,23 +101,23 @@ class Proposer:
         self._wishes: list[Proposal] = []
         self._attempt: _Attempt | None = None
         self._round = 0
-        """The highest that was heard of."""
+        """The highest round number seen so far."""
         self._overtaken = 0
         self._again_at = Instant(0)
         self._patience = ProposerBackoff()
         self._decided: bytes | None = None
         self._able: set[NodeNumber] = {number}
-        """Members that have said that they know how to vote."""
+        """The members that have announced support for voting."""
         self._near: dict[NodeNumber, None] = {}
-        """Members that can be reached."""
+        """The reachable members."""
         self._lives: dict[NodeNumber, int] = {}
-        """Of members' stores, as they have told last."""
+        """The store id that each member last reported."""
         self._naming_at: Instant | None = None
         self._now = Instant(0)
         self._plan_naming()
 
     def wish(self, wish: Proposal) -> None:
-        """Have changes made; `wish.done` hears what became of them."""
+        """Queue a proposal. Its `done` callback receives the outcome."""
         if is_recovery(wish.changes):
             self.recovery.wish(wish, self._topology, self._near)
             return
@@ -123,51 +125,58 @@ class Proposer:
         self._again_at = self._now
 
     def propose(self, following: Topology) -> None:
-        """Have a topology follow the one that is in force, unless another one does."""
+        """Propose the complete next topology for a rebalancing step, unless one is already
+        queued.
+        """
         ends_at = Instant(self._now + _STEP_US)
         epoch = following.epoch - 1
         if not any(wish.following for wish in self._wishes):
             self.wish(Proposal(b"", (), ends_at, lambda _: None, epoch, following))
 
     def check(self, changes: Sequence[Change]) -> None:
-        """See that changes may be agreed on, whatever they would make. Raises: Impossible."""
+        """Check the preconditions of a recovery, if these changes are one.
+
+        Raises:
+            InvalidChange: A recovery is not allowed in the current state.
+        """
         if is_recovery(changes):
             check_names(changes, self._topology, self._number, self._near)
             check_recovery(self._topology, lost_in(changes), self._known_lives)
 
     def take_decided(self) -> bytes | None:
-        """Return a topology that was decided since the last call, to be put in force."""
+        """Return the encoded topology that was decided since the last call, if any."""
         decided, self._decided = self._decided or self.recovery.decided, None
         self.recovery.decided = None
         return decided
 
     def on_able(self, node: NodeNumber, *, is_able: bool = True) -> None:
-        """A member has said whether it knows how to vote: it may also go back to an older
-        version."""
+        """Record whether a member supports voting. It stops doing so if it is downgraded."""
         if is_able:
             self._able.add(node)
         else:
             self._able.discard(node)
 
     def on_life(self, node: NodeNumber, life: int) -> None:
-        """A member has told which life its store lives."""
+        """Record the store id that a member has reported."""
         self._lives[node] = life
 
     def begin_anew(self, life: int, batch: WriteBatch) -> None:
-        """This member's store may have forgotten promises: it has no vote until that is known."""
+        """Adopt a new store id because promises may be lost, and propose to have it named as a
+        voter.
+        """
         self.voter.begin_anew(life, batch)
         self._plan_naming()
 
     def on_up(self, node: NodeNumber) -> None:
-        """A member can be reached."""
+        """Record that a member is reachable."""
         self._near[node] = None
 
     def on_down(self, node: NodeNumber) -> None:
-        """A member cannot be reached."""
+        """Record that a member is unreachable."""
         self._near.pop(node, None)
 
     def follow(self, topology: Topology) -> None:
-        """Another topology is in force: what is wished for is made anew on top of it."""
+        """Apply a new topology. Queued proposals are retried on top of it."""
         self._topology = topology
         self.recovery.follow(topology)
         members = {member.number for member in topology.members}
@@ -177,19 +186,20 @@ class Proposer:
         self._overtaken = 0
         self._again_at = self._now
         for wish in self._wishes:
-            wish.is_proposed = False  # under the epoch that is over; if it was made, that names it
+            # That epoch is decided. If it contains the proposal, the topology lists its id.
+            wish.is_proposed = False
         self._plan_naming()
 
     def on_ballots(
         self, sender: NodeNumber, ballots: Sequence[Ballot], batch: WriteBatch, out: Outbox
     ) -> None:
-        """Members vote, or ask for a vote."""
+        """Handle Paxos requests and replies from a member."""
         for ballot in ballots:
             if ballot.recovers:
                 self._on_recovery(sender, ballot, batch, out)
             elif ballot.kind in _ASKED:
                 if self.voter.is_meeting and any(m.number not in self._able for m in self._voters):
-                    continue  # who proposes asks again
+                    continue  # The proposer will retry.
                 answer = self.voter.on_ballot(ballot, self._topology, self._number, batch)
                 if answer is not None:
                     out.send(sender, answer, durable=True)
@@ -207,7 +217,7 @@ class Proposer:
             out.send(sender, answer, durable=True)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Begin, ask again and give up what is due."""
+        """Start, retry or time out proposals as they become due."""
         self._now = now
         self.voter.on_time(now)
         self.recovery.on_time(now, self._topology, out)
@@ -221,7 +231,7 @@ class Proposer:
             self._begin(self._wishes[0], out)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         ends_at = min((wish.ends_at for wish in self._wishes), default=None)
         again_at = self._again_at if self._wishes else None
         return earliest(ends_at, again_at, self._naming_at, self.recovery.next_wake())
@@ -229,7 +239,7 @@ class Proposer:
     # ---- proposing -----------------------------------------------------------------------
 
     def _begin(self, wish: Proposal, out: Outbox) -> None:
-        """Ask all members for their promise, unless it is known already what becomes of a wish."""
+        """Send PREPARE to all voters, unless the proposal's outcome is already known."""
         self._again_at = Instant(self._now + _AGAIN_US)
         if self._topology.is_planned or self._obstacle(wish.lost):
             return
@@ -251,20 +261,28 @@ class Proposer:
             if made.id == wish.id and not wish.following:
                 return ProposalOutcome(ProposalResult.MADE, made.epoch)
         if wish.epoch > topology.epoch:
-            text = f"this member knows epoch {topology.epoch}, and not {wish.epoch} yet"
+            text = (
+                f"this node is at epoch {topology.epoch} and has not received epoch {wish.epoch} "
+                "yet"
+            )
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
-        # Copies that move make an epoch with each step: only a change makes another cluster of it.
+        # Each rebalancing step creates an epoch, but only a requested change makes a plan stale.
         changes = [topology.epoch] if wish.following else [made.epoch for made in topology.made]
         if wish.epoch and (latest := max(changes, default=0)) > wish.epoch:
-            text = f"epoch {latest}, not {wish.epoch}"
+            text = f"it is at epoch {latest}, the plan is for {wish.epoch}"
             return ProposalOutcome(
-                ProposalResult.STALE, why=f"the cluster has changed since ({text}): look again"
+                ProposalResult.STALE,
+                why=f"the cluster has changed since the plan was made ({text}); plan the "
+                "change again",
             )
         return None
 
     def _refusal(self, wish: Proposal) -> ProposalOutcome | None:
-        """Say why a wish cannot be, if it cannot. True only once most have promised: until then
-        this member may have been cut off, and not know what the others go by."""
+        """Return why a proposal is invalid, or None if it is valid.
+
+        The answer is reliable only after a majority has promised. Until then this member may be cut
+        off and have an outdated topology.
+        """
         try:
             self._wanted(wish)
         except UnknownName as exc:
@@ -274,7 +292,11 @@ class Proposer:
         return None
 
     def _wanted(self, wish: Proposal) -> Topology:
-        """Return the topology that a wish is for. Raises: Impossible."""
+        """Return the topology that a proposal would create.
+
+        Raises:
+            InvalidChange: The changes cannot be applied to the current topology.
+        """
         return wish.following or changed(self._topology, wish.changes, wish.id)
 
     def _on_answer(self, sender: NodeNumber, ballot: Ballot, out: Outbox) -> None:
@@ -283,13 +305,14 @@ class Proposer:
             self._round = max(self._round, ballot.round.number)
             self._overtaken += 1
             self._attempt = None
-            # Who yields longer differs from round to round, and is never the same for two.
+            # The backoff varies by round and by proposer, so that two proposers do not keep
+            # colliding.
             share = 1 + (self._actor >> self._overtaken % 32) % 8
             self._again_at = Instant(self._now + _YIELD_US * self._overtaken * share)
         elif attempt is None or ballot.round != attempt.round or member is None:
             return
         elif ballot.voter != member.voter:
-            return  # it has forgotten what it promised before
+            return  # This voter has lost its earlier promises.
         elif ballot.kind is BallotKind.PROMISED:
             self._on_promise(sender, ballot, attempt, out)
         elif ballot.kind is BallotKind.ACCEPTED and attempt.topology:
@@ -301,7 +324,7 @@ class Proposer:
         self, sender: NodeNumber, ballot: Ballot, attempt: _Attempt, out: Outbox
     ) -> None:
         if self._are_most(attempt.promised):
-            return  # it is being accepted already
+            return  # ACCEPT has already been sent.
         attempt.promised.add(sender)
         if ballot.accepted > attempt.best:
             attempt.best, attempt.topology = ballot.accepted, ballot.topology
@@ -331,7 +354,8 @@ class Proposer:
     def _too_late(self, wish: Proposal) -> ProposalOutcome:
         if wish.is_proposed:
             return ProposalOutcome(
-                ProposalResult.UNCERTAIN, why="it was not heard in time whether it is made"
+                ProposalResult.UNCERTAIN,
+                why="the members did not confirm the change in time; it may still be applied",
             )
         if obstacle := self._obstacle(wish.lost):
             return ProposalOutcome(ProposalResult.UNAVAILABLE, why=obstacle)
@@ -339,11 +363,16 @@ class Proposer:
         reached = sum(self._is_near(member) for member in voters)
         need = len(voters) // 2 + 1
         if reached < need:
-            text = f"{reached} of {len(voters)} members reached, {need} are needed"
+            text = (
+                f"no majority: {reached} of {len(voters)} members are reachable, {need} are needed"
+            )
         elif can_decide(self._topology, (), self._known_lives):
-            text = "members did not agree"
+            text = "the members did not reach agreement in time"
         else:
-            text = "too many have lost their disks and votes: `kvnode recover` has them vote again"
+            text = (
+                "too many members have lost their disks, and with them their votes; run `kvnode "
+                "recover`"
+            )
         return ProposalOutcome(ProposalResult.UNAVAILABLE, why=text)
 
     # ---- members -------------------------------------------------------------------------
@@ -367,23 +396,25 @@ class Proposer:
         return member.number == self._number or member.number in self._near
 
     def _obstacle(self, lost: Collection[str] = ()) -> str:
-        """Say who may be of a version that knows of no changes; empty: nobody is. Nobody waits to
-        hear those who are `lost`: they are no members from the change on."""
+        """Return a message if a voter may run a version without topology changes, or else "".
+
+        Members in `lost` are ignored, because the change removes them.
+        """
         if self._topology.made:
-            return ""  # all were able when the first change was made
+            return ""  # All members supported changes when the first one was made.
         heard = (member for member in self._voters if member.id not in lost)
         unheard = [member.id for member in heard if member.number not in self._able]
         if not unheard:
             return ""
         return (
-            f"{', '.join(unheard)} may run an older version, which knows of no changes: the first "
-            "one needs every node to be up once"
+            f"{', '.join(unheard)} may run an older version that does not support changes: "
+            "every node must have been up once before the first change"
         )
 
-    # ---- a vote that was lost ----------------------------------------------------------------
+    # ---- regaining a lost vote -------------------------------------------------------------
 
     def _plan_naming(self) -> None:
-        """Have this member's new life named soon, if the topology names another one."""
+        """Schedule a proposal to name this member's store id, if the topology names another one."""
         member = self._topology.by_number(self._number)
         is_named = member is None or member.voter == self.voter.life
         self._naming_at = None if is_named else Instant(self._now + _AGAIN_US)

@@ -1,17 +1,17 @@
-"""Going on where too few are left to agree on anything: members are lost for good, or their disks
-were, and with them what they had promised.
+"""Recovers a cluster that can no longer reach a majority, because members or disks are lost.
 
-    wish --PREPARE--> all who are left promise, and tell the newest topology that they know
-         --ACCEPT---> all accept --> decided, in the next generation of epochs; all of them vote
+The recovery is a Paxos round in which every remaining member must take part. Each promises and
+reports the newest topology that it knows. The result removes the lost members and makes all others
+voters again.
 
-An epoch's upper half is its generation, which rises by one with each recovery: so it is greater
-than any that the lost ones may have decided. Its lower half is drawn, so that two parts of a
-cluster that give each other up never share a number.
+The upper half of an epoch is its generation, which each recovery increases by one. The new epoch is
+therefore greater than any that the lost members may have decided. The lower half is random, so that
+two parts of a cluster that give each other up never use the same epoch.
 
-Laws: all who are not named must agree, and of who is named nobody may answer; what some of them
-have accepted already goes first; nothing is recovered while a majority can still decide, since that
-might be undone. Tests: tests/unit/core/paxos/test_recovery.py. Left out: what
-is lost with them (kvnode.core.ring.plans says it before).
+Invariants:
+- Every member that is not named as lost must agree, and no named member may be reachable.
+- A recovery that a member has already accepted takes precedence.
+- A recovery is refused while a majority can still decide, because it could undo their decision.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from kvnode.core.ring.membership import Recover, check_recovery
 from kvnode.core.ring.topology import Member, Topology
 
 RECOVERY = b"recovery"
-"""In Family.META: u64 generation | rounds promised and accepted | the topology so accepted."""
+"""The key in Family.META of: u64 generation | promised and accepted rounds | accepted topology."""
 _HEAD = struct.Struct("<QQQQQ")
 _HALF = 32
 _LOW = (1 << _HALF) - 1
 
 
 def generation_of(topology: Topology) -> int:
-    """Return how many recoveries led to a topology."""
+    """Return the number of recoveries that preceded a topology."""
     return topology.epoch >> _HALF
 
 
 class QuorumRecovery:
-    """One member's part in a recovery."""
+    """One member's proposer and acceptor for a recovery."""
 
     __slots__ = (
         "_accepted", "_actor", "_again_at", "_answers", "_awaited", "_decode", "_encode",
@@ -59,7 +59,7 @@ class QuorumRecovery:
         encode: Callable[[Topology], bytes],
         decode: Callable[[bytes], Topology],
     ) -> None:
-        """Begin without one; the arguments are as kvnode.core.paxos.proposer says."""
+        """Start without a recovery. The arguments are those of `Proposer`."""
         self._number = number
         self._actor = actor
         self._voter = voter
@@ -80,14 +80,14 @@ class QuorumRecovery:
     # ---- voting --------------------------------------------------------------------------
 
     def load(self, row: bytes | None) -> None:
-        """Take what an earlier process kept."""
+        """Load the stored state at startup."""
         if row is not None:
             self._generation, *rounds = _HEAD.unpack_from(row)
             self._promised, self._accepted = Round(*rounds[:2]), Round(*rounds[2:])
             self._value = row[_HEAD.size :]
 
     def on_asked(self, ballot: Ballot, topology: Topology, batch: WriteBatch) -> Ballot | None:
-        """Return what to say to PREPARE and ACCEPT, once the batch is durable; None: nothing."""
+        """Handle PREPARE or ACCEPT. Return the reply to send once the batch is durable, if any."""
         generation = generation_of(topology)
         if ballot.epoch != generation:
             return None
@@ -108,20 +108,22 @@ class QuorumRecovery:
         newest = self._voter.accepted_after(topology.epoch) or self._encode(topology)
         return told._replace(base=newest)
 
-    # ---- asking --------------------------------------------------------------------------
+    # ---- proposing -----------------------------------------------------------------------
 
     def wish(self, wish: Proposal, topology: Topology, near: Collection[NodeNumber]) -> None:
-        """Go on without the members that a wish names; `near` are those that answer."""
-        self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was asked for"))
+        """Start a recovery without the members that the proposal names. `near` are the reachable
+        ones.
+        """
+        self._end(ProposalOutcome(ProposalResult.UNAVAILABLE, why="another recovery was requested"))
         self._wish, self._again_at, self._patience = wish, Instant(0), ProposerBackoff()
-        self.follow(topology)  # it may be made already
+        self.follow(topology)  # A retried recovery may already have been applied.
         try:
             check_names(wish.changes, topology, self._number, near)
         except InvalidChange as exc:
             self._end(ProposalOutcome(ProposalResult.IMPOSSIBLE, why=str(exc)))
 
     def follow(self, topology: Topology) -> None:
-        """Another topology is in force."""
+        """Complete the proposal if the new topology contains it."""
         wish = self._wish
         if wish is not None:
             for made in topology.made:
@@ -129,13 +131,16 @@ class QuorumRecovery:
                     self._end(ProposalOutcome(ProposalResult.MADE, made.epoch))
 
     def on_time(self, now: Instant, topology: Topology, out: Outbox) -> None:
-        """Ask all who are left, time and again, until they have agreed or the time is up."""
+        """Start a new round with all remaining members, or fail the proposal at its deadline."""
         if self._wish is None or self.decided is not None:
             return
         if now >= self._wish.ends_at:
             left = self._left(self._wish, topology)
             silent = [member.id for member in left if member.number not in self._answers]
-            text = f"{', '.join(silent) or 'somebody'} does not answer: all who are not lost must"
+            text = (
+                f"{', '.join(silent) or 'a member'} did not respond; a recovery needs every "
+                "member that is not lost"
+            )
             fate = (
                 ProposalResult.UNCERTAIN if self._wish.is_proposed else ProposalResult.UNAVAILABLE
             )
@@ -150,13 +155,13 @@ class QuorumRecovery:
             )
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next, or None if nothing is scheduled."""
         return None if self._wish is None else Instant(min(self._again_at, self._wish.ends_at))
 
     def on_answer(
         self, sender: NodeNumber, ballot: Ballot, topology: Topology, out: Outbox
     ) -> None:
-        """A member that is left answers."""
+        """Handle a remaining member's reply."""
         if ballot.kind is BallotKind.DECLINED:
             self._tries = max(self._tries, ballot.round.number)
             return
@@ -167,7 +172,7 @@ class QuorumRecovery:
             return
         answers, self._answers = self._answers, {}
         if ballot.kind is BallotKind.ACCEPTED:
-            self.decided = self._value  # this member has accepted it, too
+            self.decided = self._value  # This member has accepted the same value.
             return
         try:
             value = self._choose(answers, self._wish, topology)
@@ -182,16 +187,22 @@ class QuorumRecovery:
     def _choose(
         self, answers: Mapping[NodeNumber, Ballot], wish: Proposal, topology: Topology
     ) -> bytes:
-        """Return what some have accepted in the latest round, or else what is wished for, on top of
-        the newest topology that any of them knows. Raises: Impossible."""
+        """Return the topology to accept.
+
+        That is the one accepted in the latest round, if any. Otherwise the recovery is applied to
+        the newest topology that any member knows.
+
+        Raises:
+            InvalidChange: The recovery is not allowed.
+        """
         latest = max(answers.values(), key=lambda each: each.accepted)
         if latest.accepted != NO_ROUND:
             return latest.topology
         known = (self._decode(each.base) for each in answers.values())
         base = max(known, key=lambda each: each.epoch)
         lives = {number: each.voter for number, each in answers.items()}
-        # By what is in force, which is as new as at any of them: every frame brings it. What some
-        # have accepted to follow it may give lost votes back, and is not decided without them.
+        # Check against the current topology, which is as new as any member's because frames spread
+        # it. An accepted successor might restore lost votes, but cannot be decided without them.
         check_recovery(topology, lost_in(wish.changes), lives)
         low = (self._actor + self._tries) & _LOW
         epoch = generation_of(base) + 1 << _HALF | max(1, low)
@@ -216,12 +227,12 @@ class QuorumRecovery:
 
 
 def is_recovery(changes: Sequence[Change]) -> bool:
-    """Say whether a recovery is wished for."""
+    """Return whether these changes request a recovery."""
     return any(isinstance(change, Recover) for change in changes)
 
 
 def lost_in(changes: Sequence[Change]) -> tuple[str, ...]:
-    """Return whom a recovery names."""
+    """Return the members that a recovery names as lost."""
     return next(change.lost for change in changes if isinstance(change, Recover))
 
 
@@ -231,14 +242,22 @@ def check_names(
     here: NodeNumber,
     near: Collection[NodeNumber],
 ) -> None:
-    """See that a recovery names members that are gone, if any. Raises: Impossible."""
+    """Check that a recovery stands alone and names only unreachable members.
+
+    Raises:
+        InvalidChange: It does not.
+    """
     if len(changes) > 1:
-        raise InvalidChange("a recovery is made alone: other changes come after it")
+        raise InvalidChange(
+            "a recovery cannot be combined with other changes; make them afterwards"
+        )
     for name in lost_in(changes):
         member = topology.member(name)
         if member is None:
-            raise InvalidChange(f"{name} is no member: name those that are lost for good")
+            raise InvalidChange(
+                f"{name} is not a member; name the members that are permanently lost"
+            )
         if member.number in (here, *near):
             raise InvalidChange(
-                f"{name} answers, and is not lost: leave it out, even if its disk was lost"
+                f"{name} is reachable, so it is not lost; leave it out, even if its disk was lost"
             )

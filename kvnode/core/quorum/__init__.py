@@ -1,1 +1,1 @@
-"""The coordinator's part: clients' reads and writes, and the replies that decide them."""
+"""The coordinator role: runs clients' reads and writes against a quorum of replicas."""

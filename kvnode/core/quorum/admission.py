@@ -1,36 +1,33 @@
-"""Which operations of clients begin, which wait, and which are refused at once.
+"""Admission control: decides which client operations start, which wait and which are refused.
 
-    arrive --room in the running set--> run
-       |---room in the queue----------> wait --its turn--> run
-       |                                 '---too late----> refused
-       '---neither--------------------> refused, with when to come again
+A node that accepts everything finishes each operation too late. Its clients time out and retry, and
+all the work is wasted (a metastable failure). So only a limited number of operations run at once,
+the others wait in a queue, and those that would wait too long are refused while that is still
+cheap.
 
-A node that takes on all that comes does each operation too late: its clients have given up, ask
-again, and what is done is for nobody (a metastable collapse). So only so many operations run at a
-time, the others wait, and what would wait too long is refused while that still costs nothing.
+- The queue is served round-robin by *share*. A share is one client's stream, or all unary calls of
+  one connection. A share may queue as much as is still free, so a greedy client leaves space for
+  others.
+- The backlog is the time that the queued operations would take at the measured completion rate. If
+  it stays above the target for as long as the target, the queue is *standing*: it no longer absorbs
+  a burst and only adds delay. Until it has drained, it is limited to the work that fits into the
+  target, although an idle share may still queue a few operations. A queue never counts as standing
+  while concurrency is deliberately held back.
+- While operations wait, concurrency is reduced to what completes within the target, but to no less
+  than a quarter of the limit.
+- A queued operation is refused if its deadline has passed or would pass before it completes.
 
-- The waiting are served in turn, a few of each *share* (one client's stream; all unary calls of
-  one connection). A share may queue as much as is free, so a greedy one leaves room for others.
-- The backlog is the time that the waiting would take at the rate at which operations were last
-  seen to end. If it stays above a target for as long as the target, the queue is *standing*: it
-  does not smooth a burst, it only adds delay. Until it has drained, the queue's bound is what can
-  be done within the target. A share with nothing in the queue may still have a few wait. While the
-  running set is held back for others' sake, a queue does not stand: more could be done.
-- While operations wait, only so many run as end within the target, at least a quarter of the bound:
-  on a slow machine more would all take longer, and what they hold up with them.
-- When its turn comes, an operation whose deadline has passed is dropped, and so is one that would
-  end after its deadline at the present rate: it would be work for nobody.
+Invariants:
+- Every operation is started or refused exactly once, unless its client has disconnected.
+- No operation waits while there is capacity to run it.
+- A queued operation is refused only because of its deadline. A refused write is `not applied`.
+- A waiting share is served after at most one quantum of every other share.
 
-Laws: every operation comes out exactly once, as run or as refused, unless its client is gone; no
-more run or wait than the bounds; none waits while there is room to run; none that was let in is
-refused later but for its deadline; a share that waits gets its turn after at most one quantum of
-each other share. A refused write is `not applied`. Cost: O(1) for each frame while nothing waits,
-and for each operation that waits. Tests: tests/unit/core/quorum/test_admission.py,
-tests/property/test_admission_laws.py. Source: Nichols and Jacobson, "Controlling Queue Delay"
-(2012), for the standing queue; Choudhury and Hahne, "Dynamic Queue Length Thresholds" (1998), for
-the shares; Bronson et al., "Metastable Failures in Distributed Systems" (HotOS 2021). Left out:
-bytes, and what one stream may have unanswered: kvnode.runtime.clients.service. Work for peers is
-never refused here: their own admission bounds it.
+kvnode.runtime.clients.service limits bytes and the requests of one stream. Requests from peers are
+never refused here, because their coordinators have admitted them.
+
+See Nichols and Jacobson, "Controlling Queue Delay" (2012); Choudhury and Hahne, "Dynamic Queue
+Length Thresholds" (1998); Bronson et al., "Metastable Failures in Distributed Systems" (2021).
 """
 
 from __future__ import annotations
@@ -50,24 +47,26 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.refusals import refuse_late, refused
 
 QUANTUM = 32
-"""Operations of one share that begin before the next share's turn."""
+"""The number of operations of one share that start before the next share is served."""
 
 _RATE_WINDOW_US = 100_000
 _RETRY_MS_UNKNOWN = 100
 _RETRY_MS_LEAST = 10
 _RETRY_MS_MOST = 5_000
 _CAUTION = 1.5
-"""What waits in order begins when it is just not too late yet; a little slower, and all is late."""
+"""A safety margin on the estimated run time. Without it, a slight slowdown makes everything
+late.
+"""
 _FEWEST = 4
-"""Of the running set this part may run however slow it is: fewer would share too little work."""
+"""Concurrency never falls below the limit divided by this, because batching would suffer."""
 _DRAINED = 8
-"""A standing queue has drained once its backlog is this part of the target."""
+"""A standing queue has drained once its backlog is the target divided by this."""
 
 Refused = tuple[SessionId, Failure]
 
 
 class AdmissionDecision:
-    """What is to begin now, and what is refused."""
+    """The operations to start now, and those that are refused."""
 
     __slots__ = ("refused", "run")
 
@@ -77,7 +76,7 @@ class AdmissionDecision:
 
 
 class _Part:
-    """What waits of one frame, in order from `next`."""
+    """The queued operations of one frame, starting at index `next`."""
 
     __slots__ = ("arrived", "next", "ops", "place", "session")
 
@@ -97,7 +96,7 @@ class _Part:
 
 
 class _Pace:
-    """How many operations a second end while the running set is full."""
+    """Measures how many operations complete each second while the node runs at its limit."""
 
     __slots__ = ("_began", "_count", "_rate", "_windows")
 
@@ -106,24 +105,26 @@ class _Pace:
         self._began: Instant | None = None
         self._count = 0
         self._windows = 0
-        """How many have passed since the running set was last seen to become full."""
+        """The number of measurement windows since the node last reached its limit."""
 
     @property
     def is_fresh(self) -> bool:
-        """Whether it was measured since then. Not by the first window: it ends with the first of
-        many answers that come together, and begins before any could."""
+        """Whether the rate has been measured since then.
+
+        The first window does not count, because it starts before any operation can complete.
+        """
         return self._windows > 1
 
     def begin(self, now: Instant) -> None:
-        """The running set is full from now on."""
+        """Start measuring, because the node has reached its concurrency limit."""
         self._began, self._count, self._windows = now, 0, 0
 
     def end(self) -> None:
-        """It is not full any more: what ends now is what was asked for, not what can be done."""
+        """Stop measuring. Below the limit, the rate shows the demand and not the capacity."""
         self._began = None
 
     def count(self, ended: int, now: Instant) -> bool:
-        """So many operations ended; return whether the rate is another one now."""
+        """Count completed operations, and return whether the rate estimate was updated."""
         if self._began is None:
             return False
         self._count += ended
@@ -137,9 +138,10 @@ class _Pace:
         return is_over
 
     def rate(self, now: Instant, running: int) -> float:
-        """Return operations a second, 0 if unknown.
+        """Return the operations per second, or 0 if unknown.
 
-        Nothing ending for long lowers it: to what it would be if all that runs ended just now.
+        If nothing has completed for long, the rate is lowered as if all running operations ended
+        now.
         """
         if self._began is None or now - self._began <= _RATE_WINDOW_US:
             return self._rate
@@ -148,12 +150,12 @@ class _Pace:
 
 
 class Admission:
-    """The running set and the queue before it.
+    """Limits the running operations and queues the others.
 
     Args:
-        running: how many operations run at a time.
-        waiting: how many more may wait.
-        target_ms: the longest wait that is still taken for a burst's.
+        running: The most operations that run at once.
+        waiting: The most operations in the queue.
+        target_ms: The longest queueing delay that still counts as a burst.
     """
 
     def __init__(self, *, running: int, waiting: int, target_ms: int) -> None:
@@ -161,11 +163,11 @@ class Admission:
         assert waiting >= 0
         self._running_most = running
         self._allowed = running
-        """To run at present: fewer where that many would take longer than the target."""
+        """The current concurrency limit, which is lower when operations exceed the target."""
         self._waiting_most = waiting
         self._target_us = 1_000 * target_ms
         self._queues: OrderedDict[Hashable, deque[_Part]] = OrderedDict()
-        """Those with something in them, by share; the first has the next turn."""
+        """The non-empty queues by share. The first is served next."""
         self._lengths: dict[Hashable, int] = {}
         self._pace = _Pace()
         self._above_since: Instant | None = None
@@ -174,15 +176,15 @@ class Admission:
         self.running = 0
         self.waiting = 0
         self.refused = 0
-        """So far, for people."""
+        """The number of operations refused so far, for metrics."""
 
     def arrive(self, share: Hashable, ops: ClientOps, now: Instant) -> AdmissionDecision:
-        """Take what fits; the rest is refused, the last of the frame first.
+        """Start or queue as many operations as fit, and refuse those at the end of the frame.
 
         Args:
-            share: whose turn it takes.
-            ops: checked operations, at least one.
-            now: monotonic microseconds.
+            share: The client that they are charged to.
+            ops: At least one validated operation.
+            now: The time in monotonic microseconds.
         """
         verdict = AdmissionDecision()
         count = len(ops.gets) + len(ops.puts)
@@ -203,9 +205,9 @@ class Admission:
         return verdict
 
     def done(self, count: int, now: Instant) -> AdmissionDecision:
-        """So many of the running operations were answered: begin others in their place."""
+        """Record that `count` operations have completed, and start queued ones in their place."""
         self.running -= count
-        assert self.running >= 0, "answered more than was begun"
+        assert self.running >= 0, "more operations completed than were started"
         verdict = AdmissionDecision()
         if self.waiting:
             if self._pace.count(count, now):
@@ -217,9 +219,10 @@ class Admission:
     def resize(
         self, running: int, now: Instant, *, is_held_back: bool = False
     ) -> AdmissionDecision:
-        """Let so many run from now on; what runs beyond that is waited for. 0: begin nothing.
+        """Set the concurrency limit. Running operations continue, and 0 starts nothing new.
 
-        `is_held_back`: more could be done, so that it is no sign of too much if the queue is long.
+        `is_held_back` means that the limit is deliberately low, so a long queue is no sign of
+        overload.
         """
         verdict = AdmissionDecision()
         self._is_held_back = is_held_back
@@ -230,43 +233,49 @@ class Admission:
         return verdict
 
     def forget(self, share: Hashable, now: Instant) -> None:
-        """A client is gone: what waits of it is for nobody. What runs still ends with `done`."""
+        """Drop the queued operations of a disconnected client. Its running ones still end with
+        `done`.
+        """
         if self._queues.pop(share, None) is not None:
             self.waiting -= self._lengths.pop(share)
             self._judge(now)
 
     def room(self, share: Hashable, now: Instant) -> int:
-        """Return how many more operations of a share would be let in now."""
+        """Return how many more operations of a share would be admitted now."""
         free_to_run = max(0, self._allowed - self.running)
         held = self._lengths.get(share, 0)
         bound = self._waiting_most
         if self.is_standing:
             bound = min(bound, int(self._rate(now) * self._target_us / 1e6))
-        # As much as is free may be held: one share alone gets half of the queue, two a third each.
+        # A share may hold as much as is free: one share gets half of the queue, two get a third
+        # each.
         in_turn = (bound - self.waiting - held + 1) // 2
         few = QUANTUM - held if self.is_standing else 0
         most = max(0, self._waiting_most - self.waiting)
         return free_to_run + min(most, max(in_turn, few, 0))
 
     def waited_us(self, now: Instant) -> int:
-        """Return for how long the operation has waited that begins next; 0 if none does."""
+        """Return how long the next operation to start has been queued, or 0 if none is."""
         queue = next(iter(self._queues.values()), None)
         return now - queue[0].arrived if queue else 0
 
     def waiting_of(self, share: Hashable) -> int:
-        """Return how many operations of a share wait."""
+        """Return the number of queued operations of a share."""
         return self._lengths.get(share, 0)
 
     def refusal(self, now: Instant) -> tuple[str, int]:
-        """Return why what does not fit is refused, and after how many ms to come again."""
+        """Return the message for a refused operation, and the retry delay in ms."""
         rate = self._rate(now)
         if not rate:
-            return f"{self.waiting:,} operations wait at this node", _RETRY_MS_UNKNOWN
+            return f"node overloaded: {self.waiting:,} operations are queued", _RETRY_MS_UNKNOWN
         drain_ms = int(1_000 * self.waiting / rate)
-        text = f"{self.waiting:,} operations wait at this node, about {drain_ms:,} ms of work"
+        text = (
+            f"node overloaded: {self.waiting:,} operations are queued, about {drain_ms:,} ms of "
+            "work"
+        )
         return text, min(max(drain_ms, _RETRY_MS_LEAST), _RETRY_MS_MOST)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _rate(self, now: Instant) -> float:
         return self._pace.rate(now, self.running)
@@ -283,7 +292,7 @@ class Admission:
         self.waiting += count
 
     def _fill(self, now: Instant, verdict: AdmissionDecision) -> None:
-        """Begin what waits, share by share, while there is room."""
+        """Start queued operations, share by share, up to the concurrency limit."""
         queues = self._queues
         while queues and self.running < self._allowed:
             share, queue = next(iter(queues.items()))
@@ -303,7 +312,9 @@ class Admission:
         now: Instant,
         verdict: AdmissionDecision,
     ) -> int:
-        """Begin up to `left` operations of the first part; return how many were taken from it."""
+        """Start up to `left` operations of the queue's first frame. Return how many were
+        dequeued.
+        """
         part = queue[0]
         count = min(left, len(part.ops) - part.next, self._allowed - self.running)
         taken = part.ops[part.next : part.next + count]
@@ -324,18 +335,18 @@ class Admission:
         return count
 
     def _time_to_run_us(self, now: Instant) -> int:
-        """Return how long what begins now will take (Little's law); 0 if not known yet."""
+        """Estimate by Little's law how long an operation that starts now takes; 0 if unknown."""
         rate = self._rate(now) if self._pace.is_fresh else 0.0
         return int(_CAUTION * 1e6 * max(1, self._allowed) / rate) if rate else 0
 
     def _adapt(self, now: Instant) -> None:
-        """Let run what can be done within the target, of which there are at least a few."""
+        """Set the concurrency limit to what can complete within the target."""
         within = int(self._rate(now) * self._target_us / 1e6)
         least = min(self._running_most, max(1, self._running_most // _FEWEST))
         self._allowed = min(self._running_most, max(least, within))
 
     def _judge(self, now: Instant) -> None:
-        """Notice when the queue begins to stand, and when it has drained."""
+        """Update whether the queue is standing."""
         if not self.waiting:
             self._pace.end()
             self._allowed = self._running_most
@@ -366,15 +377,15 @@ class Admission:
         ]
 
     def _too_late(self, op: ClientGet | ClientPut, part: _Part, now: Instant) -> Failure:
-        waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, from place "
+        waited = f"after {(now - part.arrived) // 1_000:,} ms in the queue, from position "
         waited += f"{part.place + 1:,}"
         if op.deadline_us <= now:
-            return refuse_late(op, f"the deadline passed before it began, {waited}")
-        text = f"it would have ended after its deadline, {waited}"
+            return refuse_late(op, f"the deadline passed before the operation started, {waited}")
+        text = f"node overloaded: the operation would have missed its deadline, {waited}"
         return refused(op, ErrorCode.OVERLOADED, text, retry_after_ms=self.refusal(now)[1])
 
     def check(self) -> None:
-        """Assert every invariant."""
+        """Assert the invariants."""
         lengths = {
             share: sum(len(part.ops) - part.next for part in queue)
             for share, queue in self._queues.items()

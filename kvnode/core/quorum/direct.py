@@ -1,20 +1,17 @@
-"""Direct reads: what this node vouches for by its own record, as clients ask r owners at once.
+"""Serves direct reads, in which a client asks r owners itself instead of using a coordinator.
 
-Where r owners tell the same digest, a coordinator that had asked these would have found one state,
-and answered with it, there and then. So each tells no more than such a coordinator would believe:
+If r owners return the same digest, a coordinator that had asked them would have found one record
+and returned it. An owner therefore answers only if a coordinator would count its answer:
 
-- it is an owner that reads ask, and the partition's copies are where they are to be;
-- it goes by the topology by which it was asked, as all of them then do;
-- it has met others in this life, and the partition is proven;
-- what it holds can be read, and no crash can take it back.
+- It is one of the owners that reads use, and the partition is not moving.
+- Its epoch equals the client's, and therefore that of the other owners that answer.
+- It has connected to another node since it started, and the partition is proven.
+- Its record is readable and durable.
 
-Who is asked for the value also sees to what a coordinator sees to beside: one version at most, so
-that there is nothing to vote on; and all that the session has seen. Else it coordinates the read.
+The owner that is asked for the value also checks that the record has at most one version and covers
+the session's context. Otherwise it coordinates an ordinary quorum read.
 
-Laws: nothing is kept of a direct read; what is told here alone is no answer to anybody.
-Tests: tests/unit/core/quorum/test_direct.py; as whole clusters: tests/sim/test_direct.py.
-Source: DeCandia et al., "Dynamo" (SOSP 2007), section 6.4. Left out: who is asked, and what becomes
-of answers that differ (kvclient._routing.direct_reads).
+kvclient._routing.direct_reads is the client's side. See Dynamo (SOSP 2007), section 6.4.
 """
 
 from __future__ import annotations
@@ -34,14 +31,14 @@ from kvnode.core.versions.record import VisibleValue, decode, decode_pairs, dige
 from kvnode.core.versions.resolve import Confidence
 
 NO_DIGEST = 0
-"""In the place of a digest: this node does not vouch for what it holds."""
+"""The digest that means that this node is not authoritative for the key."""
 _NOTHING_HELD = 1
-_AGREED = Confidence.AGREED  # looked up once: an enum's members are slow to reach
-_new = tuple.__new__  # makes a named tuple in half the time of its own name
+_AGREED = Confidence.AGREED  # Looked up once, because access to enum members is slow.
+_new = tuple.__new__  # Creates a named tuple twice as fast as its own constructor.
 
 
 class DirectReader:
-    """Answers from this node's records alone."""
+    """Answers direct reads from this node's own records."""
 
     __slots__ = ("_cluster_key", "_ops", "_replica", "has_met")
 
@@ -50,10 +47,12 @@ class DirectReader:
         self._replica = replica
         self._cluster_key = cluster_key
         self.has_met = False
-        """Whether this life has met another node: one would know of a later or a lost life."""
+        """Whether this process has connected to a peer, which would know if its store is
+        outdated.
+        """
 
     def on_get(self, session: SessionId, get: ClientGet) -> bool:
-        """Tell a client what is held, with a digest; False: the read needs a coordinator."""
+        """Send a client the local value and its digest. Return False if a quorum read is needed."""
         key, replica = get.key, self._replica
         if not self._vouches(key, get.keyspace, get.epoch):
             return False
@@ -68,7 +67,9 @@ class DirectReader:
         return True
 
     def _plain(self, get: ClientGet, told: VisibleValue) -> GetResult | None:
-        """Return what nearly every read is told; None: its session has seen more."""
+        """Return the result for a single plain value, or None if the session has seen a newer
+        one.
+        """
         value, stamp, expires_ms, is_tombstone, vector, digest = told
         sealed = seal_vector(self._cluster_key, get.key, vector)
         if get.seen is not NOTHING_SEEN and get.sealed != sealed:
@@ -81,8 +82,11 @@ class DirectReader:
         return _new(GetResult, (get.id, shown, sealed, stamp, _AGREED, None, expires_ms, digest))
 
     def _found(self, get: ClientGet) -> GetResult | None:
-        """Return the same of any record, or of none; None also of several versions. Raises:
-        Unreadable."""
+        """Return the result for any record or an absent key, or None if a quorum read is needed.
+
+        Raises:
+            UnreadableRecord: The local record is damaged.
+        """
         held = self._replica.held(get.key) or b""
         record = decode(get.key, held, is_verified=True) if held else EMPTY
         if (held and len(record.versions) != 1) or not covers_all(record.context, get.seen):
@@ -99,7 +103,7 @@ class DirectReader:
         return GetResult(get.id, value, sealed, stamp, _AGREED, None, expires_ms, digest)
 
     def on_digests(self, session: SessionId, asks: Sequence[ClientDigest]) -> None:
-        """Tell a client digests of what is held."""
+        """Send a client the digests of local records."""
         answer, replica = self._ops.out.answer, self._replica
         for number, key, keyspace, epoch in asks:
             digest = NO_DIGEST
@@ -110,7 +114,7 @@ class DirectReader:
             answer(session, told, durable=replica.is_dirty(key))
 
     def _vouches(self, key: StorageKey, keyspace: Keyspace, epoch: int) -> bool:
-        """Say whether a coordinator would go by what is held here alone."""
+        """Return whether a coordinator would count this node's record towards r."""
         replica = self._replica
         topology, proving = replica.topology, replica.proving
         if epoch != topology.epoch or keyspace.other is not None or not self.has_met:
@@ -123,6 +127,6 @@ class DirectReader:
         return proving.is_whole or proving.is_proven(partition)
 
     def _has_passed(self, get: ClientGet) -> bool:
-        """Say whether all has been here that a client asks for beside a context."""
+        """Return whether this node has seen every write up to the session's watermark."""
         partition = partition_of_key(get.key, self._replica.topology.partition_bits)
         return self._replica.floors.has_passed(partition, open_watermark(get.watermark))

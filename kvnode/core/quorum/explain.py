@@ -1,10 +1,8 @@
-"""What a read tells: its answer and, about itself, siblings, votes and what each replica did.
+"""Builds the result of a read, including its siblings, votes and each replica's response.
 
-The context that goes with a value covers what its reader was shown: the value, what equals it, and
-what is superseded. Siblings that lost, which no reader of the value knows of, stay when it is put
-back. Who has merged them says so by the other context, which covers all.
-
-Tests: tests/unit/core/quorum/test_explain.py. Source: docs/internals/read-path.md.
+The context that is returned with a value covers only what the reader was shown: the value, equal
+siblings, and superseded versions. A put with that context leaves the hidden losing siblings in
+place. A client that has merged all siblings uses the `merged` context, which covers them all.
 """
 
 from __future__ import annotations
@@ -36,9 +34,9 @@ from kvnode.core.versions.resolve import Decision, counted_votes, losers_to
 
 
 def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
-    """Return the story of a finished read."""
+    """Return the details of a finished read."""
     if decision.winner is not None and is_counter(merged):
-        # Its versions are no siblings: they are one number, which ends when that does.
+        # A counter's versions are parts of one number with one expiry, not siblings.
         merged = Record(merged.context, (decision.winner,), ())
     index = {version.dot: at for at, version in enumerate(merged.versions)}
     explained = op.request.explain
@@ -55,7 +53,7 @@ def describe(op: ReadOp, decision: Decision, merged: Record) -> Detail:
 
 
 def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -> GetResult:
-    """Return what the client of a finished read is told, its contexts sealed."""
+    """Return the client's result for a finished read, with signed contexts."""
     winner = decision.winner
     heard, shown = contexts(op, decision, merged)
     context = _seal(cluster_key, op, shown)
@@ -75,11 +73,13 @@ def answer(op: ReadOp, decision: Decision, merged: Record, cluster_key: bytes) -
 
 
 def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, Context]:
-    """Return what a read has heard of, and what its client is shown of that: the same object where
-    no sibling is hidden."""
+    """Return the context of everything that a read has seen, and the context shown to the client.
+
+    They are the same object if no sibling is hidden.
+    """
     heard = merged.context
     if len(merged.versions) < 2 and op.replies.reaped is NOTHING_SEEN:
-        return heard, heard  # nearly always
+        return heard, heard  # This is the usual case.
     alive = [version.dot for version in merged.versions]
     if op.replies.reaped is not NOTHING_SEEN:
         heard = youngest(join(heard, op.replies.reaped), alive)
@@ -95,14 +95,14 @@ def contexts(op: ReadOp, decision: Decision, merged: Record) -> tuple[Context, C
 def sibling_reports(
     merged: Record, decision: Decision | None, now_ms: int
 ) -> tuple[SiblingReport, ...]:
-    """Return all survivors as of cluster time `now_ms`; the winner is marked if there is one."""
+    """Return a report of every sibling at cluster time `now_ms`, with the winner marked."""
     winner = decision.winner if decision is not None else None
     won = winner.dot if winner is not None else None
     return tuple(_sibling(version, now_ms, won=version.dot == won) for version in merged.versions)
 
 
 def name_dot(dot: Dot) -> str:
-    """Return a dot as people read it: actor in hex, counter in decimal."""
+    """Format a dot for people, with the actor in hexadecimal and the counter in decimal."""
     return f"{dot.actor:016x}:{dot.counter}"
 
 
@@ -120,7 +120,7 @@ def _sibling(version: Version, now_ms: int, *, won: bool) -> SiblingReport:
 
 
 def _told_of(op: ReadOp) -> list[NodeNumber]:
-    """Return the owners, and the stand-ins that were asked."""
+    """Return the owners, followed by the fallback nodes that were asked."""
     return [*op.owners, *(node for node in op.asked if node not in op.owners)]
 
 

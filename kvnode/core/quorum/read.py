@@ -1,23 +1,23 @@
-"""One read at its coordinator: whom to ask, when enough was heard, whom to mend, what to answer.
+"""The state machine of one quorum read on its coordinator.
 
-    WAITING --r agree, or one descends from the others--> MENDING --mended, or 50 ms--> answered
-       |--concurrent versions--> VOTING --all owners heard, or out of patience--> MENDING
-       '--r cannot be believed, or deadline--> failed
+- WAITING: the read asks r owners, and replaces those that fail or are suspected.
+- VOTING: it has found concurrent versions, so it asks all n owners and waits a bounded time.
+- MENDING: it repairs the owners whose responses were stale (read repair), and waits for that up to
+  `repair_wait_ms`. This makes quorum reads monotonic, and the result says if the repair failed.
+- DONE: it has returned a result or an error.
 
-Where owners are away or silent, stand-ins are asked in their place (sloppy keyspaces): one that
-keeps something of the key counts towards r, and the answer says so if owners alone were too few.
+In a sloppy keyspace, fallback nodes are asked in place of unreachable owners. While a partition
+moves, a read uses one of its two preference lists, and adds the other only if r owners do not cover
+the session.
 
-While a key's copies move, reads ask one of its two rows of owners; both, where r owners do not show
-what a session has seen.
+Invariants:
+- A result needs r distinct usable responses, from proven owners or from fallback nodes that hold a
+  hint for the key.
+- The result covers everything that the session has seen.
+- No node is asked twice for the same data, and none that has failed.
+- An abstention never counts as "absent".
 
-Laws: r distinct nodes that can be believed must answer: owners whose store is proven, stand-ins
-that keep something; what a session has seen is covered by the answer; concurrent versions are
-decided only after all n owners were asked; stale repliers are mended before the answer, so that
-quorum reads are monotonic (a bounded wait, and the answer says if it ran out). A replica that
-abstains has not said "absent".
-Tests: tests/unit/core/quorum/test_read.py; as whole clusters: tests/sim/.
-Source: Dynamo (SOSP 2007), sections 4.5 and 5; docs/internals/read-path.md. Left out: who is asked
-next (kvnode.core.quorum.asking), what was heard (kvnode.core.quorum.replies).
+See Dynamo (SOSP 2007), sections 4.5 and 5, and docs/internals/read-path.md.
 """
 
 from __future__ import annotations
@@ -49,12 +49,12 @@ from kvnode.core.versions.record_size import fits
 from kvnode.core.versions.resolve import Decision, is_conflict
 
 UNREADABLE = ("abstained", "damaged")
-"""How the answers of owners begin that cannot read what they hold."""
-_SESSION_UNMET = "no owner that can be reached has all that this session has seen"
+"""The prefixes of the answers of owners whose record is damaged. Clients compare these texts."""
+_SESSION_UNMET = "no reachable replica has all the writes that this session has seen"
 
 
 class Phase(Enum):
-    """Where a read stands."""
+    """The phase of a read."""
 
     WAITING = auto()
     VOTING = auto()
@@ -64,11 +64,11 @@ class Phase(Enum):
 
 Effects: TypeAlias = "ReadEffects[ReadOp]"
 Then: TypeAlias = Callable[[Record | None, bool], None]
-"""Told what r nodes hold together, and whether all of these are owners; None: too few answered."""
+"""Receives the merged record, or None without a quorum, and whether only owners made the quorum."""
 
 
 class ReadOp(Asking):
-    """One read in progress."""
+    """One quorum read in progress."""
 
     __slots__ = (
         "_decision",
@@ -104,17 +104,17 @@ class ReadOp(Asking):
         epoch: int = 0,
         holders: Sequence[NodeNumber] | None = None,
     ) -> None:
-        """Begin; `holders`: where these are more than the owners that reads ask."""
+        """Create a read. `holders` adds the pending replicas if the partition is moving."""
         self.id = op_id
         self.request = self.wanted = request
-        """What is asked for now, and what the client asked for."""
+        """The current request, which may be stricter, and the client's original request."""
         self.origin = origin
         self.then: Then | None = None
-        """Who hears of it in the place of a client."""
+        """For an internal read, the callback that receives the result instead of a client."""
         self.owners = owners
         self.holders = holders = owners if holders is None else holders
         self.epoch = epoch
-        """Of the topology by which owners were asked."""
+        """The epoch of the topology that determined the owners."""
         self.started_us = started_us
         self.phase = Phase.WAITING
         self.replies = ReadReplies(request.key, owners, own=own, holders=holders)
@@ -125,11 +125,11 @@ class ReadOp(Asking):
         self._mending: list[NodeNumber] = []
         self._decision: Decision | None = None
         self.judged_ms = 0
-        """Cluster time at which expiry was judged: once."""
+        """The cluster time at which expiry is evaluated, fixed once for the whole read."""
         self._patience = patience
         self._phase_ends_us = Instant(0)
         self._late_until_us = Instant(0)
-        """Until when only silent nodes are waited for; 0: there are others."""
+        """The end of the wait when only suspected nodes remain; 0 if that wait has not begun."""
         self._reachable = list(reachable)
         self._may_stand_in = request.keyspace.sloppy
         self._waits_for_all = self.needs_payloads = request.explain
@@ -137,11 +137,11 @@ class ReadOp(Asking):
             self.replies.failed = {each: UNREACHED for each in owners if each not in reachable}
 
     def start(self, fx: Effects) -> None:
-        """Ask r reachable owners, nearest first, and stand-ins where there are too few of them."""
+        """Ask the r nearest reachable owners, and fallback nodes if there are too few."""
         if len(self._reachable) < self.request.r:
             self._think_of_stand_ins(fx)
         if len(self._reachable) < self.request.r:
-            self._fail(fx, ErrorCode.UNAVAILABLE, "too few owners can be reached", self.started_us)
+            self._fail(fx, ErrorCode.UNAVAILABLE, "too few replicas are reachable", self.started_us)
             return
         self._ask(fx, len(self._reachable) if self._waits_for_all else self.request.r)
         widen_us = 1_000 * self._patience.widen_after_ms
@@ -153,7 +153,7 @@ class ReadOp(Asking):
     def on_reply(
         self, node: NodeNumber, reply: ReplicaReadReply, now: Instant, fx: Effects
     ) -> None:
-        """A node answered."""
+        """Handle a node's response."""
         is_ours = node in self.owners or node in self.asked
         if self.phase is Phase.DONE or node in self.replies.answered or not is_ours:
             return
@@ -161,7 +161,7 @@ class ReadOp(Asking):
         self._evaluate(now, fx)
 
     def on_unreachable(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
-        """The link to a node is gone."""
+        """Handle the loss of the link to a node."""
         if node in self._mending:
             self._mending.remove(node)
             self.repair_failed = True
@@ -171,7 +171,7 @@ class ReadOp(Asking):
             self._evaluate(now, fx)
 
     def on_silent(self, node: NodeNumber, now: Instant, fx: Effects) -> None:
-        """A node has been silent for too long: another is asked in its place, at once."""
+        """Ask another node immediately in place of one that is now suspected."""
         if node in self.asked and not self.replies.has(node):
             self._late.add(node)
             if self.phase is Phase.WAITING and not self._waits_for_all:
@@ -180,8 +180,10 @@ class ReadOp(Asking):
     def on_mended(
         self, node: NodeNumber, reply: ReplicaWriteReply, now: Instant, fx: Effects
     ) -> None:
-        """A stale replier has taken the merged state, or refused it. What it brings back beyond
-        that, it knew better: its floor may say that what was read is superseded."""
+        """Handle a stale owner's reply to the read repair.
+
+        If it returns a different record, its node clock has shown that a version is superseded.
+        """
         if self.phase is not Phase.MENDING or node not in self._mending:
             return
         self._mending.remove(node)
@@ -194,7 +196,7 @@ class ReadOp(Asking):
         self._answer_if_mended(fx)
 
     def on_wake(self, now: Instant, fx: Effects) -> None:
-        """Some instant that was asked for has come."""
+        """Handle a timer that this read has requested."""
         if self.phase is Phase.DONE:
             return
         if now < min(self._phase_ends_us, self.request.deadline_us):
@@ -212,7 +214,7 @@ class ReadOp(Asking):
             self._evaluate(now, fx)
 
     def is_awaiting(self, node: NodeNumber) -> bool:
-        """Say whether anything of this node is still out, or may yet be asked for."""
+        """Return whether this read is waiting for the node or may still ask it."""
         if node in self._mending:
             return True
         return (node in self.owners or node in self.asked) and node not in self.replies.answered
@@ -230,10 +232,10 @@ class ReadOp(Asking):
                 if not self.silent():
                     self._decide(now, fx)
             case Phase.MENDING | Phase.DONE:
-                pass  # a late answer: background repair is anti-entropy's work
+                pass  # The response is late. Anti-entropy repairs that replica if it is stale.
 
     def _weigh(self, now: Instant, fx: Effects) -> None:
-        """Enough was heard: is it one answer?"""
+        """Merge the responses of a quorum, and decide or request what is still missing."""
         self.replies.merge(in_full=self.request.explain)
         if self.replies.believed < self.request.r:
             self._ask_on(now, fx)
@@ -254,13 +256,13 @@ class ReadOp(Asking):
             self._decide(now, fx)
 
     def _ask_for_payloads(self, fx: Effects) -> None:
-        """Ask those again, for all that they hold, that sent the core of a record alone."""
+        """Request the whole record from the owners that sent only its metadata."""
         self.needs_payloads = True
         for node in self.replies.forget_cores():
             fx.ask(self, node)
 
     def _vote(self, now: Instant, fx: Effects) -> None:
-        """Concurrent versions, or one dot with several payloads: all n owners are asked first."""
+        """Ask all n owners before deciding between concurrent versions or disputed payloads."""
         self.phase = Phase.VOTING
         self.needs_payloads = True
         self._ask_owners(fx)
@@ -277,7 +279,7 @@ class ReadOp(Asking):
 
     def _mend(self, now: Instant, fx: Effects) -> None:
         if not fits(self.replies.merged):
-            # No replica could store the join. A client must merge the siblings first.
+            # No replica could store the merged record. A client must merge the siblings first.
             self.repair_failed = True
             self._finish(fx)
             return
@@ -310,7 +312,9 @@ class ReadOp(Asking):
             self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _ask_floors(self, fx: Effects) -> bool:
-        """What the session has seen may have been reaped: floors cover it then, and no record."""
+        """Retry with a watermark, in case the session's versions were reaped and only clocks cover
+        them.
+        """
         if (stricter := asking_floors(self.request)) is None:
             return False
         self.request, self.replies = stricter, self.replies.anew(self.request.seen)
@@ -324,8 +328,10 @@ class ReadOp(Asking):
         self._fail(fx, ErrorCode.UNAVAILABLE, _SESSION_UNMET, now)
 
     def _ask_on(self, now: Instant, fx: Effects) -> None:
-        """Replace those that failed or are late; give up when r can no longer be believed, and soon
-        if it can only with the late: another coordinator may reach others."""
+        """Replace the nodes that failed or are late, or fail if a quorum is no longer possible.
+
+        If only suspected nodes could complete it, wait briefly: another coordinator may do better.
+        """
         missing = self.request.r - self.replies.believed - self._hopeful()
         if missing > 0:
             missing -= self._ask(fx, missing)
@@ -338,12 +344,16 @@ class ReadOp(Asking):
         if may_do and self._wait_for_late(now, fx):
             return
         if any(answer.startswith(UNREADABLE) for answer in self.replies.failed.values()):
-            self._fail(fx, ErrorCode.CORRUPT_DATA, "too few owners can read what they hold", now)
+            self._fail(
+                fx, ErrorCode.CORRUPT_DATA, "the record is damaged on too many replicas", now
+            )
         else:
-            self._fail(fx, ErrorCode.UNAVAILABLE, "too few owners can be believed", now)
+            self._fail(fx, ErrorCode.UNAVAILABLE, "the others are down or still catching up", now)
 
     def _wait_for_late(self, now: Instant, fx: Effects) -> bool:
-        """Wait a moment for silent nodes alone, once; says whether it is not over yet."""
+        """Start or continue the one short wait for suspected nodes. Return False once it is
+        over.
+        """
         if not self._late_until_us:
             self._late_until_us = Instant(now + 1_000 * SILENT_MS)
         if now >= self._late_until_us:
@@ -352,7 +362,7 @@ class ReadOp(Asking):
         return True
 
     def _hedge(self, now: Instant, fx: Effects) -> None:
-        """Those who were asked are later than usual: ask one more owner, if it is paid for."""
+        """Ask one more owner because the responses are slow, if the hedging budget allows it."""
         fresh = [n for n in self._fresh() if n in self.owners and not fx.is_suspect(n)]
         more = len(fresh)
         if fresh and fx.pay_for_one_more():
@@ -369,6 +379,10 @@ class ReadOp(Asking):
     def _fail(self, fx: Effects, code: ErrorCode, why: str, now: Instant) -> None:
         self.phase = Phase.DONE
         believed, r = self.replies.believed, self.request.r
-        text = why if believed >= r else f"{believed} of {r} owners answered: {why}"
+        text = (
+            why
+            if believed >= r
+            else (f"read quorum not met: {believed} of {r} required replicas responded; {why}")
+        )
         replies = self.replies.reports((*self.owners, *self.asked), now - self.started_us)
         fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))

@@ -1,8 +1,4 @@
-"""What a read has done for it: the port between one read and the node that coordinates it.
-
-A read decides (kvnode.core.quorum.read) and asks for everything through this: so its tests need no
-node. Tests: tests/unit/core/quorum/test_read.py plays it.
-"""
+"""The interface through which a read acts on its coordinator, so that tests need no node."""
 
 from __future__ import annotations
 
@@ -15,41 +11,41 @@ from kvnode.core.versions.record import Encoded
 from kvnode.core.versions.resolve import Decision
 
 Read = TypeVar("Read", contravariant=True)
-"""An operation in progress: kvnode.core.quorum.read.ReadOp."""
+"""The read's type, which is kvnode.core.quorum.read.ReadOp."""
 
 
 class ReadEffects(Protocol[Read]):
-    """What a read has done for it."""
+    """The actions and queries that a coordinator provides to a read."""
 
     def ask(self, op: Read, node: NodeNumber) -> None:
-        """Ask an owner what it holds."""
+        """Request a node's record."""
 
     def mend(self, op: Read, node: NodeNumber, record: Encoded) -> None:
-        """Have an owner merge this state."""
+        """Send an owner the merged record as a read repair."""
 
     def stand_ins(self, op: Read) -> Sequence[NodeNumber]:
-        """Return who may be asked in the place of owners; nobody in a strict keyspace."""
+        """Return the fallback nodes that may replace owners. A strict keyspace has none."""
 
     def others(self, op: Read) -> Sequence[NodeNumber]:
-        """Return who holds the key beside the owners that reads ask, and can be reached."""
+        """Return the reachable replicas in the key's other preference list while it is moving."""
 
     def is_suspect(self, node: NodeNumber) -> bool:
-        """Say whether a node has been silent for too long."""
+        """Return whether the failure detector suspects a node."""
 
     def patience_us(self, op: Read) -> int:
-        """Return how long to wait before one more is asked."""
+        """Return how long to wait before hedging."""
 
     def pay_for_one_more(self) -> bool:
-        """Take the price of an extra request; returns whether it was there."""
+        """Pay for one hedged request. Return False if the budget is too low."""
 
     def wake(self, op: Read, at: Instant) -> None:
         """Call `on_wake` no earlier than `at`."""
 
     def finish(self, op: Read, decision: Decision, merged: Record) -> None:
-        """Answer the client."""
+        """Send the result to the client."""
 
     def fail(self, op: Read, failure: Failure) -> None:
-        """Tell the client that there is no answer."""
+        """Send an error to the client."""
 
     def wall_ms(self) -> int:
-        """Return physical time, by which expiry is judged, in ms since 1970."""
+        """Return the wall-clock time in ms since 1970, by which expiry is evaluated."""

@@ -1,9 +1,7 @@
-"""Which operations a node takes on: what cannot succeed is refused at once, before any effect.
+"""Refuses operations that cannot succeed, before they have any effect.
 
-Laws: a refusal is typed and says what would have to be otherwise; a refused write is `not
-applied`, and certainly so.
-Tests: tests/unit/core/quorum/test_refusals.py. Source: docs/internals/write-path.md.
-Left out: what only an owner can know (its records, its space): kvnode.core.replica.replica.
+Each refusal has an error code and gives the reason. A refused write is certainly `not applied`.
+Checks that need the stored record or the disk's state are in kvnode.core.replica.replica.
 """
 
 from __future__ import annotations
@@ -13,7 +11,9 @@ from kvnode.core.messages import ClientGet, ClientPut, ErrorCode, Failure, Insta
 from kvnode.core.settings import Limits
 from kvnode.core.versions.hlc import LOGICAL_BITS, HybridClock, Timestamp
 
-CLOCK_IS_OFF = "this node's clock differs from most of its peers'; it coordinates nothing"
+CLOCK_IS_OFF = (
+    "this node's clock differs from most of its peers' clocks, so it coordinates no requests"
+)
 
 
 def refuse(
@@ -24,19 +24,19 @@ def refuse(
     now: Instant,
     clock_is_off: bool,
 ) -> Failure | None:
-    """Return why this node takes on no such operation now, if so."""
+    """Return the failure for an operation that this node cannot start now, or None."""
     if in_flight >= limits.operations_in_flight:
-        text = f"{in_flight:,} operations are in progress at this node"
+        text = f"node overloaded: {in_flight:,} operations are in progress"
         return refused(request, ErrorCode.OVERLOADED, text, retry_after_ms=OVERLOADED_RETRY_MS)
     if now >= request.deadline_us:
-        return refuse_late(request, "the deadline passed before it began")
+        return refuse_late(request, "the deadline passed before the operation started")
     if clock_is_off:
         return refused(request, ErrorCode.UNAVAILABLE, CLOCK_IS_OFF)
     return None
 
 
 def refuse_late(request: ClientGet | ClientPut, text: str) -> Failure:
-    """Return the failure of an operation that was not begun within its time."""
+    """Return the failure for an operation that was not started before its deadline."""
     is_read = isinstance(request, ClientGet)
     return refused(request, ErrorCode.TIMEOUT if is_read else ErrorCode.UNAVAILABLE, text)
 
@@ -44,21 +44,24 @@ def refuse_late(request: ClientGet | ClientPut, text: str) -> Failure:
 def refuse_skew(
     request: ClientPut, clock: HybridClock, *, wall_ms: int, limits: Limits
 ) -> Failure | None:
-    """Return why a write with this stamp is refused, if it is too far ahead.
+    """Return the failure for a write whose timestamp is too far in the future, or None.
 
-    Unavailable, not invalid: clients stamp by the cluster's time, so it may well be this node's
-    clock that is behind, and the write may succeed at another.
+    The code is UNAVAILABLE and not INVALID_REQUEST. Clients use the cluster's time, so this node's
+    clock may be the one that is behind, and the write may succeed on another node.
     """
     if not clock.is_too_far(Timestamp(request.timestamp), wall_ms):
         return None
     ahead = (request.timestamp >> LOGICAL_BITS) - wall_ms
-    text = f"timestamp is {ahead:,} ms ahead; at most {limits.max_skew_ms:,} are allowed"
+    text = (
+        f"the write's timestamp is {ahead:,} ms ahead of this node's clock; max_skew_ms allows "
+        f"{limits.max_skew_ms:,}"
+    )
     return refused(request, ErrorCode.UNAVAILABLE, text)
 
 
 def refused(
     request: ClientGet | ClientPut, code: ErrorCode, text: str, *, retry_after_ms: int = 0
 ) -> Failure:
-    """Return the failure of an operation that had no effect: a write is nowhere, for certain."""
+    """Return the failure for an operation that had no effect. A write is `not applied`."""
     outcome = Outcome.NONE if isinstance(request, ClientGet) else Outcome.NOT_APPLIED
     return Failure(request.id, code, outcome, text, retry_after_ms, ())

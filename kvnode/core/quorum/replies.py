@@ -1,9 +1,11 @@
-"""What one read has heard: replies, failures, the join of it all, and who is behind that join.
+"""Collects and merges the responses to one read, and finds the stale replicas.
 
-Laws: an owner that abstains, or whose reply is damaged, has not said "absent"; a stand-in that
-keeps nothing has said nothing at all; only owners are ever stale. While a key's copies move, what
-those of its other row hold is used, and does not count towards r.
-Tests: tests/unit/core/quorum/test_read.py. Source: docs/internals/read-path.md.
+Invariants:
+- An abstention or a damaged response never counts as "absent".
+- A fallback node without a hint for the key does not count towards r.
+- Only replicas are repaired, never fallback nodes.
+- While a partition moves, records from its other preference list are merged but do not count
+  towards r.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ UNREACHED = "unreached"
 
 
 class ReadReplies:
-    """Replies to one read."""
+    """The responses to one read."""
 
     __slots__ = (
         "_holders",
@@ -60,13 +62,13 @@ class ReadReplies:
         own: NodeNumber = 0,
         holders: Sequence[NodeNumber] | None = None,
     ) -> None:
-        """Begin with none.
+        """Create an empty set of responses.
 
         Args:
-            key: of the record.
-            owners: those that reads ask.
-            own: this node, whose answers were checked as they were read.
-            holders: all who hold the key, where these are more.
+            key: The key that is being read.
+            owners: The owners that count towards r.
+            own: This node, whose record was verified when it was read.
+            holders: All replicas, including pending ones, if the partition is moving.
         """
         self._key = key
         self._own = own
@@ -74,22 +76,26 @@ class ReadReplies:
         self._holders = owners if holders is None else holders
         self.answered: dict[NodeNumber, ReplicaReadReply] = {}
         self.at: dict[NodeNumber, int] = {}
-        """Microseconds after the read began."""
+        """When each node responded, in microseconds after the read began."""
         self.failed: dict[NodeNumber, str] = {}
         self.believed = 0
-        """How many count towards r: proven owners, and stand-ins that keep something."""
+        """The responses that count towards r: from proven owners, and from fallback nodes with a
+        hint.
+        """
         self.owners_believed = 0
         self.cores: dict[NodeNumber, None] = {}
-        """Owners that sent the core of their record alone."""
+        """The owners that sent only the metadata of their record."""
         self.merged = EMPTY
         self.is_disputed = False
-        """One dot names several payloads: those that most owners hold are in the join."""
+        """Whether a dot has several payloads. `merged` then contains the majority's."""
         self.reaped = NOTHING_SEEN
-        """What the session has seen and floors cover, if the read is answered."""
+        """The session's context, if node clocks must cover it because its versions may be
+        reaped.
+        """
         self._is_unanimous = False
 
     def add(self, node: NodeNumber, reply: ReplicaReadReply, after_us: int) -> None:
-        """Take a reply."""
+        """Add a response."""
         self.at[node] = after_us
         if reply.status not in (Status.DONE, Status.UNPROVEN):
             self.failed[node] = reply.status.name.lower()
@@ -103,12 +109,15 @@ class ReadReplies:
                 self.cores[node] = None
 
     def has(self, node: NodeNumber) -> bool:
-        """Say whether this node's answer is known: what it holds, or that it does not say."""
+        """Return whether this node has responded or failed."""
         return node in self.answered or node in self.failed
 
     def lacks_payload(self) -> bool:
-        """Say whether the core of a record was sent and is not enough: nobody has sent all of an
-        equal one, or there is something to choose, and cores say nothing of votes."""
+        """Return whether a response with only metadata is insufficient.
+
+        That is so if no full response equals it, or if there is a conflict, since it carries no
+        votes.
+        """
         if not self.cores:
             return False
         if self.is_disputed or len(self.merged.versions) > 1:
@@ -117,8 +126,9 @@ class ReadReplies:
         return any(self.answered[node].record not in whole for node in self.cores)
 
     def record_of(self, node: NodeNumber) -> Encoded:
-        """Return what a node that answered holds; where it sent the core alone, all of an equal
-        record if there is one."""
+        """Return a node's record. If it sent only metadata, return an equal full record if there is
+        one.
+        """
         mine = self.answered[node].record
         if node in self.cores:
             for other, reply in self.answered.items():
@@ -127,34 +137,34 @@ class ReadReplies:
         return mine
 
     def forget_cores(self) -> list[NodeNumber]:
-        """Take those that sent a core alone as not heard; return them."""
+        """Discard the responses that contain only metadata, and return their senders."""
         forgotten, self.cores = [*self.cores], {}
         for node in forgotten:
             self._believe(node, self.answered.pop(node), -1)
         return forgotten
 
     def merge(self, *, in_full: bool) -> None:
-        """Join what was heard; a reply that turns out damaged counts as an abstention.
+        """Merge the responses. One that turns out to be damaged counts as an abstention.
 
         Args:
-            in_full: check every reply, also where the first says all.
+            in_full: Verify every response, even if all are equal.
         """
         records = [(node, reply.record) for node, reply in self.answered.items() if reply.record]
         if self.believed > self.owners_believed:
-            # What owners hold first: what stand-ins keep supersedes what is older there.
+            # Merge the owners' records first, because a hint supersedes their older versions.
             records.sort(key=lambda pair: pair[0] not in self._holders)
         merged, agreed = EMPTY, False
         self.is_disputed = False
         states = []
         for node, data in records:
             if node in self.cores:
-                continue  # another's record is equal to it
+                continue  # Another node sent an equal record in full.
             held = self._decoded(node, data)
             self.is_disputed |= merged is not EMPTY and bool(clashes(merged, held))
             states.append(held)
             join = sync if node in self._holders else take_over
             merged = held if merged is EMPTY else join(merged, held)
-            # One version needs no votes: where all hold it under one context, one reply says all.
+            # A single version needs no votes. If all responses are equal, decoding one is enough.
             if len(merged.versions) == 1 and node in self.answered and _are_alike(data, records):
                 agreed = True
                 if not in_full:
@@ -164,7 +174,7 @@ class ReadReplies:
         self._is_unanimous = agreed and all(reply.record for reply in self.answered.values())
 
     def decide(self, request: ClientGet, *, now_ms: int) -> Decision:
-        """Return what the join comes to, as of cluster time `now_ms`."""
+        """Return the winner of the merged record at cluster time `now_ms`."""
         decision = decide(
             self.merged,
             owners=self._holders,
@@ -174,14 +184,17 @@ class ReadReplies:
         )
         if self.owners_believed >= request.r:
             return decision
-        rule = f"{decision.rule}; fewer than r owners answered, stand-ins made up the number"
+        rule = (
+            f"{decision.rule}; fewer than r replicas responded, and fallback nodes completed the "
+            "quorum"
+        )
         agreed = decision.confidence is Confidence.AGREED
         return Decision(
             decision.winner, Confidence.STAND_INS if agreed else decision.confidence, rule
         )
 
     def learn(self, data: Encoded) -> bool:
-        """Join what an owner that was mended holds beyond that. Says whether it is news."""
+        """Merge the record that a repaired owner returned. Return whether that changed anything."""
         try:
             held = decode(self._key, data)
         except DamagedRecord:
@@ -191,7 +204,7 @@ class ReadReplies:
         return before != self.merged
 
     def stale(self) -> list[NodeNumber]:
-        """Return the owners that hold another state than the join."""
+        """Return the replicas whose record differs from the merged one."""
         if self._is_unanimous or self.merged is EMPTY:
             return []
         state = core_of(encode(self._key, self.merged))
@@ -202,28 +215,33 @@ class ReadReplies:
         ]
 
     def covers_watermark(self) -> bool:
-        """Say whether an owner has seen all of the request's watermark."""
+        """Return whether any owner has seen every write up to the request's watermark."""
         return any(reply.covers for reply in self.answered.values())
 
     def covers_session(self, request: ClientGet) -> bool:
-        """Say whether the join has all that the request's session has seen."""
+        """Return whether the responses cover everything that the session has seen."""
         if not covers_all(self.merged.context, request.seen):
             return False
         return not request.watermark or self.covers_watermark()
 
     def anew(self, seen: Context) -> ReadReplies:
-        """Return one that knows but who cannot be reached; floors are to cover `seen`."""
+        """Return an empty set of responses for a retry in which node clocks must cover `seen`.
+
+        It remembers only which nodes are unreachable.
+        """
         fresh = ReadReplies(self._key, self._owners, own=self._own, holders=self._holders)
         fresh.reaped = seen
         fresh.failed = {node: why for node, why in self.failed.items() if why == UNREACHED}
         return fresh
 
     def reports(self, nodes: Sequence[NodeNumber], waited_us: int) -> tuple[ReplyReport, ...]:
-        """Return what each node answered, once each, for whoever is told of a failure."""
+        """Return each node's response, for the error that the client receives."""
         return tuple(self.report(node, waited_us) for node in dict.fromkeys(nodes))
 
     def report(self, node: NodeNumber, waited_us: int) -> ReplyReport:
-        """Return what a node answered and when; `waited_us` is how long that took so far."""
+        """Return one node's response and its latency, which is `waited_us` if it is still
+        pending.
+        """
         after = self.at.get(node, waited_us)
         if reply := self.answered.get(node):
             answer = "record" if reply.record else "absent"
@@ -252,13 +270,15 @@ class ReadReplies:
         if node in self._owners:
             self.believed += step
             self.owners_believed += step
-        elif node not in self._holders:  # r of the other row would be no quorum of this one
+        # Responses from the other preference list cannot form a quorum of this one.
+        elif node not in self._holders:
             self.believed += step
 
 
 def asking_floors(request: ClientGet) -> ClientGet | None:
-    """Return the request as one that asks whether floors cover what its session has seen of the
-    key; None: it is one already."""
+    """Return the request with the session's context turned into a watermark, or None if it has
+    none.
+    """
     if request.seen == NOTHING_SEEN:
         return None
     wanted = widen_watermark(request.watermark, request.seen)
@@ -270,6 +290,8 @@ def _core(data: Encoded) -> bytes:
 
 
 def _are_alike(sound: Encoded, records: Sequence[tuple[NodeNumber, Encoded]]) -> bool:
-    """Say whether all begin with the core of a sound one; the others may be cut short."""
+    """Return whether all records begin with the metadata of a valid one. Others may be
+    truncated.
+    """
     core = core_of(sound)
     return all(data.startswith(core) for _, data in records)

@@ -1,13 +1,11 @@
-"""What a key's owners have said of their floors, and what of it keeps a record from being reaped.
+"""Tracks the owners' node clocks, to prove that a record is safe to reap.
 
-A record of which nothing but absence is left may go once the floors of all owners, proven and as
-said since they are the owners, cover its whole context: then none of them takes anything back that
-it covers. While a partition moves, those of both its rows are its owners.
+A record that contains only tombstones and expired values may be removed once the node clocks of all
+its owners cover its whole context. No owner would then accept a version that the record supersedes.
+Only clocks of proven owners count, and only those reported since the last change of owners. While a
+partition moves, the nodes of both preference lists count as owners.
 
-Laws: what a floor does not cover stays; an owner that is lost has said nothing; a later word takes
-back an earlier one.
-Tests: tests/unit/core/reaping/test_reap_proof.py, tests/unit/core/reaping/test_reaper.py.
-Left out: asking them, and what is done then (kvnode.core.reaping.reaper).
+A later report replaces an earlier one, and the report of an owner that has gone down is discarded.
 """
 
 from __future__ import annotations
@@ -25,18 +23,18 @@ from kvnode.core.versions.dvvset import Record
 
 
 class ReapBlocker(NamedTuple):
-    """Why one owner keeps a record from being reaped."""
+    """The reason why one owner prevents a record from being reaped."""
 
     node: NodeNumber
     is_heard: bool
-    """It has reported its floors, since the partition has these owners."""
+    """Whether it has reported its node clock since the partition's owners last changed."""
     is_proven: bool
     lacks: tuple[MissingDots, ...]
-    """What its floors do not cover of the record's context."""
+    """The dots of the record's context that its node clock does not cover."""
 
 
 class ReapProof:
-    """What one node knows of the owners of its partitions, itself among them."""
+    """The node clocks that the owners of this node's partitions have reported."""
 
     __slots__ = ("_heard", "_holdings", "_replica", "_seen")
 
@@ -45,27 +43,26 @@ class ReapProof:
         self._holdings = holdings
         self._heard: dict[tuple[NodeNumber, Partition], PeerClocks] = {}
         self._seen: dict[bytes, ClockReport] = {}
-        """Reports as they were read, until whoever asks much of them clears it."""
+        """A cache of decoded reports."""
 
     def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
-        """A peer's floors were said to be these. They only rise, in one life of its store: a report
-        that is not proven takes back what was said before."""
+        """Record a peer's node clock, replacing its earlier report."""
         self._heard[peer, view.partition] = heard
 
     def on_down(self, peer: NodeNumber) -> None:
-        """A peer is lost: what it had said counts no more. It may come back without its store, and
-        says so only when it is asked."""
+        """Discard the reports of a peer that has gone down, because it may return with an empty
+        store.
+        """
         for name in [name for name in self._heard if name[0] == peer]:
             del self._heard[name]
 
     def _forget(self, partitions: Set[Partition]) -> None:
-        """These have other owners: all must say anew."""
+        """Discard the reports for partitions whose owners have changed."""
         for name in [name for name in self._heard if name[1] in partitions]:
             del self._heard[name]
 
     def obstacles(self, key: StorageKey, record: Record) -> list[ReapBlocker]:
-        """Return why a record is not reaped, but for versions that are alive: for each owner that
-        is in the way, what it lacks."""
+        """Return the owners that prevent a record from being reaped, each with what it lacks."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         partition = self._holdings.trees.partition_of(key)
@@ -91,26 +88,28 @@ class ReapProof:
         return ReapBlocker(node, True, is_proven, tuple(lacks)) if lacks or not is_proven else None
 
     def _is_proven(self, node: NodeNumber, partition: Partition) -> bool:
-        """Say whether an owner's floors are known, and it has all that they speak of."""
+        """Return whether an owner's node clock is known and the owner is proven."""
         if node == self._replica.number:
             return self._holdings.proving.is_proven(partition)
         heard = self._heard.get((node, partition))
         return heard is not None and heard.is_proven
 
     def _seen_by(self, node: NodeNumber, partition: Partition) -> ClockReport:
-        """Return what another owner has seen. Costs O(actors), once for each report."""
+        """Return another owner's decoded node clock. Each report is decoded once."""
         report = self._heard[node, partition].report
         seen = self._seen.get(report)
         if seen is None:
             try:
                 seen = ClockReport.decode(report)
             except BadClockReport:
-                seen = ClockReport({}, {})  # covers nothing
+                seen = ClockReport({}, {})  # This covers nothing.
             self._seen[report] = seen
         return seen
 
     def _is_any_heard(self, partition: Partition) -> bool:
-        """Say whether enough is known of the others for anything to go."""
+        """Return whether enough owners have reported for any record of the partition to be
+        reaped.
+        """
         topology = self._replica.topology
         least_n = min(keyspace.copies for keyspace in topology.keyspaces)
         owners = topology.holders(partition, least_n)
@@ -123,7 +122,7 @@ class ReapProof:
         return next(silent, self._replica.number)
 
     def _is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
-        """Say whether what something has waited for has come."""
+        """Return whether an owner's clock has reached the counter that a record was waiting for."""
         node, actor = need
         if not actor or not self._is_proven(node, partition):
             return self._is_proven(node, partition)

@@ -1,18 +1,14 @@
-"""Forgetting what was reaped, once nobody can bring anything older.
+"""Expires the traces of reaped records once no older write can arrive.
 
-A plain put that stand-ins alone acknowledged, on the other side of a cut, is older than a tombstone
-that never covered it. So who reaps remembers the stamp (kvnode.core.replica.tombstones) until every
-other member has said, asked after the record was over by every clock, that it keeps no hint for
-this node: whatever stand-ins take from then on was acknowledged after the delete had begun, and is
-newer. Where all had said so before it was reaped, nothing needs to be remembered.
+A plain put that only fallback nodes acknowledged during a network partition can be older than a
+tombstone whose context does not cover it. A node that reaps the tombstone therefore remembers its
+timestamp (kvnode.core.replica.tombstones). It forgets it once every other member has reported that
+it holds no hints for this node, in response to a request sent after the record became reapable. Any
+hint stored after that is newer than the delete. If all members reported this before the record was
+reaped, no trace is stored.
 
-Laws: an answer counts for what was over when its question was asked, and for partitions that had
-their owners by then; one that does not come, or says that something is kept, has everything
-remembered. Tests:
-tests/unit/core/reaping/test_reaped_expiry.py, tests/unit/core/reaping/test_reaper.py; as
-whole clusters: tests/sim/test_forgotten_deletes.py. Source:
-docs/decisions/0016-reaped-and-remembered.md. Left out: asking, and when to walk
-(kvnode.core.reaping.reaper).
+A report counts only for partitions that already had their current owners when it was requested. See
+docs/decisions/0016-reaped-and-remembered.md.
 """
 
 from __future__ import annotations
@@ -27,41 +23,46 @@ from kvnode.core.replica.tombstones import ReapedRecord, due_of, reaped_of
 
 
 class ReapedExpiry:
-    """What one node must still know of records that it has reaped."""
+    """Decides when this node may forget the traces of reaped records."""
 
     __slots__ = ("_asked", "_changed", "_kept", "_nothing_kept", "_replica")
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._asked = 0
-        """The question that all members were last asked."""
+        """The number of the latest request to all members."""
         self._nothing_kept: dict[NodeNumber, int] = {}
-        """The last one to which a member said that it keeps no hint for this node."""
+        """For each member, the latest request to which it replied that it holds no hints for this
+        node.
+        """
         self._changed: dict[Partition, int] = {}
-        """The last question that was asked before a partition got the owners that it has: hints for
-        others may have been on their way to this node since."""
+        """For each partition, the latest request before its owners changed. Hints for former owners
+        may have been redirected to this node since then.
+        """
         self._kept: dict[Partition, int] = {}
-        """How many records the latest walks left, where they left any."""
+        """The number of traces that the latest scan of each partition had to keep."""
 
     @property
     def remembered(self) -> int:
-        """How many reaped records must still be known, as of the latest walks."""
+        """The number of traces that are still needed, as of the latest scans."""
         return sum(self._kept.values())
 
     def on_asked(self, question: int) -> None:
-        """All members are asked whether they keep hints for this node."""
+        """Record that all members are being asked whether they hold hints for this node."""
         self._asked = question
 
     def on_nothing_kept(self, member: NodeNumber) -> None:
-        """A member has said that it keeps none, in answer to the latest question."""
+        """Record that a member holds no hints for this node, in reply to the latest request."""
         self._nothing_kept[member] = self._asked
 
     def follow(self, changed: Set[Partition]) -> None:
-        """These partitions have other owners: all must say anew."""
+        """Invalidate earlier replies for partitions whose owners have changed."""
         self._changed.update(dict.fromkeys(sorted(changed), self._replica.questions.last))
 
     def is_nothing_kept(self, partition: Partition) -> bool:
-        """Say whether every other member has said so, in answer to the latest question."""
+        """Return whether every other member has replied to the latest request that it holds no
+        hints.
+        """
         return self._asked > self._changed.get(partition, 0) and self._have_all_said
 
     @property
@@ -69,23 +70,23 @@ class ReapedExpiry:
         return all(self._nothing_kept.get(node) == self._asked for node in self._others())
 
     def due(self) -> list[Partition]:
-        """Return the partitions where something can be forgotten, or which were never looked at."""
+        """Return the partitions with traces that may have expired or have never been scanned."""
         all_of_them = self._have_all_said
         known = self._replica.tombstones.remembered
         return [each for each in known if all_of_them or each not in self._kept]
 
     def on_given_up(self, partition: Partition) -> None:
-        """Nothing is held of a partition any more."""
+        """Reset the count of a partition that this node has dropped."""
         if partition in self._kept:
             self._kept[partition] = 0
 
     def begin(self, partition: Partition) -> None:
-        """A walk over a partition begins: what is reaped from here on is noted anew."""
+        """Start scanning a partition's traces. Records reaped from now on mark it again."""
         self._replica.tombstones.remembered.pop(partition, None)
         self._kept[partition] = 0
 
     def take(self, partition: Partition, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Forget what of a slice can be forgotten; queue tombstones as older stores have them."""
+        """Delete the expired traces in a slice, and convert index entries of release 0.1.0."""
         tombstones, batch = self._replica.tombstones, self._replica.batch
         for name, value in pairs:
             reaped = reaped_of(value)
@@ -97,19 +98,19 @@ class ReapedExpiry:
                 tombstones.queue(partition, due_of(value), StorageKey(name), batch)
 
     def end(self, partition: Partition) -> None:
-        """The walk over a partition has ended."""
+        """Finish scanning a partition's traces."""
         if self._kept[partition]:
             self._replica.tombstones.remembered[partition] = None
         else:
             del self._kept[partition]
 
     def _is_forgettable(self, partition: Partition, reaped: ReapedRecord) -> bool:
-        """Say whether no member keeps a hint from before a record was reaped."""
+        """Return whether no member can still hold a hint from before the record was reaped."""
         kept, last = self._nothing_kept, self._replica.questions.last
         changed = self._changed.get(partition, 0)
         return all(
-            # What went since that question has a number from there on; what an earlier life reaped
-            # has one of its own.
+            # A record reaped since that request has a number in this range. One reaped by an
+            # earlier incarnation has a number outside it.
             kept.get(node, 0) > changed and not kept[node] <= reaped.asked <= last
             for node in self._others()
         )

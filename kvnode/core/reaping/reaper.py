@@ -1,34 +1,25 @@
-"""Reaping: tombstones and expired records go once nobody can bring back what they cover.
+"""Removes tombstones and expired records once no replica can bring back older data.
 
-A record of which nothing but absence is left is dropped when this owner, and every other owner of
-its key, proven and since they are the owners, has said that its floor covers the record's whole
-context; while copies move, that is whoever has one, or gets one. Then
-each of them knows every dot that the record ever covered as superseded, and refuses it from whoever
-brings it: a hint on a cut-off fallback, a former owner, a restored backup, an old client's context.
-Never by a timer alone. Owners drop it each for itself; one that has not yet is told by an exchange.
+A record is never reaped on a timer alone. All owners of its key must have reported node clocks that
+cover its whole context (kvnode.core.reaping.reap_proof). Each of them then treats every dot that
+the record covered as superseded, and rejects it from any source: a hint, a former owner, a restored
+backup or an old client context. A write that the record superseded only by timestamp is covered by
+no clock, so a trace is kept for it (kvnode.core.reaping.reaped_expiry).
 
-What it had merely postdated no floor covers: that is remembered
-(kvnode.core.reaping.reaped_expiry).
+Each partition gets one pass per `exchange_interval_ms`, and the partitions are staggered. A pass
+has three steps:
 
-    every exchange_interval_ms, if anything is due or still known:
-    ask all members: what have you seen of these partitions, do you keep hints for this node?
-      once they have answered, or after a second: a few partitions at a time
-        the queue up to what is due -> its records are fetched -> judged, one by one
-        what was reaped earlier     -> forgotten, if nobody keeps anything
+1. Request all members' node clocks, and whether they hold hints for this node.
+2. After all have replied, or after a second, scan the due part of each partition's tombstone index,
+   and reap the records that are safe to remove.
+3. Delete the traces that have expired.
 
-Partitions take turns within that time. All owners begin a pass at the same time by their clocks,
-and it is for what was over then: so they drop the same, and have nothing to tell one another. A
-pass reads what is due and nothing else, and not again what must stay until a floor has risen. While
-clients are served it rests after each step in proportion to the time that it took
-(kvnode.core.pacing); where it takes longer than the time until the next it rests no more, and then
-each turn reaps about as much as a turn can write.
+Each owner reaps independently. All start a pass at the same wall-clock time and use that time as
+the cutoff, so they normally remove the same records. A blocked record is not read again until the
+clock that blocks it has advanced. A pass is throttled while the node serves clients, unless it has
+fallen behind.
 
-Laws: what a floor does not cover stays; a report counts as long as the partition's owners are the
-same. Tests:
-tests/unit/core/reaping/test_reaper.py; as whole clusters: tests/sim/test_anti_entropy.py.
-Source: docs/internals/anti-entropy.md; DottedDB (SRDS 2017), section 4.4, strips contexts likewise.
-Left out: what else is heard of floors (kvnode.core.antientropy.schedule,
-kvnode.core.antientropy.responder), the queues (kvnode.core.replica.tombstones).
+See docs/internals/anti-entropy.md, and DottedDB (SRDS 2017), section 4.4.
 """
 
 from __future__ import annotations
@@ -61,45 +52,45 @@ from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.hlc import LOGICAL_BITS
 
 REAP_ID = 0b1111 << 60
-"""The top four bits of the ids of scans and questions that belong to reaping."""
+"""The top four bits of the ids of the reaper's scans and requests."""
 _SLICE, _SLICE_BUSY = 512, 128
-"""Entries that a step reads, of all its partitions together; and while clients are served, if the
-pass is not late."""
+"""The index entries that one step reads in total, normally and while it yields to clients."""
 _AT_ONCE = 4
-"""Partitions of a step."""
+"""The number of partitions in one step."""
 _SHARES, _SHARE_MS = 8, 500
-"""Partitions take turns, so that no moment has all the work; and how long a turn lasts at least."""
+"""The most groups into which partitions are staggered, and the shortest time slot for a group."""
 _LINES = 32
-"""Partitions in one question."""
+"""The number of partitions in one request."""
 _ANSWERS_US = 1_000_000
 _OFF_US = 1_000_000
-"""Between two looks whether this node's clock is confirmed again."""
+"""The interval between checks whether the peers confirm this node's clock again."""
 
 
 class _Stretch(NamedTuple):
-    """What one scan reads."""
+    """The range that one scan reads."""
 
     partition: Partition
     start: bytes
     limit: int
     is_queue: bool
-    """Else: what was reaped, and tombstones as older stores have them."""
+    """True for the tombstone index. False for traces and for index entries of release 0.1.0."""
 
 
 @dataclass(slots=True)
 class _Left:
-    """What must stay in a partition until somebody's floor has risen."""
+    """The records of a partition that are blocked until an owner's node clock advances."""
 
     first: bytes
-    """Of these entries of its queue."""
+    """The first of their index entries."""
     count: int = 0
     needs: dict[tuple[NodeNumber, int], int] = field(default_factory=dict)
-    """(owner, actor) -> the least counter that would let one of them go. Actor 0: that the owner is
-    heard, and proven."""
+    """For each (owner, actor), the lowest counter that would unblock a record. Actor 0 means that
+    the owner must first report a clock and be proven.
+    """
 
 
 class Reaper(ReapProof):
-    """The tombstones of one node."""
+    """Reaps the tombstones and expired records of one node."""
 
     __slots__ = (
         "_asked", "_began", "_is_asking", "_is_busy", "_left", "_max_skew_ms", "_next_pass", "_of",
@@ -111,36 +102,38 @@ class Reaper(ReapProof):
         super().__init__(replica, holdings)
         self._of = max(1, min(_SHARES, limits.exchange_interval_ms // _SHARE_MS))
         self._share_ms = limits.exchange_interval_ms // self._of
-        """Between two passes, each of which is for one share of all partitions."""
+        """The interval between two passes, each of which handles one group of partitions."""
         self._shares: frozenset[int] = frozenset()
-        """Whose turn it is."""
+        """The groups that the current pass handles."""
         self._max_skew_ms = limits.max_skew_ms
         self.forgetting = ReapedExpiry(replica)
         self._asked = 0
-        """The question that all members were last asked."""
+        """The id of the latest request to all members."""
         self._unanswered = 0
         self._is_asking = False
         self._todo: deque[tuple[Partition, bytes | None]] = deque()
-        """What this pass looks at: where to go on among what was reaped, or None: the queue."""
+        """The remaining work of this pass: a partition with a position in its traces, or None for
+        its index.
+        """
         self._left: dict[Partition, _Left] = {}
         self._scan = 0
         self._scans: dict[int, _Stretch] = {}
         self._wakes_at = self._next_pass = self._began = Instant(0)
         self._pass_began = Instant(-1_000 * limits.exchange_interval_ms)
         self._wall_ms = 0
-        """What this pass reaps was over by then: the same at all owners."""
+        """The cutoff time of the current pass, which is the same on all owners."""
         self._is_busy = False
         self.reaped = 0
 
     @property
     def tombstones(self) -> int:
-        """How many records of nothing but absence others still need, as of the latest look."""
+        """The number of due records that other owners block, as of the latest pass."""
         return sum(left.count for left in self._left.values())
 
-    # ---- what is known of the others -------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------
 
     def follow(self, changed: Set[Partition]) -> None:
-        """These partitions have other owners: all must say anew."""
+        """Discard what is known about partitions whose owners have changed."""
         self._forget(changed)
         self.forgetting.follow(changed)
         for partition in sorted(changed):
@@ -148,12 +141,12 @@ class Reaper(ReapProof):
             self._replica.tombstones.look_anew(partition)
 
     def on_given_up(self, partition: Partition) -> None:
-        """Nothing is held of a partition any more."""
+        """Forget a partition that this node has dropped."""
         self._left.pop(partition, None)
         self.forgetting.on_given_up(partition)
 
     def on_tell(self, member: NodeNumber, tell: Tell) -> None:
-        """A member says what it has seen, and whether it keeps hints for this node."""
+        """Handle a member's node clocks and its report of whether it holds hints for this node."""
         if not isinstance(tell, RootsResponse) or tell.id != self._asked:
             return
         if tell.keeps_nothing:
@@ -168,7 +161,7 @@ class Reaper(ReapProof):
     # ---- a pass ----------------------------------------------------------------------------
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do; None: slices are awaited."""
+        """Return when `on_time` must be called next, or None while scans are outstanding."""
         return None if self._scans else self._wakes_at
 
     def on_time(
@@ -180,7 +173,9 @@ class Reaper(ReapProof):
         is_busy: bool = False,
         is_allowed: bool = True,
     ) -> None:
-        """Go on, if it is time, and others confirm this node's clock."""
+        """Run the next step if it is due. `is_allowed` says that the peers confirm this node's
+        clock.
+        """
         self._is_busy = is_busy
         if self._scans or now < self._wakes_at:
             return
@@ -201,7 +196,7 @@ class Reaper(ReapProof):
         since_ms = wall_ms % self._share_ms
         self._wall_ms = wall_ms - since_ms
         self._next_pass = Instant(now + 1_000 * (self._share_ms - since_ms))
-        # Those of shares that were missed, too; all of them at first.
+        # Include the groups whose slots were missed. The first pass includes all of them.
         passed = max(1, round((now - self._pass_began) / 1_000 / self._share_ms))
         latest = self._wall_ms // self._share_ms
         self._shares = frozenset(
@@ -217,7 +212,7 @@ class Reaper(ReapProof):
         self._wakes_at = Instant(now + _ANSWERS_US if self._unanswered else now)
 
     def _due(self) -> list[Partition]:
-        """Return the partitions whose queues hold something that is due, and was not looked at."""
+        """Return the partitions of this pass that have due, unexamined entries in their index."""
         latest, first = self._wall_ms - self._max_skew_ms, self._replica.tombstones.first
         return [
             partition
@@ -226,11 +221,11 @@ class Reaper(ReapProof):
         ]
 
     def _is_meant(self, partition: Partition) -> bool:
-        """Say whether it is this partition's turn."""
+        """Return whether the current pass handles this partition."""
         return partition % self._of in self._shares
 
     def _ask_members(self, due: Sequence[Partition], out: Outbox) -> None:
-        """Ask what others have seen, and whether they keep anything for this node."""
+        """Request every member's node clocks, and whether it holds hints for this node."""
         question = self._replica.questions.next(REAP_ID)
         self._asked, self._unanswered = question, 0
         self.forgetting.on_asked(self._replica.questions.last)
@@ -238,7 +233,7 @@ class Reaper(ReapProof):
         for member in self._replica.topology.members:
             if member.number == self._replica.number:
                 continue
-            # With no sum of ours: nothing is compared.
+            # A digest of 0 requests the clock without starting a comparison.
             lines = [
                 PartitionRoot(each, 0, 0, holdings.proving.is_proven(each))
                 for each in due
@@ -266,7 +261,7 @@ class Reaper(ReapProof):
         self._replica.tombstones.look_from(partition, self._left.pop(partition).first)
 
     def _step(self, now: Instant, out: Outbox) -> None:
-        """Have the queues of a few partitions read."""
+        """Request scans for the next few partitions."""
         self._began = now
         self._seen.clear()
         entries = _SLICE_BUSY if self._is_yielding(now) else _SLICE
@@ -291,7 +286,7 @@ class Reaper(ReapProof):
         return None if is_last else self._replica.tombstones.start(Partition(partition + 1))
 
     def wanted(self, event: Scanned) -> list[StorageKey]:
-        """Return the keys of a slice that the turn which takes it must see."""
+        """Return the keys whose records a turn must fetch to process this slice."""
         stretch = self._scans.get(event.id)
         if stretch is None or not stretch.is_queue or not self._is_any_heard(stretch.partition):
             return []
@@ -299,13 +294,15 @@ class Reaper(ReapProof):
         return [key_at(name) for name, _ in event.pairs or () if due_at(name) <= latest]
 
     def on_scanned(self, event: Scanned, now: Instant) -> None:
-        """A slice was read, and its records with it: reap what may go."""
+        """Process a scanned slice, whose records have been fetched, and reap those that are
+        safe.
+        """
         stretch = self._scans.pop(event.id, None)
         if stretch is None:
             return
         pairs = event.pairs or []
         is_last = event.pairs is None or not (event.is_cut or not is_end(pairs, stretch.limit))
-        if event.pairs is None:  # the next pass tries
+        if event.pairs is None:  # The next pass retries.
             self._replica.tombstones.look_from(stretch.partition, stretch.start)
             self._replica.tombstones.remembered[stretch.partition] = None
         elif stretch.is_queue:
@@ -322,7 +319,7 @@ class Reaper(ReapProof):
             self._wakes_at = rests_until(self._began, now) if self._is_yielding(now) else now
 
     def _is_yielding(self, now: Instant) -> bool:
-        """Say whether clients go first: they do, unless it falls behind."""
+        """Return whether to throttle: the node is serving clients and the pass is not late."""
         return self._is_busy and now <= self._next_pass
 
     def _take_queue(
@@ -349,7 +346,9 @@ class Reaper(ReapProof):
             self._todo.appendleft((partition, pairs[-1][0] + b"\x00"))
 
     def _judge(self, partition: Partition, name: bytes, *, is_nothing_kept: bool) -> None:
-        """Reap a record, if it may go."""
+        """Reap the record of one index entry if that is safe, and otherwise record what blocks
+        it.
+        """
         key = key_at(name)
         if not self._replica.has_fetched(key):
             self._leave(partition, name, self._silent_owner(partition), 0, 0)
@@ -357,10 +356,11 @@ class Reaper(ReapProof):
         try:
             record = self._replica.peek(key)
         except UnreadableRecord:
-            self._leave(partition, name, self._replica.number, 0, 0)  # the scrub's work
+            self._leave(partition, name, self._replica.number, 0, 0)  # The scrub will recover it.
             return
         if not record.versions or not self.is_over(record, self._wall_ms):
-            batch = self._replica.batch  # it is no more, or due at another time
+            # The record is gone or is due at another time, so correct the index.
+            batch = self._replica.batch
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
         elif obstacles := self.obstacles(key, record):
@@ -373,16 +373,20 @@ class Reaper(ReapProof):
     def _leave(
         self, partition: Partition, name: bytes, node: NodeNumber, actor: int, needed: int
     ) -> None:
-        """An entry stays until this owner has seen so much."""
+        """Record that an entry is blocked until this owner's clock reaches `needed` for the
+        actor.
+        """
         left = self._left.setdefault(partition, _Left(name))
         left.first = min(left.first, name)
         left.count += 1
         left.needs[node, actor] = min(needed, left.needs.get((node, actor), needed))
 
     def is_over(self, record: Record, wall_ms: int) -> bool:
-        """Say whether by every clock that is allowed there is nothing but absence, and whatever is
-        written from now on is newer: else a put by a clock that is behind would be stored, and then
-        lose to what is remembered."""
+        """Return whether a record is deleted or expired by every clock within `max_skew_ms`.
+
+        Any later write must also get a newer timestamp. Otherwise a put from a slow clock could be
+        acknowledged and then lose to the record's trace.
+        """
         latest = wall_ms - self._max_skew_ms
         return all(
             version.is_absence(latest) and version.timestamp >> LOGICAL_BITS <= latest

@@ -1,8 +1,7 @@
-"""What copies that move wait for, and for whom: in words for people.
+"""Explains to operators what a rebalancing or keyspace change is waiting for.
 
-Laws: whatever is left to do and is not due has a line; who holds it up is named, with a next step;
-so has what was cancelled, where keyspaces lack copies by that.
-Tests: tests/unit/core/rebalance/test_blockers.py. Left out: how far it is, which the topology says.
+Every step that is pending but not due gets a line that names the node responsible and says what to
+do. So does a cancelled transfer that has left partitions with too few replicas.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from kvproto.formatting import count, listed, size
 
 
 def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:
-    """Return a line for each reason; none where nothing is to move, or all that is left is due."""
+    """Return one line for each reason to wait. There is none if nothing is blocked."""
     paused = topology.is_paused and topology.goals
     what = count(len(topology.goals), "partition")
-    lines = [f"paused: {what} wait for kvnode transfers --resume"] if paused else []
+    lines = [f"paused: {what} will move after `kvnode transfers --resume`"] if paused else []
     for keyspace in topology.altering:
         lines += _altering(topology, keyspace, view)
     lines += _newcomers(topology, view)
@@ -35,26 +34,26 @@ def waiting(topology: Topology, view: ClusterView) -> tuple[str, ...]:
 
 
 def _altering(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Iterator[str]:
-    """Say what keeps a keyspace from getting its numbers, or from forgetting the old ones."""
+    """Yield the reasons why a change of a keyspace's n, r or w has not finished."""
     what = f"keyspace {keyspace.name}"
     if topology.is_paused and keyspace.stage is TransferStage.FILLING:
-        yield f"paused: {what} keeps its n, r and w until kvnode transfers --resume"
+        yield f"paused: {what} keeps its n, r and w until `kvnode transfers --resume`"
     unready = replication_change.unready(topology, keyspace, view)
     for number, times in sorted(unready.items(), key=lambda each: (view.is_here(each[0]), each)):
         name = _name(topology, number)
         if view.is_here(number):
-            yield f"{name} has {count(times, 'partition')} of {what} to compare"
+            yield f"{name} has {count(times, 'partition')} of {what} left to compare"
         else:
             cancel = keyspace.stage is TransferStage.FILLING
-            ways = "start it, or kvnode transfers --cancel" if cancel else "start it"
-            yield f"{name} does not answer, and {what} waits for it: {ways}; {_gone(name)}"
+            ways = "start it, or run `kvnode transfers --cancel`" if cancel else "start it"
+            yield f"{name} is unreachable, which blocks {what}: {ways}; {_gone(name)}"
     if behind := replication_change.late(topology, keyspace, view):
         names = listed([_name(topology, number) for number in behind])
-        yield f"{names} may not know yet how {what} is read: start who does not answer"
+        yield f"{names} may not have the new settings of {what} yet: start any node that is down"
 
 
 def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Say who has yet to be there, to make room, or to be done."""
+    """Yield the pending replicas that are down, out of space or still receiving data."""
     obstacles: list[tuple[TransferBlocker, int]] = []
     for transfer in topology.transfers:
         for number in view.unproven(topology, transfer.partition):
@@ -71,19 +70,22 @@ def _newcomers(topology: Topology, view: ClusterView) -> Iterator[str]:
         name, what = _name(topology, obstacle.number), count(times, "partition")
         match obstacle.reason:
             case BlockReason.AWAY:
-                ways = f"start it, or kvnode transfers --cancel; {_gone(name)}"
-                yield f"{name} does not answer, and {what} wait for it: {ways}"
+                ways = f"start it, or run `kvnode transfers --cancel`; {_gone(name)}"
+                yield f"{name} is unreachable, which blocks {what}: {ways}"
             case BlockReason.BUSY:
-                yield f"{name} has {what} to fill"
+                yield f"{name} has {what} left to receive"
             case BlockReason.NO_ROOM:
                 free = size(view.standings[obstacle.number].free_bytes)
                 need = size(view.copy_bytes(topology))
                 where = f"partition {first[obstacle]} ({need})"
-                yield f"{name} has no room for {where}: {free} free, {what} wait"
+                yield (
+                    f"{name} has too little disk space for {where}: {free} free, which blocks "
+                    f"{what}"
+                )
 
 
 def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Say who may still read by the rows that are handed over."""
+    """Yield the nodes that may still read from the old preference lists."""
     handed = [
         each.partition for each in topology.transfers if each.stage is TransferStage.HANDING_OVER
     ]
@@ -91,47 +93,61 @@ def _old_owners(topology: Topology, view: ClusterView) -> Iterator[str]:
         if late:
             names = listed([_name(topology, number) for number in late])
             what = count(times, "partition")
-            yield f"{names} may not know yet who owns {what}: start who does not answer"
+            yield (
+                f"{names} may not know the new replicas of {what} yet: start any node that is down"
+            )
 
 
 def _unmade(topology: Topology) -> Iterator[str]:
-    """Say where copies are missing that a member could hold: making them was cancelled."""
+    """Yield a line if a cancelled transfer has left partitions with too few replicas."""
     could = min(sum(member.owns for member in topology.members), topology.replicas)
     rows = topology.owner_numbers
     if lacking := sum(sum(each != NOBODY for each in row) < could for row in rows):
         what = count(lacking, "partition")
-        yield f"{what} with fewer than {could} copies: kvnode transfers --resume has them made"
+        yield (
+            f"{what} with fewer than {could} replicas: run `kvnode transfers --resume` to create "
+            "them"
+        )
 
 
 def _narrow(topology: Topology) -> Iterator[str]:
-    """Say which keyspaces lack copies although there are nodes for them: whoever holds copies of
-    others alone moves forward to no lost one's place, which a new node takes."""
+    """Yield the keyspaces that lack replicas although the cluster has enough nodes.
+
+    A node further down a preference list never moves up into a lost node's position. Only a new
+    node can take it.
+    """
     owners = sum(member.owns for member in topology.members)
     for keyspace in topology.keyspaces:
         could = min(owners, keyspace.n)
         rows = (topology.row(each, keyspace.n) for each in range(topology.partitions))
         if lacking := sum(len(row) < could for row in rows):
             what = f"{count(lacking, 'partition')} of keyspace {keyspace.name}"
-            yield f"{what} with fewer than {could} copies: kvnode add has them made"
+            yield (
+                f"{what} with fewer than {could} replicas: add a node with `kvnode add` to create "
+                "them"
+            )
 
 
 def _members(topology: Topology, view: ClusterView) -> Iterator[str]:
-    """Say what keeps those who hold nothing any more from leaving."""
+    """Yield the reasons why departing members without partitions have not left yet."""
     for member in topology.members:
         if member.stays or topology.partitions_of(member.number):
             continue
         if member.number not in view.up:
             ways = f"start it; {_gone(member.id)}"
-            yield f"{member.id} does not answer, and may keep what others need: {ways}"
+            yield f"{member.id} is unreachable and may hold data that other nodes need: {ways}"
         elif not view.is_empty_handed(topology, member.number):
-            yield f"{member.id} leaves once others have what it keeps for them"
+            yield f"{member.id} will leave once it has handed its remaining data over"
         elif not view.reaches_most(each for each in topology.members if each.stays):
-            ways = "start who does not answer"
-            yield f"{member.id} stays until most of the other members can agree without it: {ways}"
+            ways = "start any node that is down"
+            yield (
+                f"{member.id} cannot leave until a majority of the remaining members is "
+                f"reachable: {ways}"
+            )
 
 
 def _gone(node: str) -> str:
-    return f"only if its disk is gone, kvnode remove {node} --lost"
+    return f"only if its disk is permanently lost, run `kvnode remove {node} --lost`"
 
 
 def _name(topology: Topology, number: int) -> str:

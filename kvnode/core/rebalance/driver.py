@@ -1,12 +1,8 @@
-"""Who takes the steps that are due: the first in line of the voters that are up.
+"""Decides which member proposes the next rebalancing step.
 
-So nobody has to be chosen. Where that one does not, the next does after a while; two who do are
-harmless, since the epoch is the lock (kvnode.core.paxos).
-
-Laws: at most two epochs a second; a step that nobody takes is taken by another member, each later
-than the one before it in line; nobody waits for who does not answer.
-Tests: tests/unit/core/rebalance/test_driver.py. Left out: which steps are due
-(kvnode.core.rebalance.steps).
+The reachable voter with the lowest number proposes it, so no election is needed. If it does not,
+each later voter steps in after a further delay. Concurrent proposals are harmless, because only one
+topology is decided for each epoch. At most two epochs are created per second.
 """
 
 from __future__ import annotations
@@ -18,19 +14,21 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.ring.types import TransferStage
 
 _LOOK_US_MAX = 1_000_000
-"""While nothing is due, the next look comes later and later, and after so long at most."""
+"""The longest interval between checks. The interval grows while no step is due."""
 _BEHIND_US = 5_000_000
-"""Between two looks of who is not the first in line: each costs a node some milliseconds."""
+"""The check interval of members that are not first in line. A check costs a few milliseconds."""
 _GATHER_US = 10_000_000
-"""For so long a step waits for partitions that still fill. Each epoch costs clients something: all
-nodes sync it at once, and who has yet to hear of it is refused, and asks again. So a move that
-takes minutes holds them up for less than a hundredth of its time."""
+"""How long a due step waits for partitions that are still filling, to share an epoch with them.
+
+Every epoch delays clients briefly, because all nodes sync it and refuse requests of the old epoch.
+This wait keeps that delay below 1 % of a long rebalancing.
+"""
 _AGAIN_US = 5_000_000
-"""A step that was proposed and did not come into force is proposed again."""
+"""The delay before a step that was proposed but not decided is proposed again."""
 
 
 class RebalanceDriver:
-    """One member's part in having copies move."""
+    """Decides when this member proposes a rebalancing step."""
 
     __slots__ = (
         "_due_since", "_epoch", "_followed_at", "_is_moving", "_look_at", "_look_us", "_number",
@@ -38,34 +36,34 @@ class RebalanceDriver:
     )  # fmt: skip
 
     def __init__(self, number: int) -> None:
-        """Begin with no step that is due; `number` is this member's."""
+        """Create the driver of the member with this number."""
         self._number = number
         self._topology: Topology | None = None
         self._is_moving = False
         self._epoch = 0
         self._followed_at = 0
-        """When the latest epoch was seen first."""
+        """When this member first saw the current epoch."""
         self._due_since: int | None = None
         self._look_at = 0
         self._look_us = EPOCH_US
 
     def next_wake(self, topology: Topology) -> int | None:
-        """Return when `take` has something to look at; None: nothing moves."""
-        if topology is not self._topology:  # asked in every turn
+        """Return when `take` must be called next, or None if nothing is moving."""
+        if topology is not self._topology:  # This runs in every turn, so the result is cached.
             self._topology, self._is_moving = topology, is_moving(topology)
         if not self._is_moving:
             return None
         return self._look_at if topology.epoch == self._epoch else 0
 
     def look_soon(self) -> None:
-        """A member is gone: this one may be the first in line."""
+        """Check soon, because a member has gone down and this one may now be first in line."""
         self._look_at = min(self._look_at, self._followed_at + EPOCH_US)
 
     def take(self, topology: Topology, view: ClusterView, now: int) -> Topology | None:
-        """Return the next topology if this member is to have it decided now.
+        """Return the next topology if this member should propose it now, or else None.
 
-        Times are in microseconds. Costs O(partitions) at each look, one or two of which there are
-        in a second while anything moves.
+        Times are in microseconds. A check costs O(partitions), and happens once or twice a second
+        while anything is moving.
         """
         if topology.epoch != self._epoch:
             self._epoch, self._due_since = topology.epoch, None
@@ -93,7 +91,9 @@ class RebalanceDriver:
 
 
 def _is_filling(topology: Topology, following: Topology, view: ClusterView) -> bool:
-    """Say whether any partition fills that the next step leaves as it is, at nodes that answer."""
+    """Return whether a partition that the step leaves unchanged is still filling on reachable
+    nodes.
+    """
     left = {each for each in topology.transfers if each.stage is TransferStage.FILLING}
     return any(
         all(map(view.is_here, view.unproven(topology, each.partition)))

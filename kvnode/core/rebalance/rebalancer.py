@@ -1,10 +1,7 @@
-"""What one member does for partitions that move: it tells the others how it stands, hears how they
-do, and has the steps that are due decided when it is the first in line.
+"""Exchanges status reports with the other members, and proposes rebalancing steps.
 
-Laws: what is told is durable here first; nothing is told more often than once in 200 ms; while
-nothing moves a member tells of itself now and then, so that plans know of room.
-Tests: tests/unit/core/rebalance/test_rebalancer.py; as whole clusters: tests/sim/test_transfers.py.
-Left out: which steps are due (kvnode.core.rebalance.steps), copying (kvnode.core.antientropy).
+A report is sent only once its contents are durable, and at most every 200 ms. Reports continue at a
+low rate while nothing is moving, so that plans know each node's free disk space.
 """
 
 from __future__ import annotations
@@ -22,26 +19,26 @@ from kvnode.core.ring.topology import Topology
 from kvnode.core.timer_wheel import earliest
 
 _LOOK_US = 200_000
-"""Between two looks whether there is news to tell, while anything moves."""
+"""The interval between checks for a changed status while anything is moving."""
 _TELL_US = 1_000_000
-"""While anything moves all is told again so often: frames get lost."""
+"""The interval at which an unchanged status is resent during rebalancing, in case it was lost."""
 _QUIET_US = 10_000_000
-"""And so often while nothing does."""
+"""The interval between reports while nothing is moving."""
 
 
 class DiskUsage(NamedTuple):
-    """What a node has on its disk, and what is free there."""
+    """The used and free bytes of a node's disk."""
 
     bytes: int = 0
     free_bytes: int = 0
 
 
 _ROOM = DiskUsage()._asdict()
-"""Which is no news."""
+"""Zeroes the disk usage, because a change in it alone does not trigger a report."""
 
 
 class Rebalancer:
-    """One member's part in moving copies."""
+    """One member's side of rebalancing."""
 
     __slots__ = (
         "_agreement", "_driver", "_is_proven", "_keeps", "_look_at", "_near", "_number",
@@ -57,14 +54,14 @@ class Rebalancer:
         is_proven: Callable[[Partition], bool],
         keeps: Callable[[], bool],
     ) -> None:
-        """Begin with nobody heard.
+        """Start without any other member's status.
 
         Args:
-            number: this member's.
-            topology: in force.
-            agreement: has steps decided.
-            is_proven: says whether what this node holds of a partition counts.
-            keeps: says whether it has anything that others may need, and that it does not own.
+            number: This member's number.
+            topology: The current topology.
+            agreement: The proposer that gets steps decided.
+            is_proven: Returns whether this node has caught up on a partition.
+            keeps: Returns whether this node holds data for keys that it does not own.
         """
         self._number = number
         self._topology = topology
@@ -75,43 +72,44 @@ class Rebalancer:
         self._driver = RebalanceDriver(number)
         self._standings: dict[NodeNumber, MemberStatus] = {}
         self._near: dict[NodeNumber, None] = {number: None}
-        """Members that can be reached, this one among them."""
+        """The reachable members, including this one."""
         self.room: Callable[[], DiskUsage] = DiskUsage
-        """Says how full the disk is. Asked a few times a second at most."""
+        """Returns the disk usage. It is called at most a few times a second."""
         self._told: MemberStatus | None = None
         self._look_at = self._tell_at = Instant(0)
 
     @property
     def view(self) -> ClusterView:
-        """All members, as this one sees them."""
+        """The status and reachability of all members, as this one sees them."""
         return ClusterView(self._standings, self._near)
 
     def follow(self, topology: Topology) -> None:
-        """Another topology is in force."""
+        """Apply a new topology."""
         self._topology = topology
-        self._to_prove = to_prove(topology, self._number)  # asked several times a second
+        # Cached, because it is needed several times a second.
+        self._to_prove = to_prove(topology, self._number)
         self._look_at = Instant(0)
         gone = [number for number in self._standings if topology.by_number(number) is None]
         for number in gone:
             del self._standings[number]
 
     def on_up(self, node: NodeNumber) -> None:
-        """A member can be reached: it has yet to hear how this one stands."""
+        """Send the status soon to a member that has become reachable."""
         self._near[node] = None
         self._look_at = self._tell_at = Instant(0)
 
     def on_down(self, node: NodeNumber) -> None:
-        """A member cannot be reached."""
+        """Record that a member is unreachable."""
         self._near.pop(node, None)
         self._driver.look_soon()
 
     def on_standing(self, sender: NodeNumber, standing: MemberStatus) -> None:
-        """A member tells how it stands."""
+        """Record a member's status report."""
         self._standings[sender] = standing
         self._agreement.on_life(sender, standing.voter)
 
     def on_time(self, now: Instant, out: Outbox) -> None:
-        """Tell what is news, and have a step decided if it is this member's to take."""
+        """Send a status report if one is due, and propose a step if it is this member's turn."""
         if now >= self._look_at:
             self._tell(now, out)
         due_at = self._driver.next_wake(self._topology)
@@ -121,7 +119,7 @@ class Rebalancer:
                 self._agreement.propose(following)
 
     def next_wake(self) -> Instant | None:
-        """Return when `on_time` has something to do."""
+        """Return when `on_time` must be called next."""
         due_at = self._driver.next_wake(self._topology)
         return earliest(self._look_at, None if due_at is None else Instant(due_at))
 
@@ -147,5 +145,5 @@ class Rebalancer:
         self._tell_at = Instant(now + (_TELL_US if is_busy else _QUIET_US))
         for node in self._near:
             if node != self._number:
-                # Durable: who has told of an epoch never goes back behind it.
+                # Hold the report until it is durable, so that a reported epoch survives a crash.
                 out.send(node, standing, durable=True)

@@ -1,15 +1,21 @@
-"""Which steps of partitions that move are due: everything can be told from the topology, so whoever
-is up goes on with it.
+"""Computes which rebalancing steps are due.
 
-    settled --a goal, and room--> filling --newcomers proven--> handing over --no old read--.
-       ^------------------------------------------------------------------------------------'
+The steps follow from the topology and the members' status reports alone, so any member can continue
+a rebalancing. A partition passes through these stages:
 
-Laws: a step is taken once its condition holds, and never before; all that are due share one epoch;
-who dies as a newcomer holds up its own partitions alone; a member fills as many at a time as the
-window holds, one at least, and none for which it has no room; none begins while a keyspace gets
-other numbers, whose steps are taken here, too. Members join and leave by the same steps.
-Tests: tests/unit/core/rebalance/test_steps.py, tests/property/test_transfer_laws.py.
-Left out: who takes the steps (kvnode.core.rebalance.driver), copying.
+1. It has a target preference list and waits until the new replicas have space.
+2. FILLING: the new replicas receive its data.
+3. HANDING_OVER: they are proven, and reads switch to the new list.
+4. The old list is dropped once no node can still read from it.
+
+Invariants:
+- All due steps are combined into one epoch.
+- A pending replica that is down blocks only its own partitions.
+- A node fills as many partitions at once as fit into the window, and at least one, but none for
+  which it lacks space.
+- No partition starts to move while a keyspace's n, r or w is changing.
+
+The steps of such keyspace changes, and of members that join and leave, are computed here too.
 """
 
 from __future__ import annotations
@@ -29,15 +35,15 @@ from kvnode.core.ring.types import NOBODY, Member, MemberState, Row, TransferSta
 
 
 def is_moving(topology: Topology) -> bool:
-    """Say whether any step is left to take, now or later."""
+    """Return whether any step remains to be taken, now or later."""
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
     return bool(topology.transfers or topology.goals or topology.altering) or not is_still
 
 
 def due(topology: Topology, view: ClusterView) -> Topology | None:
-    """Return the next epoch with all steps that are due; None: there are none.
+    """Return the next topology with all due steps applied, or None if no step is due.
 
-    Cost: O(partitions) where anything moves.
+    This costs O(partitions) while anything is moving.
     """
     if not is_moving(topology):
         return None
@@ -54,7 +60,7 @@ def due(topology: Topology, view: ClusterView) -> Topology | None:
 
 
 def newcomers(read: Row, goal: Row) -> tuple[int, ...]:
-    """Return who has a place in the one row and none in the other, which is read."""
+    """Return the nodes that are in the target preference list but not in the current one."""
     return tuple(number for number in goal if number not in read and number != NOBODY)
 
 
@@ -72,40 +78,42 @@ def _end_stages(topology: Topology, view: ClusterView, rows: PreferenceLists) ->
             rows.hand_over(partition)
 
 
-# --- beginnings -----------------------------------------------------------------------------------
+# --- starting transfers ---------------------------------------------------------------------------
 
 
 class BlockReason(Enum):
-    """Why a partition does not begin to move."""
+    """The reason why a partition cannot start to move."""
 
     AWAY = auto()
-    """A newcomer does not answer."""
+    """A new replica is unreachable."""
     NO_ROOM = auto()
-    """A newcomer's disk is too full."""
+    """A new replica has too little free disk space."""
     BUSY = auto()
-    """A newcomer fills others first."""
+    """A new replica is still receiving other partitions."""
 
 
 class TransferBlocker(NamedTuple):
-    """Who holds up a partition, and why."""
+    """The node that blocks a partition's transfer, and the reason."""
 
     number: int
     reason: BlockReason
 
 
 class TransferStarter:
-    """Lets partitions begin, one after another."""
+    """Admits partitions to the filling stage within each node's space and window."""
 
     __slots__ = ("_copy_bytes", "_filling", "_view")
 
     def __init__(self, view: ClusterView, copy_bytes: int, filling: Iterable[int]) -> None:
-        """Begin with what fills already: each member that does, once for each partition."""
+        """Start from the running transfers. `filling` lists a node once per partition that it
+        receives.
+        """
         self._view = view
         self._copy_bytes = copy_bytes
         self._filling = Counter(filling)
 
     def obstacle(self, newcomers: Iterable[int]) -> TransferBlocker | None:
-        """Return what holds up a partition with these newcomers; None: nothing."""
+        """Return what blocks a transfer to these nodes, or None if it can start."""
         for number in newcomers:
             if not self._view.is_here(number):
                 return TransferBlocker(number, BlockReason.AWAY)
@@ -117,7 +125,7 @@ class TransferStarter:
         return None
 
     def begin(self, newcomers: Iterable[int]) -> None:
-        """A partition begins."""
+        """Count a transfer to these nodes as started."""
         self._filling.update(newcomers)
 
     def _has_room(self, number: int, copies: int) -> bool:
@@ -128,7 +136,7 @@ class TransferStarter:
 def _begin(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None:
     for partition, goal, obstacle in [*openings(topology, view, rows)]:
         if rows.is_same(rows.read[partition], goal):
-            rows.read[partition] = goal  # another order, which moves nothing
+            rows.read[partition] = goal  # Only the order changes, so no data moves.
         elif obstacle is None and not (topology.is_paused or topology.altering):
             rows.fill(partition, goal)
         else:
@@ -139,7 +147,7 @@ def _begin(topology: Topology, view: ClusterView, rows: PreferenceLists) -> None
 def openings(
     topology: Topology, view: ClusterView, rows: PreferenceLists
 ) -> Iterator[tuple[int, Row, TransferBlocker | None]]:
-    """Yield each partition that could begin to move: its next row, and what holds it up."""
+    """Yield each partition that is waiting to move, with its target list and any blocker."""
     filling = [
         number
         for partition, transfer in rows.moving.items()
@@ -149,11 +157,11 @@ def openings(
     beginnings = TransferStarter(view, view.copy_bytes(topology), filling)
     for partition in sorted(rows.goals):
         if partition in rows.moving or topology.transfer(partition) is not None:
-            continue  # who leaves with this epoch, and is to return, must be new then
+            continue  # A node that leaves the list in this epoch must count as new if it returns.
         read = rows.read[partition]
         goal = rows.ordered(rows.goals[partition], read)
         if goal[0] == NOBODY:
-            continue  # until somebody has joined who can take the first place
+            continue  # Wait until a node has joined that can take the first position.
         new = newcomers(read, goal)
         obstacle = beginnings.obstacle(new)
         if obstacle is None:
@@ -165,8 +173,11 @@ def openings(
 
 
 def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tuple[Member, ...]:
-    """Return the members: who has its partitions has joined; who holds nothing has left, unless too
-    few voters would answer without it to decide anything more."""
+    """Return the members after applying the joins and departures that are due.
+
+    A node has joined once it has its partitions. It leaves once it holds nothing, unless the
+    remaining voters would then lack a reachable majority.
+    """
     arriving, holding = _arriving(topology, rows), _holding(rows)
     everyone = tuple(
         replace(member, state=MemberState.JOINED)
@@ -187,7 +198,7 @@ def _members(topology: Topology, view: ClusterView, rows: PreferenceLists) -> tu
 
 
 def _arriving(topology: Topology, rows: PreferenceLists) -> set[int]:
-    """Return who has yet to get a partition."""
+    """Return the nodes that have yet to receive a partition."""
     found = {each for at, goal in rows.goals.items() for each in newcomers(rows.read[at], goal)}
     for partition, transfer in rows.moving.items():
         if transfer == topology.transfer(partition):

@@ -1,1 +1,1 @@
-"""The owner's part: what this node holds, and what it knows of it."""
+"""The replica role: the records that this node stores, and their clocks, trees and indexes."""

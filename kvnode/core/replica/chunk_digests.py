@@ -1,22 +1,16 @@
-"""Sums of runs: what a large collection holds, in so few bytes that two owners can compare it.
+"""Chunk digests, with which two owners compare a large collection without listing it.
 
-All of a collection has one token, and so one leaf of the hash trees: where that differs, it says no
-more than that one of millions of records does. So once an exchange has to list a collection that is
-large, its records are parted into runs, and of each run the XOR of the fingerprints is kept:
+All entries of a collection have the same token and therefore share one leaf of the hash tree. When
+an exchange meets a large collection, its records are divided into chunks, and each chunk's digest
+is the XOR of its fingerprints. The digests are computed in the background and then kept current as
+records change.
 
-    wanted --slices of the store--> growing --the last slice--> known --changes--> known
+A record starts a chunk if the hash of its key is a multiple of `RUN`, so both owners find the same
+boundaries independently, as in rsync and in Merkle search trees (SRDS 2019). An existing chunk is
+never split, so a record inserted into its middle adds no boundary. A comparison uses the boundaries
+that both owners have, and the digests are recomputed when many are missing.
 
-A record begins a run if the hash of its key says so, one in `RUN`: both owners find the same
-beginnings, whatever each has seen. Not quite all, since a run that is known is never parted: a
-record that comes into the midst of one does not begin another. Who compares goes by the beginnings
-that both have. Where many are missing, the sums are grown anew.
-
-Laws: the sum of a run is that of a scan of its records, in any history; nothing is told before all
-is known; of two collections with other records some sums differ; what is kept is bounded.
-Tests: tests/unit/core/replica/test_chunk_digests.py, tests/property/test_run_sum_laws.py.
-Source: the chunks of rsync and of Merkle search trees (SRDS 2019) are found likewise.
-Left out: reading the slices (kvnode.core.background), when to compare
-(kvnode.core.antientropy.exchange).
+Digests are reported only once the whole collection has been read. Their memory is bounded.
 """
 
 from __future__ import annotations
@@ -30,70 +24,73 @@ from kvnode.core.constants import RUNS_MAX, SUMMED_MAX
 from kvnode.core.keys import StorageKey, sort_part_at
 
 RUN = 2_048
-"""Records in a run, on average: two owners tell each other a sum for each, and list one that
-differs."""
+"""The average number of records in a chunk. A chunk that differs is listed in full."""
 
 _SEED = 0x72756E73  # "runs"
 _TOKEN_BYTES = 8
 _BEHIND_ALL = b"\xff" * 9
-"""As in kvnode.core.antientropy.tree_rebuild."""
+"""Sorts after every storage key, as in kvnode.core.antientropy.tree_rebuild."""
 
 Runs = Mapping[StorageKey, int]
-"""Where each run begins, in order, and its sum."""
+"""The first key of each chunk, in order, with the chunk's digest."""
 
 
 class CollectionDigests:
-    """The sums of one collection, growing or known."""
+    """The chunk digests of one collection, either complete or still being computed."""
 
     __slots__ = (
         "_changed", "_is_asked", "_last", "_starts", "_sums", "_unparted", "at", "end", "start",
     )  # fmt: skip
 
     def __init__(self, start: StorageKey) -> None:
-        """Begin with the records whose storage keys start with these bytes."""
+        """Start with the collection whose storage keys begin with these bytes."""
         self.start = start
         self.end = end_of(start)
         self.at: bytes = start
-        """Up to where its records were read."""
+        """The key up to which the records have been read."""
         self._starts = [start]
         self._sums = [0]
         self._last: bytes = start
-        """The greatest key that was ever here."""
+        """The greatest key that the collection has ever had."""
         self._changed: dict[StorageKey, int] = {}
-        """What changed behind `at` since a slice was asked for that has not come."""
+        """The keys after `at` that changed while a slice was outstanding."""
         self._is_asked = False
         self._unparted = 0
-        """Records that ought to begin a run, and came into the midst of one."""
+        """The number of records that should start a chunk but were inserted into the middle of
+        one.
+        """
 
     @property
     def is_known(self) -> bool:
-        """Whether all records were read."""
+        """Whether all records have been read."""
         return self.at == _BEHIND_ALL
 
     @property
     def is_coarse(self) -> bool:
-        """Whether so many beginnings are missing that the sums had better be grown anew."""
+        """Whether so many boundaries are missing that the digests should be recomputed."""
         return len(self._starts) < RUNS_MAX and self._unparted > len(self._starts)
 
     def told(self) -> Runs:
-        """Return the sums."""
+        """Return the digest of each chunk."""
         return dict(zip(self._starts, self._sums, strict=True))
 
     def ask(self) -> tuple[bytes, bytes]:
-        """Return the range [start, end) of which the next slice is needed."""
+        """Return the key range [start, end) from which the next slice must be read."""
         self._is_asked = True
         return self.at, self.end
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """The record of a key had one fingerprint and has another; 0: absent."""
+        """Account for a change of a record's fingerprint. 0 means that the record is absent."""
         if key < self.at:
             self._add(key, before ^ after, is_new=not before)
-        elif self._is_asked:  # else the slice will show it
+        elif self._is_asked:  # Otherwise the next slice will show the change.
             self._changed[key] = after
 
     def on_slice(self, prints: Mapping[StorageKey, int], *, covered: bytes | None) -> None:
-        """Take the slice that `ask` named: the fingerprints of its records, up to `covered`, or all
-        that there are. What changed since takes precedence over what the slice shows."""
+        """Add the fingerprints of the slice that `ask` requested.
+
+        `covered` is its last key, or None at the end. Changes since the request take precedence.
+        """
         changed = {
             key: after for key, after in self._changed.items() if covered is None or key <= covered
         }
@@ -117,25 +114,27 @@ class CollectionDigests:
 
 
 class ChunkDigests:
-    """The collections of one node whose sums are known, or will be."""
+    """The chunk digests that one node keeps, and the queue of those to compute."""
 
     __slots__ = ("_by_token", "_wanted", "are_any", "growing")
 
     def __init__(self) -> None:
         self._by_token: dict[bytes, CollectionDigests] = {}
-        """Those that are known; last the one that was asked for last."""
+        """The complete digests, with the most recently used last."""
         self._wanted: dict[StorageKey, None] = {}
         self.growing: CollectionDigests | None = None
         self.are_any = False
-        """Whether changes may concern one: asked with each write."""
+        """Whether any digests exist. Every write checks this first."""
 
     @property
     def are_wanted(self) -> bool:
-        """Whether any is to be grown."""
+        """Whether any collection's digests are being computed or are queued."""
         return self.growing is not None or bool(self._wanted)
 
     def told(self, start: StorageKey) -> Runs | None:
-        """Return the sums of a collection; None: they are not known yet, and will be grown."""
+        """Return a collection's digests, or None and queue their computation if they are
+        unknown.
+        """
         token = start[:_TOKEN_BYTES]
         found = self._by_token.get(token)
         if found is None or found.start != start:
@@ -147,13 +146,15 @@ class ChunkDigests:
         return found.told()
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """A record changed."""
+        """Update the digests that include a changed record."""
         for summed in (self._by_token.get(key[:_TOKEN_BYTES]), self.growing):
             if summed is not None and key.startswith(summed.start):
                 summed.on_change(key, before, after)
 
     def next(self) -> CollectionDigests:
-        """Return the one that grows: the next slice is its."""
+        """Return the digests that are being computed, starting the next queued collection if
+        needed.
+        """
         if self.growing is None:
             start = next(iter(self._wanted))
             del self._wanted[start]
@@ -162,7 +163,7 @@ class ChunkDigests:
         return self.growing
 
     def finish(self) -> None:
-        """All of the one that grows was read."""
+        """Store the digests that have just been completed."""
         grown = self.growing
         assert grown is not None
         assert grown.is_known
@@ -174,11 +175,11 @@ class ChunkDigests:
         self._grow(None)
 
     def give_up(self) -> None:
-        """The one that grows cannot be read."""
+        """Abandon the current computation because a slice is unreadable."""
         self._grow(None)
 
     def forget(self, start: bytes, end: bytes | None) -> None:
-        """Know nothing of the records in a range any more."""
+        """Discard the digests of all collections in a key range."""
 
         def is_in(place: bytes) -> bool:
             return start <= place and (end is None or place < end)
@@ -199,23 +200,22 @@ class ChunkDigests:
 
 
 def room_of(key: StorageKey) -> StorageKey:
-    """Return the collection that a key is in, as what all storage keys of it begin with; of a key
-    in none, itself."""
+    """Return the storage key prefix of a key's collection, or the key itself if it is in none."""
     return StorageKey(key[: sort_part_at(key)])
 
 
 def end_of(room: StorageKey) -> bytes:
-    """Return the least bytes behind all keys of a collection."""
-    return room[:-1] + b"\x02"  # a sort part stands behind 00 01
+    """Return the lowest key after all entries of a collection."""
+    return room[:-1] + b"\x02"  # The prefix ends in 00 01, which the sort part follows.
 
 
 def begins_run(key: StorageKey) -> bool:
-    """Say whether a run begins with this key, wherever it is there."""
+    """Return whether this key starts a chunk."""
     return mmh3.hash(key, _SEED, signed=False) % RUN == 0
 
 
 def differing(ours: Runs, theirs: Runs, end: bytes) -> Sequence[tuple[StorageKey, bytes]]:
-    """Return the ranges [start, end) of keys in which two owners' sums differ."""
+    """Return the key ranges [start, end) in which two owners' digests differ."""
     found: list[tuple[StorageKey, bytes]] = []
     since, xor = next(iter(ours)), 0
     for key in sorted({**ours, **theirs}):

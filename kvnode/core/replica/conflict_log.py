@@ -1,18 +1,15 @@
-"""The conflict log: versions that lost a settled conflict, kept for people for a while.
+"""The conflict log, which keeps the losing versions of settled conflicts for a limited time.
 
-    key    u64 time, ms since 1970, big-endian | storage key | u64 actor, u64 counter, big-endian
-    value  u8 format = 1 | u64 actor, u64 counter, u64 timestamp of the winner | u16 bytes of rule
-           | rule, UTF-8 | the loser as a record by itself, with the votes that it had
+    key: u64 time in ms since 1970 | storage key | u64 actor, u64 counter (all big-endian)
+    value: u8 format = 1 | u64 actor, counter and timestamp of the winner | u16 length of the rule |
+        rule in UTF-8 | the loser as a record of its own, with its votes
 
-The time is the settler's, the same at all owners; the loser's context is its own dot. An entry is
-enough to show what was lost to what, and to put the value back. It is written before anything is
-pruned, so a conflict that a crash kept from being pruned may have entries too.
+The time is chosen by the settler and is the same on all owners. An entry shows which value lost to
+which, and is enough to put the value back. It is written before the loser is pruned, so a conflict
+that is still open after a crash can have entries too.
 
-Laws: decode inverts encode; the counts are those of a fresh count of both families, but for an
-entry that was crowded out of memory before it was logged again; bytes never exceed
-`conflict_log_bytes`.
-Tests: tests/unit/core/replica/test_conflict_log.py. Source: docs/internals/conflicts.md.
-Left out: when an entry is made (settling), and listing them (kvnode.runtime).
+The log never exceeds `conflict_log_bytes`. Its counters are exact, except that an entry can be
+counted twice if it is logged again much later.
 """
 
 from __future__ import annotations
@@ -35,27 +32,27 @@ _HEAD = struct.Struct("<BQQQH")
 
 
 class DamagedEntry(Exception):
-    """These bytes are no entry of the log."""
+    """The stored bytes are not a valid conflict log entry."""
 
 
 class ConflictLogEntry(NamedTuple):
-    """One version that lost."""
+    """One version that lost a conflict."""
 
     time_ms: int
-    """When it was settled, ms since 1970, by the node that settled it."""
+    """When the conflict was settled, in ms since 1970 by the settler's clock."""
     key: StorageKey
     winner: Dot
     winner_timestamp: Timestamp
     rule: str
-    """One line for people: which rule decided."""
+    """A description for people of the rule that decided the conflict."""
     loser: Record
-    """One version, with its votes."""
+    """The losing version with its votes."""
 
 
 def entry_of(
     record: Record, key: StorageKey, *, time_ms: int, winner: Dot, loser: Dot, rule: str
 ) -> ConflictLogEntry:
-    """Return the entry for one loser of a record that holds both."""
+    """Return the log entry for one loser of a record that also contains the winner."""
     won, lost = find(record, winner), find(record, loser)
     assert won is not None and lost is not None
     votes = tuple(vote for vote in record.votes if vote.dot == loser)
@@ -63,7 +60,7 @@ def entry_of(
 
 
 def alone(version: Version, votes: tuple[Vote, ...] = ()) -> Record:
-    """Return a version as a record by itself."""
+    """Return a record that contains only this version."""
     return Record(Context({}, frozenset((version.dot,))), (version,), votes)
 
 
@@ -77,10 +74,10 @@ def encode_entry(entry: ConflictLogEntry) -> tuple[bytes, bytes]:
 
 
 def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
-    """Return the entry of a key and a value.
+    """Decode a stored entry.
 
     Raises:
-        DamagedEntry: they are none, or of an unknown format, or a checksum differs.
+        DamagedEntry: The entry is malformed, has an unknown format or fails its checksum.
     """
     key = key_of(name)
     try:
@@ -98,37 +95,42 @@ def decode_entry(name: bytes, value: bytes) -> ConflictLogEntry:
 
 
 def key_of(name: bytes) -> StorageKey:
-    """Return the key that an entry of this name is about."""
+    """Return the storage key within the key of a log entry."""
     return StorageKey(name[_TIME.size : -_DOT.size])
 
 
 def end_before(time_ms: int) -> bytes:
-    """Return the end of the range of entries older than this."""
+    """Return the exclusive end of the range of entries that are older than this time."""
     return _TIME.pack(max(0, time_ms))
 
 
 class ConflictLog:
-    """How many conflicts of one node are open, and what its log holds."""
+    """Counts this node's open conflicts, and adds entries to and removes them from its log."""
 
     __slots__ = ("_bytes_max", "_recent", "bytes", "changes", "entries", "open", "removed")
 
     def __init__(self, *, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._recent: dict[bytes, None] = {}
-        """Names of the last entries: one that is logged again is no second one."""
+        """The keys of recent entries, so that a repeated entry is counted once."""
         self.open = 0
-        """Records here whose survivors differ in value."""
+        """The number of local records whose siblings differ in value."""
         self.changes = 0
-        """How often that number has changed: a count that spans one is none."""
+        """How often `open` has changed. A recount is valid only if this stayed the same during
+        it.
+        """
         self.entries = 0
         self.bytes = 0
-        """Of the entries' keys and values."""
+        """The total size of the entries' keys and values."""
         self.removed = 0
-        """How many entries went in this life: who has read some before may not count them again."""
+        """The number of entries removed since startup. A scan from before a removal may be
+        outdated.
+        """
 
     def load(self, conflicts: int, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Count what earlier lives left: keys of Family.CONFLICTS, and the log's entries. Costs a
-        look at every entry."""
+        """Initialise the counters at startup from the number of open conflicts and the stored
+        log.
+        """
         self.open = conflicts
         for name, value in entries:
             self.entries += 1
@@ -136,17 +138,19 @@ class ConflictLog:
             self._remember(name)
 
     def note_open(self, change: int) -> None:
-        """A record's survivors have come to differ (1), or differ no more (-1)."""
+        """Count a conflict as opened (1) or closed (-1)."""
         if change:
             self.changes += 1
             self.open = max(0, self.open + change)
 
     def add(self, batch: WriteBatch, entries: Iterable[ConflictLogEntry]) -> bool:
-        """Put entries into the batch; returns whether there was room for all of them."""
+        """Add entries to the batch if all of them fit into the log. Return whether they did."""
         return self.add_encoded(batch, map(encode_entry, entries))
 
     def add_encoded(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Do the same with entries as they are stored."""
+        """Add entries in their stored form if all of them fit into the log. Return whether they
+        did.
+        """
         new = {name: value for name, value in pairs if name not in self._recent}
         size = sum(len(name) + len(value) for name, value in new.items())
         if self.bytes + size > self._bytes_max:
@@ -160,12 +164,14 @@ class ConflictLog:
 
     @property
     def is_short_of_room(self) -> bool:
-        """Whether more than three quarters of what it may hold are taken."""
+        """Whether the log is more than three quarters full."""
         return 4 * self.bytes > 3 * self._bytes_max
 
     def purge(self, batch: WriteBatch, pairs: Iterable[tuple[bytes, bytes]], *, end: bytes) -> int:
-        """Take entries out, in the order of their times: those before `end`, and later ones while
-        it is short of room. Returns how many."""
+        """Remove the entries before `end`, and later ones while the log is nearly full.
+
+        Returns the number of entries removed.
+        """
         count = 0
         for name, value in pairs:
             if name >= end and not self.is_short_of_room:
@@ -175,7 +181,7 @@ class ConflictLog:
         return count
 
     def remove(self, batch: WriteBatch, name: bytes, value: bytes) -> None:
-        """Take an entry out."""
+        """Remove an entry."""
         batch.delete(Family.CONFLICT_LOG, name)
         self.bytes -= len(name) + len(value)
         self.entries -= 1
