@@ -1,8 +1,7 @@
-"""The dots of one life of a node: which one its next write gets.
+"""Issues the dots that identify the writes which this node coordinates.
 
-Laws: counters of a partition are contiguous from 1 in each life: a dot is spent only once its write
-is stored; no dot names two writes. Test: tests/unit/core/replica/test_dots.py. Source:
-docs/internals/write-path.md.
+Within one incarnation, the counters of a partition start at 1 and have no gaps, because a dot is
+spent only once its write is stored. No dot ever identifies two writes.
 """
 
 from __future__ import annotations
@@ -21,16 +20,16 @@ _NAME = struct.Struct(">QQ")
 
 
 def new_actor(wall_ms: int, chance: int) -> int:
-    """Return the actor of a life that begins now: 63 bits that no other life ever has.
+    """Return a unique 63-bit actor id for an incarnation that starts now.
 
-    A later life has a greater one, by the minute, so that contexts know whom to forget first.
-    `chance`: at least 37 random bits.
+    The top bits are the current minute, so that a full context can drop the oldest actors first.
+    `chance` must contain at least 37 random bits.
     """
     return (wall_ms // 60_000) << _CHANCE_BITS | chance % (1 << _CHANCE_BITS) | 1
 
 
 class DotIssuer:
-    """The counters of one actor, by partition."""
+    """The last counter that one actor has issued in each partition."""
 
     __slots__ = ("_counters", "actor")
 
@@ -39,8 +38,10 @@ class DotIssuer:
         self._counters: dict[Partition, int] = {}
 
     def seal_next(self, request: ClientPut, partition: Partition, *, memory: bytes) -> Version:
-        """Return a client's write under the next dot, which is not spent yet; `memory` says what
-        it replaces (kvnode.core.versions.duplicates)."""
+        """Return a version for a client's write under the next dot, without spending the dot.
+
+        `memory` lists the writes that it replaces (kvnode.core.versions.duplicates).
+        """
         return seal(
             request.key,
             dot=Dot(self.actor, self._counters.get(partition, 0) + 1),
@@ -54,9 +55,10 @@ class DotIssuer:
         )
 
     def seal_count(self, request: ClientPut, partition: Partition, state: bytes) -> Version:
-        """Return what a counter has come to with a client's write, under the next dot.
+        """Return a version with a counter's new state under the next dot, without spending the dot.
 
-        It is named by its dot, not by the write: that of another attempt may say other things.
+        Its write id is derived from the dot, because a retry of the same write can give another
+        state.
         """
         dot = Dot(self.actor, self._counters.get(partition, 0) + 1)
         return seal(
@@ -70,14 +72,14 @@ class DotIssuer:
         )
 
     def last(self, partition: Partition) -> Dot:
-        """Return the last dot that was spent; counter 0: none."""
+        """Return the last dot that was spent. Its counter is 0 if none was."""
         return Dot(self.actor, self._counters.get(partition, 0))
 
     def next(self, partition: Partition) -> Dot:
-        """Return the dot of the next write, which is not spent yet."""
+        """Return the dot for the next write, without spending it."""
         return Dot(self.actor, self._counters.get(partition, 0) + 1)
 
     def spend(self, partition: Partition, dot: Dot) -> None:
-        """A write with this dot is stored; others' dots are none of ours."""
+        """Record that the write with this dot is stored. Dots of other actors are ignored."""
         if dot.actor == self.actor and dot.counter > self._counters.get(partition, 0):
             self._counters[partition] = dot.counter

@@ -1,29 +1,26 @@
-"""Hash trees: what a partition holds, in so few bytes that two owners can compare it.
+"""Hash trees, which summarise a partition so that two owners can compare it cheaply.
 
-Records are split by partition and by the n of their keyspace, since records with another n have
-other owners; each such part has a tree of its own: 1,024 leaves, by the bits of the token behind
-the partition's. What comes before its keyspace was heard of has one, too, and is sorted then. A
-leaf is the XOR of the fingerprints of its records, 0 if it has none; a group is the XOR of 32
-leaves, the root that of all. So a change costs two hashes and no walk. Two owners compare a *view*:
-the trees of a partition with an n that makes both of them owners, XORed.
+There is one tree for each partition and replication factor, because keyspaces with different n have
+different owners. Records of a keyspace that is not known yet go into an extra tree and are sorted
+in later. A tree has 1,024 leaves, chosen by the token bits after the partition's. A leaf is the XOR
+of its records' fingerprints, a group is the XOR of 32 leaves, and the root is the XOR of all.
+Unlike in a Merkle tree, a change therefore costs two hashes and no walk to the root. Two owners
+compare a *view*: the XOR of the trees of all keyspaces that both replicate.
 
-On disk (Family.TREES). A turn puts one entry, whatever it changed; entries are a ring:
-    'd' | u32 place in the ring   u8 format | u64 number | changes: (u32 partition, u16 n, u16 leaf,
-                                    u64 xor) each
-    's' | u32 partition | u16 n   u8 format | u64 number | leaves, all or those that are not 0
-    'v'                           u8 format: the trees speak of all records in this store
-    'x' | u32 partition           its trees are not known and must be rebuilt from its records
-    'n'                           u64 epoch: by its n of each keyspace records are in their trees
-A snapshot holds every change up to its number. Before the ring would overwrite an entry that a
-tree still needs, that tree's snapshot is renewed, a few trees a turn.
+The trees are stored in Family.TREES as snapshots and a ring buffer of changes:
 
-Laws: a tree is what a scan of its records would give, in any history; one put a turn; a restart
-gives the same trees; what is kept on disk and read at start is bounded (TREE_RING entries of
-TREE_STEP changes on average at most). Tests: tests/unit/core/replica/test_hash_trees.py,
-tests/property/test_tree_laws.py. Source: Dynamo (SOSP 2007), section 4.7; the XOR in place of a
-hash of hashes: Riak's and DottedDB's trees must walk up after each change, this one adds. Left out:
-rebuilding (kvnode.core.antientropy.tree_rebuild), whom to compare with
-(kvnode.core.antientropy.exchange).
+    'd' | u32 ring position -> u8 format | u64 number | (u32 partition, u16 n, u16 leaf, u64 xor)*
+    's' | u32 partition | u16 n -> u8 format | u64 number | all leaves, or the non-zero ones
+    'v' -> u8 format; present if the trees cover all records in the store
+    'x' | u32 partition -> empty; present if the partition's trees must be rebuilt
+    'n' -> u64 epoch whose replication factors were used to sort records into trees
+
+A turn writes one ring entry, whatever it changed. A snapshot includes every change up to its
+number. Before the ring would overwrite an entry that a tree still needs, that tree's snapshot is
+renewed, a few trees per turn. The data on disk, and the work at startup, are therefore bounded.
+
+A tree always equals what a scan of its records would give, also after a restart. See Dynamo (SOSP
+2007), section 4.7.
 """
 
 from __future__ import annotations
@@ -50,7 +47,9 @@ GROUP_LEAVES = LEAVES // GROUPS
 
 _N_BITS = 16
 _N_MAX = (1 << _N_BITS) - 1
-"""Also the n of keyspaces that are not known here: whoever compares sees their records."""
+"""Also the n used for keyspaces that this node does not know, so every view includes their
+records.
+"""
 _RENEWALS_A_TURN = 2
 _TOKEN = struct.Struct(">Q").unpack_from
 _ENTRY = struct.Struct("<IHHQ")
@@ -62,7 +61,7 @@ _SORTED = b"n"
 
 
 def sizes_of(topology: Topology) -> dict[str, int]:
-    """Return the n of whatever records are stored under, also of what is no more."""
+    """Return the n of each stored keyspace name, including those of dropped keyspaces."""
     gone = {each.stored: each.n for each in topology.dropped}
     return gone | {each.stored: each.copies for each in topology.keyspaces}
 
@@ -73,7 +72,9 @@ def trees_of(topology: Topology) -> HashTrees:
 
 
 class HashTrees:
-    """The trees of one node, in memory; changes are collected until `save` puts them in a batch."""
+    """The hash trees of one node, in memory. `save` adds the accumulated changes to a write
+    batch.
+    """
 
     __slots__ = (
         "_changes", "_dropped", "_due", "_is_loaded", "_is_new", "_leaves", "_n_of", "_ns",
@@ -82,44 +83,47 @@ class HashTrees:
     )  # fmt: skip
 
     def __init__(self, partition_bits: int, n_of: Mapping[str, int]) -> None:
-        """Start empty.
+        """Create empty trees.
 
         Args:
-            partition_bits: how many top bits of a token name its partition.
-            n_of: the n of each keyspace.
+            partition_bits: The number of top bits of a token that select its partition.
+            n_of: The n of each stored keyspace name.
         """
         self._shift = 64 - partition_bits - LEAF_BITS
         self._ns: tuple[int, ...] = ()
-        """Of all trees that there may be, in order."""
+        """The n of every tree that may exist, in ascending order."""
         self._dropped: DroppedKeyspaces | None = None
         self._take_sizes(n_of)
         self._leaves: dict[int, array[int]] = {}
-        """By partition << 16 | n."""
+        """The leaves of each tree, keyed by partition << 16 | n."""
         self._roots: dict[int, int] = {}
         self._number = 0
-        """Of the newest entry of the ring."""
+        """The number of the newest ring entry."""
         self._changes: list[bytes] = []
         self._due: dict[int, int] = {}
-        """tree -> number of the oldest entry that its snapshot lacks; in order of these."""
+        """For each tree, the oldest ring entry that its snapshot lacks, ordered by that number."""
         self._unknown: dict[Partition, None] = {}
         self._unwritten: list[tuple[bytes, bytes | None]] = []
-        """Marks for the next batch: (key, value or None)."""
+        """Markers to write with the next batch, as (key, value), where None deletes."""
         self._is_new = True
-        """The store does not say yet that there are trees."""
+        """Whether the store lacks the 'v' marker so far."""
         self._is_loaded = False
-        """Nothing was followed yet since they were read."""
+        """Whether no topology has been applied since the trees were loaded."""
         self._sorted_at = 0
-        """The epoch by whose n of each keyspace records are in their trees."""
+        """The epoch whose replication factors were used to sort records into trees."""
         self.observer: Observer | None = None
         self.sums = ChunkDigests()
         self.census = RecordCount()
 
     def follow(self, topology: Topology) -> None:
-        """Keyspaces have come or gone, or have another n: then all trees are rebuilt, else those of
-        partitions that hold what came before its keyspace. Records of those that are no more stay
-        in the trees for as long as the store holds them, and are compared with nobody's."""
+        """Apply a topology in which keyspaces may have been created, dropped or given another n.
+
+        If an n has changed, all trees are rebuilt. Otherwise only the partitions with records of a
+        previously unknown keyspace are. Records of a dropped keyspace stay in the trees until the
+        cleanup removes them, but are not listed to peers.
+        """
         sizes, since = sizes_of(topology), max(keyspace.since for keyspace in topology.keyspaces)
-        if topology.dropped:  # it may have had another n last than this node has heard of
+        if topology.dropped:  # A dropped keyspace's last n may be one that this node never saw.
             since = max(since, topology.dropped[-1].epoch)
         for partition in self._misplaced(sizes, since):
             self.doubt(partition)
@@ -131,8 +135,9 @@ class HashTrees:
         self._take_sizes(sizes)
 
     def _misplaced(self, sizes: Mapping[str, int], since: int) -> Iterable[Partition]:
-        """Return where records may be that belong into other trees by these sizes."""
-        before, is_loaded = self._n_of, self._is_loaded  # perhaps from before the store's topology
+        """Return the partitions with records that belong in other trees under these values of n."""
+        # Loaded trees may be older than the stored topology.
+        before, is_loaded = self._n_of, self._is_loaded
         is_changed = is_loaded or any(before.get(name, n) != n for name, n in sizes.items())
         # A keyspace that this node never saw as dropped has vanished, and its n with it.
         is_changed |= any(
@@ -154,15 +159,19 @@ class HashTrees:
     # ---- changes ---------------------------------------------------------------------------
 
     def note(self, key: StorageKey, old: bytes | None, new: bytes | None) -> None:
-        """A record became another one; none or b"" is an absent one. Costs at most two hashes."""
+        """Update the trees for a changed record. None or b"" means absent. Costs at most two
+        hashes.
+        """
         self.change(key, fingerprint(key, old) if old else 0, fingerprint(key, new) if new else 0)
 
     def change(self, key: StorageKey, before: int, after: int) -> None:
-        """The record of a key had one fingerprint and has another; 0: it is absent."""
+        """Update the trees for a change of a record's fingerprint. 0 means that the record is
+        absent.
+        """
         if not (before and after):
             self.census.change(bool(after) - bool(before))
         if before == after:
-            return  # only votes differ
+            return  # Only the votes have changed.
         place = _TOKEN(key)[0] >> self._shift
         partition, leaf, xor = place >> LEAF_BITS, place & (LEAVES - 1), before ^ after
         if self._unknown and partition in self._unknown:
@@ -176,8 +185,9 @@ class HashTrees:
         self._changes.append(_ENTRY.pack(partition, n, leaf, xor))
 
     def save(self, batch: WriteBatch) -> None:
-        """Put what changed since the last call into the batch of the records it speaks of; and how
-        many records there are, if that is another number, or the trees have another entry."""
+        """Add the changes since the last call, and the record count, to the records' write
+        batch.
+        """
         if self._unwritten:
             self._write_marks(batch)
         if self._changes:
@@ -189,7 +199,7 @@ class HashTrees:
             self._is_new = False
             batch.put(Family.TREES, _VERSION, bytes((FORMAT,)))
         first = self._number + 1
-        # A turn with many changes takes more room in the ring, so that its bytes are bounded.
+        # A turn with many changes advances the ring by several positions, which bounds its size.
         self._number += 1 + min(len(self._changes) // TREE_STEP, TREE_RING // 8)
         for skipped in range(first, self._number):
             batch.delete(Family.TREES, _slot(skipped))
@@ -199,7 +209,7 @@ class HashTrees:
         self._renew(batch)
 
     def _renew(self, batch: WriteBatch) -> None:
-        """Renew snapshots: a few from half the ring on, all that the next turns could outrun."""
+        """Renew a few snapshots that are half a ring old, and all that are three quarters old."""
         ripe, late = self._number - TREE_RING // 2, self._number - TREE_RING * 3 // 4
         renewed = 0
         while self._due:
@@ -228,11 +238,13 @@ class HashTrees:
         if tree not in self._due:
             self._due[tree] = number
 
-    # ---- start and doubt -------------------------------------------------------------------
+    # ---- loading and invalidating ----------------------------------------------------------
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> bool:
-        """Take what earlier lives saved, before any change. Returns whether these trees speak of
-        all records; if not, `doubt` every partition that may have any."""
+        """Load the stored trees at startup, and return whether they cover all records.
+
+        If they do not, the caller must call `doubt` for every partition that may have records.
+        """
         ring: list[tuple[int, bytes]] = []
         taken: dict[int, int] = {}
         is_complete = False
@@ -270,11 +282,13 @@ class HashTrees:
         self._roots[tree] = xor_of(leaves)
 
     def recount(self, kept: bytes | None, *, estimate: int) -> None:
-        """After `load`: take the count of records that was kept with these trees."""
+        """Load the record count that was stored with the trees. Call this after `load`."""
         self.census.load(kept, self._number, estimate=estimate)
 
     def doubt(self, partition: Partition) -> None:
-        """This partition's records may be other than its trees say: know nothing of it."""
+        """Invalidate a partition's trees, which may not match its records, until they are
+        rebuilt.
+        """
         self._unknown[partition] = None
         self._unwritten.append((_mark(partition), b""))
         self.sums.forget(*self.leaf_bounds(partition, 0, LEAVES - 1))
@@ -285,7 +299,7 @@ class HashTrees:
             self._due.pop(tree, None)
 
     def clear(self, partition: Partition) -> None:
-        """All records of a partition go at once."""
+        """Account for the removal of all records of a partition at once."""
         filled = [LEAVES - self._leaves[tree].count(0) for tree in self._of(partition)]
         if any(filled) or not self.is_known(partition):
             parts = sum(tree & _N_MAX != _N_MAX for tree in self._roots)
@@ -295,7 +309,9 @@ class HashTrees:
     def know(
         self, partition: Partition, leaves: Mapping[int, Sequence[int]], batch: WriteBatch
     ) -> None:
-        """The trees of a partition were rebuilt: {n: its 1,024 leaves}. Written at once."""
+        """Install and store the rebuilt trees of a partition, given as the 1,024 leaves for
+        each n.
+        """
         self._unknown.pop(partition, None)
         self._unwritten = [mark for mark in self._unwritten if mark[0] != _mark(partition)]
         self._unwritten.append((_mark(partition), None))
@@ -308,34 +324,37 @@ class HashTrees:
 
     def n_of(self, key: StorageKey) -> int:
         """Return the n of the key's keyspace."""
-        if self._only_n and LIFE_MARK not in key:  # a keyspace as old as the cluster
+        # The keyspace has existed since the cluster was created.
+        if self._only_n and LIFE_MARK not in key:
             return self._only_n
         return self._n_of.get(keyspace_of(key), _N_MAX)
 
     def is_shown(self, key: StorageKey, least_n: int) -> bool:
-        """Say whether a listing of the view from this n on names the key."""
+        """Return whether a key belongs to the view of the keyspaces with n of at least
+        `least_n`.
+        """
         if self._dropped and keyspace_of(key) in self._dropped:
             return False
         return self.n_of(key) >= least_n
 
     @property
     def unknown(self) -> tuple[Partition, ...]:
-        """The partitions that must be rebuilt."""
+        """The partitions whose trees must be rebuilt."""
         return tuple(self._unknown)
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether any partition must be rebuilt."""
+        """Whether any partition's trees must be rebuilt."""
         return bool(self._unknown)
 
     # ---- views -----------------------------------------------------------------------------
 
     def is_known(self, partition: Partition) -> bool:
-        """Say whether the partition's trees can be compared."""
+        """Return whether the partition's trees are valid and can be compared."""
         return partition not in self._unknown
 
     def root(self, partition: Partition, least_n: int) -> int:
-        """Return the root of the view of the trees with an n of at least `least_n`."""
+        """Return the root hash of the view of the keyspaces with n of at least `least_n`."""
         root = 0
         for n in self._ns:
             if n >= least_n:
@@ -343,7 +362,7 @@ class HashTrees:
         return root
 
     def groups(self, partition: Partition, least_n: int) -> list[int]:
-        """Return the 32 groups of a view. Cost: a walk over its leaves, some 50 microseconds."""
+        """Return the 32 group hashes of a view. This walks its leaves and takes about 50 µs."""
         leaves = self.leaves(partition, least_n, 0, LEAVES)
         return [xor_of(leaves[at : at + GROUP_LEAVES]) for at in range(0, LEAVES, GROUP_LEAVES)]
 
@@ -359,8 +378,9 @@ class HashTrees:
     def leaf_bounds(
         self, partition: Partition, first: int, last: int
     ) -> tuple[bytes, bytes | None]:
-        """Return the range [start, end) of the storage keys of leaves `first` to `last`; the very
-        last one has no end."""
+        """Return the key range [start, end) of leaves `first` to `last`. The ring's last has no
+        end.
+        """
         start = (partition << LEAF_BITS | first) << self._shift
         end = ((partition << LEAF_BITS | last) + 1) << self._shift
         return start.to_bytes(8, "big"), end.to_bytes(8, "big") if end < 1 << 64 else None
@@ -370,11 +390,13 @@ class HashTrees:
         return Partition(int.from_bytes(key[:8], "big") >> self._shift >> LEAF_BITS)
 
     def leaf_of(self, key: StorageKey) -> int:
-        """Return the leaf of a key."""
+        """Return the index of a key's leaf."""
         return int.from_bytes(key[:8], "big") >> self._shift & (LEAVES - 1)
 
     def check(self) -> None:
-        """Assert that roots fit leaves and that no entry still needed can be overwritten."""
+        """Assert that the roots match the leaves, and that no needed ring entry can be
+        overwritten.
+        """
         assert self._leaves.keys() == self._roots.keys()
         for tree, leaves in self._leaves.items():
             assert xor_of(leaves) == self._roots[tree]

@@ -1,12 +1,10 @@
-"""What the leaves of a hash tree are made of, and how they are stored: all 1,024 of them, or those
-that are not 0 if they are few.
+"""Computes record fingerprints, and encodes the leaves of a hash tree for storage.
 
-A fingerprint is over the key and the record's core: dots, context, tombstones, expiry, checksums.
-Votes are not in it: they are facts that owners need not share.
+A fingerprint covers the key and the record's metadata: its dots, context, tombstone flags, expiry
+times and checksums. It excludes the votes, which may differ between owners.
 
-Law: unpack inverts pack; the length tells which of both it is.
-Tests: tests/unit/core/replica/test_leaves.py, test_hash_trees.py. Left out: which records make a
-leaf (kvnode.core.replica.hash_trees).
+A tree is stored as all 1,024 leaves, or as only the non-zero ones if those are few. The length of
+the stored value tells the two forms apart.
 """
 
 from __future__ import annotations
@@ -34,13 +32,15 @@ _DAMAGED = b"\x00\xff" + bytes(4 + 64 * 255)
 
 
 class Observer(Protocol):
-    """Told of changes to records of partitions whose trees are not known (a rebuild)."""
+    """Receives the changes to records of a partition whose trees are being rebuilt."""
 
     def on_change(self, key: StorageKey, before: int, after: int) -> None:
-        """The record of `key` had one fingerprint and has another; 0: absent."""
+        """Handle a change of a record's fingerprint. 0 means that the record is absent."""
 
     def on_doubt(self, partition: Partition) -> None:
-        """What was seen of a partition may be wrong."""
+        """Handle a new invalidation of a partition, after which records read so far may be
+        wrong.
+        """
 
 
 def no_leaves() -> array[int]:
@@ -49,14 +49,14 @@ def no_leaves() -> array[int]:
 
 
 def pack(leaves: array[int]) -> bytes:
-    """Return the leaves as they are stored."""
+    """Return the stored form of a tree's leaves."""
     if LEAVES - leaves.count(0) < _SPARSE_BELOW:
         return b"".join([_SPARSE.pack(at, leaves[at]) for at in compress(_ALL, leaves)])
     return _DENSE.pack(*leaves)
 
 
 def unpack(data: bytes) -> array[int]:
-    """Return the leaves that `pack` was given."""
+    """Decode the stored form of a tree's leaves."""
     if len(data) == _DENSE.size:
         return array("Q", _DENSE.unpack(data))
     leaves = no_leaves()
@@ -66,14 +66,16 @@ def unpack(data: bytes) -> array[int]:
 
 
 def fingerprint(key: StorageKey, data: bytes) -> int:
-    """Return 64 bits that stand for this state of this key, votes aside; `data` must be sound."""
-    # The fastest of mmh3's calls that give the same bits.
+    """Return the 64-bit hash of a key and its valid record, excluding the votes."""
+    # This is the fastest of the mmh3 functions that give this hash.
     digest: int = mmh3.mmh3_x64_128_uintdigest(core_of(data) + key, SEED)
     return digest & _MASK
 
 
 def fingerprint_of_any(key: StorageKey, data: bytes) -> int:
-    """Return the fingerprint also of bytes that may be damaged: no sound record has the like."""
+    """Return the fingerprint of a record that may be damaged. A malformed one matches no valid
+    one.
+    """
     try:
         return fingerprint(key, data)
     except (struct.error, IndexError):
@@ -81,7 +83,7 @@ def fingerprint_of_any(key: StorageKey, data: bytes) -> int:
 
 
 def xor_of(numbers: Iterable[int]) -> int:
-    """Return the XOR of all; 0 of none."""
+    """Return the XOR of the numbers, or 0 if there are none."""
     found = 0
     for number in numbers:
         found ^= number

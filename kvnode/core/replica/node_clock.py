@@ -1,28 +1,25 @@
-"""What an owner has seen of each partition: for each actor a floor, and runs above it.
+"""The node clock, which records the dots that this node has seen in each partition.
 
-Counters are per (actor, partition) and contiguous, so "every dot up to `floor` has been here,
-live or superseded" is one number. It rises by the next contiguous dot; dots that came early wait
-as runs. Forgetting a run is safe (the floor rises later, by an exchange); forgetting a floor is
-safe too, where the records it speaks of were lost. Inventing one never is.
+An actor's counters within a partition have no gaps, so one number, the *floor*, says that every dot
+up to it has been seen, whether it is still live or superseded. Dots that arrive out of order are
+kept as intervals above the floor until the gap closes.
 
-    key    u32 partition | u64 actor, big-endian
-    value  u8 format = 1 | u64 floor | runs: (u64 first, u64 last), in order: the lowest 64
+    key: u32 partition | u64 actor (big-endian)
+    value: u8 format = 1 | u64 floor | the lowest 64 intervals as (u64 first, u64 last)
 
-Actor 0 is nobody: its floor is the epoch that made this node an owner here, if not the first.
+It is always safe to forget an interval, because anti-entropy raises the floor later. A floor must
+be forgotten if the records that it covers are lost. It must never be higher than what was seen.
 
-Two owners that have exchanged a partition completely may each take over what the other had seen
-before they began: whatever that names is now held by both, or superseded at both. That closes gaps
-that dots have left which this owner never gets to see, since they were superseded meanwhile.
+After a complete exchange, each owner may merge the clock that the other had at its start. This
+closes the gaps left by dots that were superseded before they reached this owner.
 
-A member that was no owner for a while may lack what came meanwhile: its floors are of one *term*,
-and begin anew with the next (kvnode.core.ring.topology). So they do where it gets to own a keyspace
-beside those that it has: it took over what others had seen of that one, and never held it.
+A clock is valid for one *term* of ownership. It starts empty when the node becomes an owner again,
+or starts to replicate another keyspace in the partition, because it may then lack data that the
+clock would cover. The entry for actor 0 holds the epoch in which the term began, unless that is the
+first epoch.
 
-Laws: `add` and `raise_to` are commutative and idempotent; what is seen never shrinks within one
-life; two owners that took over each other's have the same digest.
-Tests: tests/unit/core/replica/test_node_clock.py, tests/property/test_floor_laws.py.
-Source: Gonçalves et al., "Concise Server-Wide Causality Management" (2015), node clocks.
-Left out: when an exchange is complete (kvnode.core.antientropy.exchange), folding retired actors.
+`add` and `raise_to` are commutative and idempotent. See Gonçalves et al., "Concise Server-Wide
+Causality Management" (2015).
 """
 
 from __future__ import annotations
@@ -45,22 +42,22 @@ _VALUE = struct.Struct("<BQ")
 _REPORT = struct.Struct("<QQH")
 _FORMAT = 1
 _TERM = 0
-"""In the place of an actor, which none has as its number: the term."""
+"""The actor id under which the term is stored. No real actor has it."""
 _SEED = 0x666C6F6F  # "floo"
 _MASK = (1 << 64) - 1
 
 Place = tuple[Partition, int]
-"""(partition, actor)."""
+"""A partition and an actor."""
 Run = tuple[int, int]
-"""First and last counter of a run, both seen."""
+"""The first and last counter of an interval of seen dots."""
 
 
 class BadClockReport(Exception):
-    """These bytes are no report of floors."""
+    """The bytes are not a valid encoded node clock."""
 
 
 class MissingDots(NamedTuple):
-    """What a floor would have to reach to cover a context."""
+    """The counter that an actor's floor must reach to cover a context, and its current floor."""
 
     actor: int
     needed: int
@@ -68,7 +65,7 @@ class MissingDots(NamedTuple):
 
 
 class ClockReport:
-    """What one owner has seen of one partition: a report of its floors."""
+    """Another owner's node clock for one partition."""
 
     __slots__ = ("floors", "runs")
 
@@ -78,10 +75,10 @@ class ClockReport:
 
     @classmethod
     def decode(cls, report: bytes) -> ClockReport:
-        """Return what `NodeClock.report` gave.
+        """Decode the result of `NodeClock.report`.
 
         Raises:
-            BadClockReport: it gave no such bytes.
+            BadClockReport: The bytes are malformed.
         """
         seen, at = cls({}, {}), 0
         try:
@@ -93,24 +90,26 @@ class ClockReport:
                     seen.runs[actor] = _decode_runs(report, at, count, floor)
                     at += count * _RUN.size
         except struct.error as exc:
-            raise BadClockReport("a report of floors is cut short") from exc
+            raise BadClockReport("the node clock is truncated") from exc
         if _TERM in seen.floors:
-            raise BadClockReport("a report of floors names an actor that cannot be")
+            raise BadClockReport("the node clock contains the reserved actor 0")
         return seen
 
     def has_seen(self, dot: Dot) -> bool:
-        """Say whether this very dot has been there."""
+        """Return whether the owner has seen this dot."""
         if dot.counter <= self.floors.get(dot.actor, 0):
             return True
         return any(first <= dot.counter <= last for first, last in self.runs.get(dot.actor, ()))
 
     def lacks(self, context: Context) -> list[MissingDots]:
-        """Return what keeps this from covering a context; nothing if it does."""
+        """Return the dots of a context that this clock does not cover."""
         return _lacks(context, lambda actor: self.floors.get(actor, 0))
 
 
 class NodeClock:
-    """The floors of one node. Changes are collected until `save` puts them into a batch."""
+    """This node's clock for all partitions. `save` adds the accumulated changes to a write
+    batch.
+    """
 
     __slots__ = (
         "_above", "_actors", "_changed", "_drops", "_floor", "_reports", "_terms", "drops",
@@ -122,37 +121,38 @@ class NodeClock:
         self._above: dict[Place, list[Run]] = {}
         self._changed: dict[Place, None] = {}
         self._reports: dict[Partition, bytes] = {}
-        """Of partitions that have not changed since."""
+        """The cached encoded clocks of partitions that have not changed."""
         self.drops = 0
-        """How often any partition was forgotten in this life."""
+        """How often any partition's clock has been discarded since the process started."""
         self._drops: dict[Partition, int] = {}
         self._terms: dict[Partition, int] = {}
 
     def term(self, partition: Partition) -> int:
-        """Return the epoch that made this node an owner, as of which the partition's floors are."""
+        """Return the epoch in which this node's current term as an owner of the partition began."""
         return self._terms.get(partition, FIRST_EPOCH)
 
     def begin_term(self, partition: Partition, epoch: int) -> None:
-        """This node has become an owner, after it was none for a while: nothing was seen yet."""
+        """Start a new term of ownership with an empty clock."""
         self._terms[partition] = epoch
         self.drop(partition)
 
     def end_term(self, partition: Partition) -> None:
-        """Nothing is held of a partition any more."""
+        """Forget the clock and the term of a partition that this node no longer stores."""
         self.drop(partition)
         self._terms.pop(partition, None)
 
     def drops_of(self, partition: Partition) -> int:
-        """Return how often a partition was forgotten in this life: what was compared before is
-        void."""
+        """Return how often a partition's clock has been discarded. Each time invalidates
+        comparisons.
+        """
         return self._drops.get(partition, 0)
 
     def knows(self, partition: Partition) -> bool:
-        """Say whether anything is noted of a partition."""
+        """Return whether any clock entry or term is stored for a partition."""
         return partition in self._terms or bool(self._actors.get(partition))
 
     def add(self, partition: Partition, dot: Dot) -> None:
-        """Take note of a dot that is here. Costs O(1) when it is the next one."""
+        """Record a dot as seen. This costs O(1) if it is the actor's next dot."""
         place = (partition, dot.actor)
         floor = self._floor.get(place, 0)
         if dot.counter <= floor:
@@ -167,10 +167,10 @@ class NodeClock:
         self._reports.pop(partition, None)
 
     def add_new(self, partition: Partition, dot: Dot) -> bool:
-        """Take note of a dot unless it has been here; say whether it is new."""
+        """Record a dot as seen, and return whether it is new."""
         place = (partition, dot.actor)
         if 0 < self._floor.get(place, 0) == dot.counter - 1 and place not in self._above:
-            self._floor[place] = dot.counter  # nearly always
+            self._floor[place] = dot.counter  # This is the usual case.
             self._changed[place] = None
             self._reports.pop(partition, None)
             return True
@@ -180,11 +180,11 @@ class NodeClock:
         return is_new
 
     def floor(self, partition: Partition, actor: int) -> int:
-        """Return the counter up to which every dot of `actor` has been here."""
+        """Return the counter up to which this node has seen every dot of the actor."""
         return self._floor.get((partition, actor), 0)
 
     def has_seen(self, partition: Partition, dot: Dot) -> bool:
-        """Say whether this very dot has been here."""
+        """Return whether this node has seen the dot."""
         place = (partition, dot.actor)
         if dot.counter <= self._floor.get(place, 0):
             return True
@@ -192,34 +192,36 @@ class NodeClock:
         return runs is not None and any(first <= dot.counter <= last for first, last in runs)
 
     def has_passed(self, partition: Partition, watermark: Mapping[int, int]) -> bool:
-        """Say whether every dot up to the watermark has been here."""
+        """Return whether this node has seen every dot up to the watermark."""
         return all(self.floor(partition, actor) >= counter for actor, counter in watermark.items())
 
     def lacks(self, partition: Partition, context: Context) -> list[MissingDots]:
-        """Return what keeps this from covering a context, as `ClockReport.lacks`. Costs
-        O(context)."""
+        """Return the dots of a context that this node's floors do not cover."""
         return _lacks(context, lambda actor: self.floor(partition, actor))
 
     def highest(self, partition: Partition, actor: int) -> int:
-        """Return the highest counter of `actor` that has been here, whatever is missing below."""
+        """Return the actor's highest counter that this node has seen, even if there are gaps below
+        it.
+        """
         runs = self._above.get((partition, actor))
         return runs[-1][1] if runs else self.floor(partition, actor)
 
     def report(self, partition: Partition) -> bytes:
-        """Return what has been seen of a partition, for a peer. Costs O(actors) after a change."""
+        """Return a partition's clock, encoded for a peer. After a change this costs O(actors)."""
         report = self._reports.get(partition)
         if report is None:
             report = self._reports[partition] = self._pack(partition)
         return report
 
     def digest(self, partition: Partition) -> int:
-        """Return 64 bits that stand for the report."""
+        """Return the 64-bit hash of a partition's encoded clock."""
         return digest_of(self.report(partition))
 
     def raise_to(self, partition: Partition, seen: ClockReport, *, own: Dot) -> None:
-        """Take over what a peer had seen when a complete exchange with it began.
+        """Merge the clock that a peer had at the start of a complete exchange.
 
-        `own`: the last dot that this node itself has issued there: nobody has seen later ones.
+        `own` is the last dot that this node has issued in the partition. No peer can have seen a
+        later one.
         """
         for actor, floor in seen.floors.items():
             place = (partition, actor)
@@ -233,7 +235,9 @@ class NodeClock:
         self._reports.pop(partition, None)
 
     def save(self, batch: WriteBatch) -> None:
-        """Put what changed since the last call into the batch of the records it speaks of."""
+        """Add the changes since the last call to the write batch of the records that caused
+        them.
+        """
         for place in self._changed:
             if place in self._floor or (place[1] == _TERM and place[0] in self._terms):
                 batch.put(Family.FLOORS, _KEY.pack(*place), self._encode(place))
@@ -242,7 +246,7 @@ class NodeClock:
         self._changed = {}
 
     def load(self, entries: Iterable[tuple[bytes, bytes]]) -> None:
-        """Take what `save` wrote in earlier lives."""
+        """Load the stored clocks at startup."""
         for key, value in entries:
             partition, actor = _KEY.unpack(key)
             _, floor = _VALUE.unpack_from(value)
@@ -256,11 +260,12 @@ class NodeClock:
                 self._above[place] = runs
 
     def drop(self, partition: Partition) -> None:
-        """Forget a partition whose records were lost or given up."""
+        """Discard the clock of a partition whose records were lost or removed."""
         self.drops += 1
         self._drops[partition] = self.drops_of(partition) + 1
         self._reports.pop(partition, None)
-        if partition in self._terms:  # damage may have taken it, too
+        # Write the term again, in case the damage has destroyed it too.
+        if partition in self._terms:
             self._changed[partition, _TERM] = None
         for actor in self._actors.pop(partition, ()):
             place = (partition, actor)
@@ -272,8 +277,9 @@ class NodeClock:
         return iter(self._floor.items())
 
     def check(self) -> None:
-        """Assert that runs are sorted, apart from each other and from their floor, and bounded; and
-        that reports say what is so."""
+        """Assert that the intervals are sorted, disjoint and bounded, and the cached reports
+        current.
+        """
         for place, runs in self._above.items():
             assert runs and len(runs) <= SEEN_INTERVALS_MAX
             edge = self._floor.get(place, 0)
@@ -287,7 +293,7 @@ class NodeClock:
         self._set(place, floor, [*self._above.get(place, ()), (counter, counter)])
 
     def _set(self, place: Place, floor: int, runs: list[Run]) -> None:
-        """Have seen everything up to `floor`, and these runs, in any order."""
+        """Set an actor's entry to a floor and intervals, which may be unordered and overlap."""
         merged: list[Run] = []
         for first, last in sorted(runs):
             if first <= floor + 1:
@@ -299,7 +305,7 @@ class NodeClock:
         self._actors.setdefault(place[0], {})[place[1]] = None
         self._floor[place] = floor
         if merged:
-            # The lowest runs are the ones that a floor can reach.
+            # Keep the lowest intervals, which the floor will reach first.
             self._above[place] = merged[:SEEN_INTERVALS_MAX]
         else:
             self._above.pop(place, None)
@@ -323,13 +329,13 @@ class NodeClock:
 
 
 def _lacks(context: Context, floor: Callable[[int], int]) -> list[MissingDots]:
-    # Of single dots too, all below: so that a watermark can ask whether they were seen.
+    # A single dot needs the floor too, so that a watermark can test whether it was seen.
     needed = (*sorted(context.vector.items()), *sorted(context.dots))
     return [MissingDots(*dot, reached) for dot in needed if (reached := floor(dot[0])) < dot[1]]
 
 
 def digest_of(report: bytes) -> int:
-    """Return 64 bits that stand for a report."""
+    """Return the 64-bit hash of an encoded clock."""
     digest: int = mmh3.mmh3_x64_128_uintdigest(report, _SEED)
     return digest & _MASK
 
@@ -337,11 +343,11 @@ def digest_of(report: bytes) -> int:
 def _decode_runs(report: bytes, at: int, count: int, floor: int) -> list[Run]:
     runs: list[Run] = []
     if count > SEEN_INTERVALS_MAX:
-        raise BadClockReport(f"a report of {count} runs")
+        raise BadClockReport(f"the node clock has {count} intervals for one actor")
     for offset in range(at, at + count * _RUN.size, _RUN.size):
         first, last = _RUN.unpack_from(report, offset)
         if not floor + 1 < first <= last:
-            raise BadClockReport("a report of runs that are out of order")
+            raise BadClockReport("the node clock's intervals are out of order")
         runs.append((first, last))
         floor = last
     return runs

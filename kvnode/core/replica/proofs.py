@@ -1,21 +1,19 @@
-"""Which of this node's partitions are known to hold all that was ever acknowledged: proven, or not.
+"""Tracks which of this node's partitions are unproven: they may lack acknowledged writes.
 
-A doubt (a wiped disk, a restored folder, a log that may have lost its end, damage) makes partitions
-unproven: reads are answered, and do not count. So is a partition that this node was no owner of for
-a while, or never: there it is a *newcomer*. A partition is proven once exchanges that began after
-the doubt are complete
+A partition becomes unproven after a wiped disk, a restored data directory, a truncated log or
+damage, and when the node newly becomes its owner. The node still answers reads for it, but they do
+not count towards r. That state is stored in the same batch that discards the partition's node
+clock.
 
-    with all its other owners: those that reads ask and, while it is handed over, the old ones, or
-    for each keyspace of which this node is an owner: with n - w + 1 proven ones of those that reads
-    ask, since every acknowledged write is then at one of them.
+The partition becomes proven again through exchanges that began after it became unproven. For each
+keyspace, they must be complete with either:
 
-So if all owners are unproven they exchange among themselves, and count once each has heard all.
-While a keyspace's n changes, its owners are those by either n; what the others hold counts by the
-one that reads go by. What a write with a smaller w than its keyspace's was promised is not covered,
-as with reads.
+- n - w + 1 proven owners, which together hold every acknowledged write, or
+- all other owners, including the old ones during a handover. This lets owners that are all unproven
+  recover among themselves.
 
-Laws: doubt is durable with the loss of the floors; nothing but complete exchanges ends it.
-Tests: tests/unit/core/replica/test_proofs.py. Source: docs/internals/anti-entropy.md.
+While a keyspace's n changes, the owners under both values of n take part. As with reads, a write
+with a smaller w than its keyspace's is not guaranteed to be found.
 """
 
 from __future__ import annotations
@@ -30,11 +28,13 @@ from kvnode.core.ring.keyspaces.replication_change import new_to
 from kvnode.core.ring.topology import Topology
 
 UNPROVEN = b"unproven"
-"""In Family.META: the partitions in doubt, as bits; no bits at all: every one of them."""
+"""The key in Family.META of a bitmap of the unproven partitions. An empty value means all of
+them.
+"""
 
 
 class UnprovenPartitions:
-    """The partitions of one node in doubt."""
+    """The unproven partitions of one node, and their progress towards being proven."""
 
     __slots__ = (
         "_doubts", "_generation", "_heard", "_is_changed", "_is_missed", "_number", "_topology",
@@ -45,50 +45,53 @@ class UnprovenPartitions:
         self._number = number
         self._topology = topology
         self._doubts: dict[Partition, int] = {}
-        """partition -> the number of its doubt."""
+        """For each unproven partition, a number that changes each time it becomes unproven."""
         self._heard: dict[Partition, dict[NodeNumber, bool]] = {}
-        """partition -> owners with which an exchange is complete -> whether they were proven."""
+        """For each partition, the owners with which an exchange has completed, and whether they
+        were proven.
+        """
         self._generation = 0
         self._is_changed = False
         self._is_missed: bool | None = None
-        """As `is_missed` says; None: that has to be looked at."""
+        """The cached value of `is_missed`, or None if it must be recomputed."""
         self.comparisons = Comparisons(number, topology)
 
     @property
     def unproven(self) -> tuple[Partition, ...]:
-        """The partitions in doubt."""
+        """The unproven partitions, in order."""
         return tuple(sorted(self._doubts))
 
     @property
     def is_whole(self) -> bool:
-        """Whether no partition is in doubt."""
+        """Whether all partitions are proven."""
         return not self._doubts
 
     def is_proven(self, partition: Partition) -> bool:
-        """Say whether this partition's answers count."""
+        """Return whether this node's answers for the partition count towards r."""
         return partition not in self._doubts
 
     @property
     def is_missed(self) -> bool:
-        """Whether reads ask this node for a partition in which it does not count."""
+        """Whether this node is unproven in a partition for which reads currently rely on it."""
         if self._is_missed is None:
             owners = self._topology.owner_numbers
             self._is_missed = any(self._number in owners[each] for each in self._doubts)
         return self._is_missed
 
     def has_all(self, partition: Partition) -> bool:
-        """Say whether this partition's answers count, and would by the numbers that keyspaces are
-        to get."""
+        """Return whether the partition is proven, also under the new settings of a changing
+        keyspace.
+        """
         return partition not in self._doubts and self.comparisons.is_done(partition)
 
     def may_lack_most(self, partition: Partition) -> bool:
-        """Say whether this node may have hardly anything of what it is to have: whole records pay
-        then."""
+        """Return whether this node may lack most of a partition, so that streaming is
+        worthwhile.
+        """
         return partition in self._doubts or self.comparisons.is_new_to(partition)
 
     def doubt_of(self, partition: Partition) -> int:
-        """Return the number of the partition's doubt, which an exchange that begins now notes; 0:
-        it is proven."""
+        """Return the number that an exchange starting now must present at its end; 0 if proven."""
         return self._doubts.get(partition, 0)
 
     def owned(self) -> list[Partition]:
@@ -96,7 +99,7 @@ class UnprovenPartitions:
         return [Partition(each) for each in self._topology.partitions_of(self._number)]
 
     def doubt(self, partitions: Iterable[Partition]) -> None:
-        """These may lack what was acknowledged. Their floors must go in the same batch."""
+        """Mark partitions as unproven. Their node clocks must be discarded in the same batch."""
         self._is_missed = None
         self._generation += 1
         for partition in partitions:
@@ -106,18 +109,20 @@ class UnprovenPartitions:
         self._prove()
 
     def terms(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
-        """Yield where this node is an owner since a later epoch than the first, and since which."""
+        """Yield each partition that this node acquired after the first epoch, with that epoch."""
         for partition, owner, epoch in topology.terms:
             if owner == self._number:
                 yield Partition(partition), epoch
 
     def gains(self, topology: Topology) -> Iterable[tuple[Partition, int]]:
-        """Yield where this node gets to own a keyspace beside those that it has, and since when."""
+        """Yield each partition in which this node starts to replicate another keyspace, with the
+        epoch.
+        """
         for partition, epoch in new_to(topology, self._number):
             yield Partition(partition), epoch
 
     def follow(self, topology: Topology) -> None:
-        """Other owners may be enough, or may be needed."""
+        """Apply a new topology, which can change the owners that a proof needs."""
         self._topology = topology
         self.comparisons.follow(topology)
         self._is_missed = None
@@ -130,9 +135,9 @@ class UnprovenPartitions:
     def on_complete(
         self, partition: Partition, peer: NodeNumber, *, doubt: int, is_peer_proven: bool
     ) -> bool:
-        """An exchange is complete that began when `doubt_of` the partition was this.
+        """Record a complete exchange that began when `doubt_of` returned `doubt`.
 
-        Returns whether the partition is proven by that.
+        Returns whether this has proven the partition.
         """
         if not doubt or self._doubts.get(partition) != doubt:
             return False
@@ -140,7 +145,7 @@ class UnprovenPartitions:
         return self._prove_one(partition)
 
     def waits_for(self, partition: Partition) -> tuple[NodeNumber, ...]:
-        """Return the owners with which no exchange is complete since the doubt."""
+        """Return the owners with which an unproven partition has not completed an exchange yet."""
         if partition not in self._doubts:
             return ()
         heard = self._heard.get(partition, {})
@@ -148,7 +153,7 @@ class UnprovenPartitions:
         return tuple(node for node in others if node not in heard and node != self._number)
 
     def load(self, data: bytes | None) -> None:
-        """Take what META says."""
+        """Load the stored bitmap at startup."""
         if data is None:
             return
         bits = int.from_bytes(data, "little")
@@ -156,7 +161,7 @@ class UnprovenPartitions:
         self.doubt(each for each in owned if not data or bits >> each & 1)
 
     def save(self, batch: WriteBatch) -> None:
-        """Put what changed since the last call into the batch."""
+        """Add the bitmap to the batch if it has changed."""
         if not self._is_changed:
             return
         self._is_changed = False
@@ -186,5 +191,5 @@ class UnprovenPartitions:
 
 
 def note_doubt(batch: WriteBatch) -> None:
-    """Have the batch say that nothing in this store is known to be complete."""
+    """Add a write to the batch that marks all partitions as unproven."""
     batch.put(Family.META, UNPROVEN, b"")

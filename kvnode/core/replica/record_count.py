@@ -1,15 +1,14 @@
-"""How many records a node holds: counted as they come and go, and kept with the hash trees.
+"""Counts the records that a node stores, including tombstones and expired values.
 
-Family.META   "records"   u64 number of the trees' newest entry | u64 how many
+RocksDB's own estimate counts every overwritten value that has not been compacted away yet. This
+count is instead updated in the same batch as the records, and stored in Family.META under
+"records":
 
-RocksDB's own figure counts every version of a key that no compaction has dropped yet. What goes as
-a whole partition is not looked at, let alone counted: from then on the number is an estimate, which
-the highest bit of the entry's number says.
+    u64 number of the hash trees' newest ring entry | u64 count
 
-Laws: the count changes in the batch of the records; one that is not of the trees' last entry is not
-believed: another version of this program, or a repair, changed records and did not count. Tests:
-tests/unit/core/replica/test_record_count.py. Left out: values that have expired, and tombstones:
-both are records until they are reaped.
+A stored count is used only if it matches the newest ring entry. Otherwise another version or a
+repair has changed records without counting. A whole partition is dropped without reading it, so the
+count is an estimate from then on, which the top bit of the first field indicates.
 """
 
 from __future__ import annotations
@@ -26,25 +25,26 @@ _ESTIMATED = 1 << 63
 
 
 class RecordCount:
-    """The count of one node's records."""
+    """The number of records on one node."""
 
     __slots__ = ("_saved", "is_estimate", "records")
 
     def __init__(self) -> None:
         self.records = 0
         self.is_estimate = False
-        """Whether it may be a little off."""
+        """Whether the count may be slightly wrong."""
         self._saved = (0, 0)
 
     def change(self, by: int) -> None:
-        """So many records came, or went. After an estimate more may go than there seemed to be."""
+        """Add to the count. It stops at 0, because an estimate can be too low."""
         self.records = max(0, self.records + by)
 
     def strike(self, filled: Sequence[int], slots: int, *, parts: int) -> None:
-        """Part of the records went at once: all that were spread by chance over as many slots, some
-        times over, of which so many were filled. If that tells nothing, it was one of `parts`.
+        """Subtract an estimate of the records in a dropped partition.
 
-        Source: Whang et al., "A linear-time probabilistic counting algorithm" (TODS 1990).
+        The estimate comes from how many of the `slots` leaves were `filled` in each of its trees;
+        see Whang et al., "A linear-time probabilistic counting algorithm" (TODS 1990). If all were
+        filled, the partition is assumed to hold an equal share of `parts`.
         """
         self.is_estimate = True
         if filled and max(filled) < slots:
@@ -53,14 +53,16 @@ class RecordCount:
             self.change(-self.records // max(1, parts))
 
     def save(self, batch: WriteBatch, number: int) -> None:
-        """Put the count into a batch whose changes the trees have noted under `number`."""
+        """Add the count to a batch, with the number of the hash trees' newest ring entry."""
         now = (number | _ESTIMATED * self.is_estimate, self.records)
         if now != self._saved:
             self._saved = now
             batch.put(Family.META, RECORDS, _KEPT.pack(*now))
 
     def load(self, kept: bytes | None, number: int, *, estimate: int) -> None:
-        """Take what an earlier life kept, if it is of the trees' last entry; else an estimate."""
+        """Load the stored count if it matches the newest ring entry, and otherwise use the
+        estimate.
+        """
         self.records, self.is_estimate = estimate, estimate > 0
         if kept is not None:
             self._saved = _KEPT.unpack(kept)

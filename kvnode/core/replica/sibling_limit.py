@@ -1,17 +1,16 @@
-"""Siblings that are too many: the oldest go to the conflict log as a new one comes.
+"""Limits the siblings of a key by moving the oldest to the conflict log.
 
-Who puts back what it read replaces what it was shown, and leaves what had lost. So in a key that
-many read, change and put back there is always one sibling more, and never a moment at which all
-owners hold the same, as settling wants it (kvnode.core.conflicts.settler). Each owner therefore
-keeps a few beside a write that it takes, and logs the others in the same batch: those that it held,
-and those that it was sent with the write. It also logs what it drops since another owner has let it
-go.
+A read-modify-write replaces only the versions that its reader was shown, and leaves the losers. A
+key that many clients update therefore keeps gaining siblings, and its owners never agree for long
+enough to settle the conflict. So each owner keeps only a few siblings when it accepts a write, and
+logs the others in the same batch. It also logs the versions that it drops because another owner has
+removed them in this way.
 
-Laws: the newest of all is never let go, nor the write itself, so that of owners which see writes in
-different orders none drops what the others rely on; where the log is full all stay; of siblings
-that clients merge none goes, nor of a counter's versions. Tests:
-tests/unit/core/replica/test_sibling_limit.py; as whole clusters:
-tests/sim/test_read_modify_write.py.
+Invariants:
+- The newest version and the write itself are always kept, so owners that receive writes in
+  different orders never drop a version that the others rely on.
+- Nothing is removed if the conflict log is full.
+- Nothing is removed from a counter, or in a keyspace whose clients merge siblings.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ from kvnode.core.versions.dvvset import Dot, Record, Version, find, find_write, 
 from kvnode.core.versions.hlc import wall_ms
 from kvnode.core.versions.record_size import fits
 
-CROWDED_OUT = "newer, of more concurrent versions than are kept"
+CROWDED_OUT = "newer; the key had more concurrent versions than are kept"
 
 
 class Owner(Protocol):
-    """Who keeps the record."""
+    """The parts of a replica that this module uses."""
 
     topology: Topology
     conflicts: ConflictLog
@@ -42,12 +41,14 @@ class Owner(Protocol):
 
 
 def make_room(owner: Owner, key: StorageKey, record: Record, written: Version) -> Record:
-    """Return what an owner keeps of a record that it is about to store for a write, and have it log
-    the rest. The very same object if it keeps all."""
+    """Return the record to store for a write, after logging and removing any excess siblings.
+
+    Returns the same object if all siblings are kept.
+    """
     if len(record.versions) < 2 or not (gone := crowded_out(record, written.dot)):
         return record
     if find(record, written.dot) is None:
-        return record  # it was superseded before it came, and makes nothing more
+        return record  # The write was already superseded, so it adds no sibling.
     if not _decides(owner, key) or not fits(record):
         return record
     is_logged = _log(owner, key, record, gone, written)
@@ -55,8 +56,10 @@ def make_room(owner: Owner, key: StorageKey, record: Record, written: Version) -
 
 
 def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, left: Record) -> None:
-    """Have an owner log what another one has let go, and it drops as it hears of that. What was
-    replaced is told by who replaced it, as far as that is remembered: else it is logged, too."""
+    """Log the versions that a merge drops because another owner has removed them as excess.
+
+    A version that the other record remembers having replaced is not logged.
+    """
     if len(theirs.versions) < SIBLINGS_KEPT or not _decides(owner, key):
         return
     newest_plain = max((one.timestamp for one in theirs.versions if not one.is_explicit), default=0)
@@ -75,7 +78,7 @@ def log_given_up(owner: Owner, key: StorageKey, mine: Record, theirs: Record, le
 
 
 def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
-    """Return the siblings that are not kept beside a write, the oldest first."""
+    """Return the siblings that exceed the limits after a write, oldest first."""
     count, size = len(record.versions), sum(len(version.value) for version in record.versions)
     gone = []
     for version in sorted(record.versions, key=_age)[:-1]:
@@ -90,8 +93,8 @@ def crowded_out(record: Record, written: Dot) -> tuple[Dot, ...]:
 def _log(
     owner: Owner, key: StorageKey, record: Record, gone: Sequence[Dot], winner: Version
 ) -> bool:
-    """Put versions of a record into the log; returns whether there was room for all."""
-    time_ms = wall_ms(winner.timestamp)  # the same at all owners
+    """Add versions of a record to the conflict log. Return whether all of them fit."""
+    time_ms = wall_ms(winner.timestamp)  # This time is the same on all owners.
     entries = [
         entry_of(record, key, time_ms=time_ms, winner=winner.dot, loser=dot, rule=CROWDED_OUT)
         for dot in gone
@@ -100,7 +103,7 @@ def _log(
 
 
 def _decides(owner: Owner, key: StorageKey) -> bool:
-    """Say whether the store decides between siblings of a key, not its clients."""
+    """Return whether the store resolves this key's conflicts, rather than its clients."""
     keyspace = owner.topology.stored(keyspace_of(key))
     return keyspace is not None and keyspace.resolve is not Resolve.SIBLINGS
 

@@ -1,10 +1,9 @@
-"""Records that come whole from another owner, to one that has hardly any.
+"""Stores the records that another owner streams to this node.
 
-Nearly all are single versions of keys of which nothing is known here: they are stored as they came,
-votes included, which takes a third of what merging does. All others are merged, as in a repair.
-
-Laws: what is left is what merging would leave, but for floors, which a complete exchange raises; a
-damaged record is not stored. Tests: tests/unit/core/replica/test_streamed_records.py.
+Almost all are single versions of keys that this node does not have. They are stored unchanged,
+including their votes, which takes a third of the time of a merge. All others are merged as in a
+repair. The result is the same either way, except that the node clock is raised only by the exchange
+that follows. A damaged record is not stored.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from kvnode.core.versions.record import Encoded
 
 
 def take_copy(replica: Replica, key: StorageKey, record: Encoded) -> bool:
-    """Store what another owner holds of a key. Returns whether there is room."""
+    """Store a streamed record. Return False if the disk is full."""
     ahead = replica.ahead
     lone = ahead.call(read, key, record) if ahead.done else read(key, record)
     if lone is None or not replica.is_new(key, lone.dot):

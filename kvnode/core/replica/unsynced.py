@@ -1,8 +1,7 @@
-"""What is written but could still be lost in a crash: the keys that no reply may show yet.
+"""Tracks the keys whose latest write is not durable yet, so that no reply reveals them.
 
-Laws: a key is in here from the turn that wrote it until the log is durable up to the last such
-turn. Adding and forgetting cost O(1) for each write; what is held is bounded by what one log sync
-takes. Tests: tests/unit/core/replica/test_unsynced.py.
+A key is listed from the turn that writes it until the write-ahead log has been synced past its last
+write. Each write costs O(1).
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from collections import deque
 
 
 class UnsyncedKeys:
-    """Keys by the last turn that wrote them."""
+    """The keys that are not durable yet, each with the last turn that wrote it."""
 
     __slots__ = ("_order", "_turns")
 
@@ -20,12 +19,12 @@ class UnsyncedKeys:
         self._order: deque[tuple[int, bytes]] = deque()
 
     def add(self, key: bytes, turn: int) -> None:
-        """Take note that a turn wrote this key; turns come in order."""
+        """Record that a turn has written a key. Turns must be reported in order."""
         self._turns[key] = turn
         self._order.append((turn, key))
 
     def on_synced(self, turn: int) -> None:
-        """The log is durable up to and with this turn."""
+        """Forget the writes up to and including this turn, which are now durable."""
         order, turns = self._order, self._turns
         while order and order[0][0] <= turn:
             written, key = order.popleft()

@@ -1,1 +1,1 @@
-"""Who the members are, and who owns what."""
+"""The topology: members, keyspaces, and the owners of each partition."""

@@ -1,7 +1,6 @@
-"""What members say to one another to agree on the topology that comes next.
+"""The Paxos messages with which members agree on the next topology.
 
-None is answered as such: what one calls for comes as another, or not at all. Test:
-tests/unit/core/paxos/test_acceptor.py. Left out: columns of the wire (kvnode.runtime.peers.codec).
+These are one-way messages. A reply is another ballot, and it may never come.
 """
 
 from __future__ import annotations
@@ -11,48 +10,50 @@ from typing import NamedTuple
 
 
 class BallotKind(IntEnum):
-    """Numbers of the wire."""
+    """The type of a Paxos message. The numbers are part of the wire format."""
 
     PREPARE = 0
-    """Promise to accept nothing of an earlier ballot."""
+    """Requests a promise to accept nothing from an earlier round."""
     PROMISED = 1
     ACCEPT = 2
-    """Have this topology follow."""
+    """Requests that this topology be accepted as the next one."""
     ACCEPTED = 3
     DECLINED = 4
-    """A later ballot was promised: that one."""
+    """Refuses a request, and names the later round that was promised."""
 
 
 class Round(NamedTuple):
-    """One attempt to have a topology decided; later ones are greater, and no two are the same."""
+    """Identifies one attempt to decide a topology. Rounds are unique and totally ordered."""
 
     number: int
     proposer: int
-    """The incarnation of who proposes."""
+    """The proposer's incarnation."""
 
 
 NO_ROUND = Round(0, 0)
 
 
 class Ballot(NamedTuple):
-    """One letter between members."""
+    """One Paxos message."""
 
     kind: BallotKind
     epoch: int
-    """That is to be followed."""
+    """The epoch whose successor is being decided."""
     round: Round
     voter: int
-    """The life of its sender's store (kvnode.core.ring.topology.Member.voter)."""
+    """The sender's store id (kvnode.core.ring.topology.Member.voter)."""
     accepted: Round = NO_ROUND
-    """Of PROMISED: the latest round in which `topology` was accepted."""
+    """In PROMISED, the latest round in which the sender accepted `topology`."""
     topology: bytes = b""
-    """Encoded."""
+    """The encoded topology."""
     recovers: bool = False
-    """It is of a recovery (kvnode.core.paxos.recovery), and `epoch` is a generation."""
+    """Whether this belongs to a recovery (kvnode.core.paxos.recovery). `epoch` is then a
+    generation.
+    """
     base: bytes = b""
-    """Of a recovery's PROMISED: the newest topology that its sender knows."""
+    """In a recovery's PROMISED, the newest topology that the sender knows."""
 
     @property
     def id(self) -> int:
-        """Return 0: there is no answer."""
+        """Return 0, because this message has no response."""
         return 0

@@ -1,23 +1,15 @@
-"""Whether a cluster may be founded, by nodes that know it from cluster.toml alone.
+"""Decides when nodes with empty stores may bootstrap a new cluster from cluster.toml.
 
-A node on an empty store cannot know by itself whether its cluster lives already. If it does, its
-members hand their topology on in the first frame that answers this node's: one whose disk was lost
-follows it, one that is no member serves nobody. If it does not, all others are as new as this one,
-and say so by the epoch of their frames.
+An empty node cannot know by itself whether its cluster already exists. If it does, a member sends
+its topology in its first reply. The node then adopts it, or serves no requests if it is not a
+member. If the cluster does not exist, the other nodes report that they are new too.
 
-    planned --as many as it takes are as new--> in force, founded now
-       |--a topology with this node is heard--> in force
-       '--one without it--> apart: it serves nobody
+The cluster is created once all nodes in cluster.toml have reported that they are new. A majority is
+enough after a short wait, provided that the file lists exactly the nodes for which the cluster key
+was made. Nodes that were added to the file later therefore never form a second cluster.
 
-Laws: whoever hears of a topology in force founds nothing; nodes that were added to cluster.toml
-found no second cluster, however many they are and however long the living one is silent.
-Enough are all that cluster.toml names; or more than half of them, once the others have had a moment
-to answer, if those are the nodes for which the cluster's key was made: then nobody was added, and
-whoever is silent is most likely not up yet.
-Tests: tests/unit/core/ring/test_bootstrap.py; in a cluster: tests/sim/test_founding.py.
-Left out: where more than half of all disks are lost at once, and the nodes that have theirs are
-silent, the cluster cannot be told from a new one. It goes on without what the others hold until
-they are back.
+If more than half of all disks are lost at once while the other nodes are down, the cluster looks
+new. It then runs without the other nodes' data until they return.
 """
 
 from __future__ import annotations
@@ -28,36 +20,36 @@ from kvnode.core.ring.topology import NodeId, Topology
 
 
 class Bootstrap:
-    """What a node has heard of the others that its cluster.toml names."""
+    """Tracks which of the nodes in cluster.toml have reported that they are new."""
 
     __slots__ = ("_is_as_meant", "_members", "_unheard", "has_waited")
 
     def __init__(self, here: NodeId, planned: Topology, meant: Collection[str]) -> None:
-        """Begin with nobody heard.
+        """Start without any report.
 
         Args:
-            here: this node.
-            planned: what cluster.toml says.
-            meant: the nodes for which the cluster's key was made; none: it does not say.
+            here: This node.
+            planned: The topology that cluster.toml describes.
+            meant: The nodes for which the cluster key was made; empty if the key does not say.
         """
         members = [member.id for member in planned.members]
         self._members = len(members)
         self._is_as_meant = {*members} == {*meant}
         self._unheard = dict.fromkeys(member for member in members if member != here)
         self.has_waited = False
-        """Whether the others have had their moment."""
+        """Whether the initial wait for the other nodes is over."""
 
     @property
     def waits_for(self) -> tuple[NodeId, ...]:
-        """Who was not heard yet, in the order of cluster.toml."""
+        """The nodes that have not reported yet, in the order of cluster.toml."""
         return tuple(self._unheard)
 
     @property
     def is_due(self) -> bool:
-        """Whether the cluster is to be founded now."""
+        """Whether the cluster should be created now."""
         are_most = 2 * len(self._unheard) < self._members
         return not self._unheard or (are_most and self._is_as_meant and self.has_waited)
 
     def on_new(self, peer: str) -> None:
-        """Another node is as new as this one, and takes the same nodes for owners."""
+        """Record that a peer is new too and has the same planned owners."""
         self._unheard.pop(NodeId(peer), None)

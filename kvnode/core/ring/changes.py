@@ -1,10 +1,8 @@
-"""What may become of a topology while its cluster serves: a pure function of it and of one change.
+"""Applies run-time changes to a topology, as a pure function.
 
-Laws: the result is of the next epoch, and names the change; changes made together are one: what is
-left is judged once all are made; copies go from node to node, or a keyspace gets another n, r or w
-(kvnode.core.ring.keyspaces.replication_change), never both at a time. Whatever cannot be is refused
-in words for who asked. Tests: tests/unit/core/ring/test_changes.py. Left out: who decides that it
-is made (kvnode.core.paxos), changes of members (kvnode.core.ring.membership).
+The result has the next epoch and lists the change's id. Changes that are made together are
+validated as a whole. Rebalancing and a change of a keyspace's n, r or w never run at the same time.
+An invalid change raises an error with a message for the operator.
 """
 
 from __future__ import annotations
@@ -48,22 +46,22 @@ DEFAULT_KEYSPACE = "default"
 
 
 class CreateKeyspace(NamedTuple):
-    """Make a keyspace. Settings that are not named are the usual ones."""
+    """Creates a keyspace. Settings that are not given have their defaults."""
 
     name: str
     settings: Mapping[str, Any]
-    """By fields of Keyspace."""
+    """The settings, by the field names of Keyspace."""
 
 
 class AlterKeyspace(NamedTuple):
-    """Have a keyspace hold by these settings; others stay."""
+    """Changes these settings of a keyspace and keeps the others."""
 
     name: str
     settings: Mapping[str, Any]
 
 
 class DropKeyspace(NamedTuple):
-    """Give up a keyspace with all that is in it."""
+    """Deletes a keyspace and all its data."""
 
     name: str
 
@@ -75,9 +73,12 @@ Change = KeyspaceChange | MemberChange | UserChange
 def changed(
     topology: Topology, changes: Sequence[Change], change_id: bytes, *, epoch: int | None = None
 ) -> Topology:
-    """Return the next topology, with all of these changes. Raises: Impossible.
+    """Return the next topology, with all these changes applied.
 
-    `epoch` is that of the result where it is not the next one: after a recovery.
+    A recovery passes the result's `epoch`, which is otherwise the next one.
+
+    Raises:
+        InvalidChange: A change cannot be applied.
     """
     epoch = topology.epoch + 1 if epoch is None else epoch
     following, membership = topology, None
@@ -108,13 +109,16 @@ def changed(
 
 
 def _check_rest(topology: Topology, membership: MembershipEditor | None) -> None:
-    """See that no copies move from node to node while a keyspace gets other numbers. Raises:
-    Impossible."""
+    """Check that no rebalancing is in progress when a keyspace's n, r or w starts to change.
+
+    Raises:
+        InvalidChange: Replicas are moving or members are changing.
+    """
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
     if membership is not None or topology.transfers or topology.goals or not is_still:
         raise InvalidChange(
-            "copies move to other nodes: n, r and w can be altered once that is done, or cancelled "
-            "(kvnode transfers)"
+            "cannot change n, r or w during rebalancing: wait until it has finished, or "
+            "cancel it (kvnode transfers)"
         )
 
 
@@ -123,11 +127,15 @@ def _is_steering(changes: Sequence[Change]) -> bool:
 
 
 def _beside(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
-    """Return the topology whose members change: never beside the numbers of a keyspace. Raises:
-    Impossible."""
+    """Return the topology to which member changes apply, given any keyspace change in progress.
+
+    Raises:
+        InvalidChange: The changes would move data while a keyspace's n, r or w is changing.
+    """
     if not topology.altering:
         return topology
-    if membership.is_cancelled or membership.lost:  # who is lost cannot be waited for
+    # The keyspace change could wait forever for a lost node.
+    if membership.is_cancelled or membership.lost:
         return cancelled(topology, epoch)
     if membership.is_dealt_anew or membership.successors:
         text = _being_altered(topology.altering[0])
@@ -149,7 +157,7 @@ def _with(topology: Topology, change: KeyspaceChange, epoch: int) -> Topology:
 
 def _create(topology: Topology, name: str, settings: Mapping[str, Any], epoch: int) -> Topology:
     if topology.keyspace(name) is not None:
-        raise InvalidChange(f"keyspace {name} exists already")
+        raise InvalidChange(f"keyspace {name} already exists")
     if not (name.isprintable() and 1 <= len(name.encode()) <= KEYSPACE_NAME_BYTES_MAX):
         most = KEYSPACE_NAME_BYTES_MAX
         raise InvalidChange(f"a keyspace's name must be printable text of 1 to {most} bytes")
@@ -186,8 +194,12 @@ def _altered(
 def _aimed(
     topology: Topology, keyspace: Keyspace, numbers: Mapping[str, int]
 ) -> ReplicationSettings:
-    """Return the numbers that a keyspace is to have; what is not named stays, but a majority stays
-    a majority. Raises: Impossible."""
+    """Return a keyspace's new n, r and w. Unnamed values stay, except that majorities stay
+    majorities.
+
+    Raises:
+        InvalidChange: The values are out of range or would silently weaken consistency.
+    """
     old, n = keyspace.numbers, numbers.get("n", keyspace.n)
     nodes = sum(member.owns for member in topology.members)
     _check_copies(keyspace.name, n, max(nodes, old.n) if n <= old.n else nodes)
@@ -199,14 +211,14 @@ def _aimed(
     is_named = {"r", "w"} <= numbers.keys()
     if n != old.n and not is_named and old.r + old.w > old.n and now.r + now.w <= n:
         raise InvalidChange(
-            f"keyspace {keyspace.name}: with n = {n}, reads of {now.r} would miss writes to "
-            f"{now.w}: name r and w, too"
+            f"keyspace {keyspace.name}: with n = {n}, reads with r = {now.r} could miss "
+            f"writes with w = {now.w}; give r and w as well"
         )
     return now
 
 
 def _being_altered(keyspace: Keyspace) -> str:
-    """Say what of a keyspace is being altered."""
+    """Describe the change of a keyspace that is in progress."""
     assert keyspace.other is not None
     old, new = keyspace.numbers, keyspace.other
     if keyspace.stage is TransferStage.HANDING_OVER:
@@ -219,7 +231,7 @@ def _being_altered(keyspace: Keyspace) -> str:
 def _drop(topology: Topology, keyspace: Keyspace, epoch: int) -> Topology:
     if keyspace.name == DEFAULT_KEYSPACE:
         raise InvalidChange(
-            f"keyspace {DEFAULT_KEYSPACE} always exists: delete what is in it instead"
+            f"keyspace {DEFAULT_KEYSPACE} cannot be dropped; delete its keys instead"
         )
     kept = tuple(each for each in topology.keyspaces if each is not keyspace)
     gone = DroppedKeyspace(keyspace.stored, keyspace.copies, epoch)
@@ -239,7 +251,11 @@ def _fields(keyspace: Keyspace) -> dict[str, Any]:
 
 
 def _made(name: str, settings: Mapping[str, Any]) -> Keyspace:
-    """Return a keyspace whose quorums fit. Raises: Impossible."""
+    """Return a new keyspace.
+
+    Raises:
+        InvalidChange: r or w is out of range.
+    """
     _check_quorums(name, settings)
     return Keyspace(**{**settings, "name": name})
 
@@ -247,12 +263,12 @@ def _made(name: str, settings: Mapping[str, Any]) -> Keyspace:
 def _check_copies(name: str, n: int, nodes: int) -> None:
     if not 1 <= n <= nodes:
         raise InvalidChange(
-            f"keyspace {name}: n must be 1 to the number of nodes, {nodes}, not {n}"
+            f"keyspace {name}: n must be between 1 and the number of nodes ({nodes}), not {n}"
         )
 
 
 def _check_quorums(name: str, settings: Mapping[str, Any]) -> None:
     for quorum in ("r", "w"):
         if not 1 <= settings[quorum] <= settings["n"]:
-            text = f"{quorum} must be 1 to its n, {settings['n']}, not {settings[quorum]}"
+            text = f"{quorum} must be between 1 and n ({settings['n']}), not {settings[quorum]}"
             raise InvalidChange(f"keyspace {name}: {text}")

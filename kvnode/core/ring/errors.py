@@ -1,13 +1,11 @@
-"""Why a topology cannot be changed so: in words for whoever asked. Where they are used:
-kvnode.core.ring.changes, and tests/unit/core/ring/test_changes.py.
-"""
+"""The errors for invalid topology changes. Their messages are shown to the operator."""
 
 from __future__ import annotations
 
 
 class InvalidChange(Exception):
-    """This topology cannot be changed so."""
+    """The change cannot be applied to this topology."""
 
 
 class UnknownName(InvalidChange):
-    """There is nothing of that name."""
+    """The change names a node, keyspace or user that does not exist."""

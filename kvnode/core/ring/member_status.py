@@ -1,11 +1,8 @@
-"""What members have told of themselves while copies move, and what follows for one partition.
+"""The status that members report during rebalancing, and the conditions derived from it.
 
-    filling       ends once every newcomer is there and proven in this term
-    handing over  ends once no read by the old row can succeed: of no keyspace may r of its owners
-                  still be in an epoch older than the stage
-
-Tests: tests/unit/core/ring/test_member_status.py. Left out: the steps that are due then
-(kvnode.core.rebalance.steps).
+A partition's filling stage ends once every pending replica is reachable and proven in its current
+term. Its handover ends once no read of the old preference list can succeed: for no keyspace may r
+of the old owners still be in an epoch before that stage.
 """
 
 from __future__ import annotations
@@ -20,49 +17,51 @@ from kvnode.core.ring.types import NOBODY, Member
 
 
 class MemberStatus(NamedTuple):
-    """What a member has told last."""
+    """A member's latest status report: its epoch, the partitions it has caught up on, its disk
+    usage.
+    """
 
     epoch: int
-    """In force there."""
+    """The epoch of the member's current topology."""
     proven: frozenset[int] = frozenset()
-    """Of the partitions that `to_prove` names, those in which it has all that it is to have."""
+    """Those of the partitions from `to_prove` on which the member has caught up."""
     bytes: int = 0
-    """On its disk."""
+    """The bytes that it uses on disk."""
     free_bytes: int = 0
     keeps: bool = False
-    """Whether it has hints, copies of what it no longer owns, or a conflict log to hand on."""
+    """Whether it has hints, former replicas or a conflict log that it must still hand over."""
     voter: int = 0
-    """The life of its store, as kvnode.core.ring.topology.Member has it."""
+    """Its store id (kvnode.core.ring.topology.Member.voter)."""
 
     @property
     def id(self) -> int:
-        """Return 0: there is no answer."""
+        """Return 0, because this message has no response."""
         return 0
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """All members, as one of them sees them."""
+    """The status and reachability of all members, as one of them sees them."""
 
     standings: Mapping[int, MemberStatus]
-    """By number, its own among them; who has told nothing yet is missing."""
+    """The latest report of each member by number, including this one. Some may be missing."""
     up: Collection[int]
-    """Who can be reached, itself among them."""
+    """The reachable members, including this one."""
     min_free_bytes: int = MIN_FREE_BYTES
     copy_s: float = 0.0
-    """What one copy takes at least, however small its records: so fast are they compared."""
+    """The least time to transfer one partition, which the number of its records determines."""
 
     def is_here(self, number: int) -> bool:
-        """Say whether a member can be reached and has told how it stands."""
+        """Return whether a member is reachable and has reported its status."""
         return number in self.up and number in self.standings
 
     def reaches_most(self, members: Iterable[Member]) -> bool:
-        """Say whether more than half of the voters among these can be reached."""
+        """Return whether a majority of the voters among these members is reachable."""
         voters = [member.number for member in members if member.votes]
         return 2 * sum(number in self.up for number in voters) > len(voters)
 
     def copy_bytes(self, topology: Topology) -> int:
-        """Return what one copy of a partition takes, on average."""
+        """Return the average size of one replica of a partition."""
         copies = dict.fromkeys(self.standings, 0)
         for row in topology.owner_numbers:
             for number in row:
@@ -72,7 +71,7 @@ class ClusterView:
         return told // max(1, sum(copies.values()))
 
     def unproven(self, topology: Topology, partition: int) -> tuple[int, ...]:
-        """Return the newcomers that a partition waits for."""
+        """Return the pending replicas that have not caught up on a partition yet."""
         return tuple(
             number
             for number in topology.newcomers(partition)
@@ -80,8 +79,10 @@ class ClusterView:
         )
 
     def late(self, topology: Topology, partition: int) -> tuple[int, ...]:
-        """Return the old owners that are too many in an older epoch: reads of the row that is
-        handed over may still succeed."""
+        """Return r old owners of a partition that are still in an earlier epoch, if there are any.
+
+        A read of the old preference list could still succeed on them.
+        """
         transfer = topology.transfer(partition)
         assert transfer is not None
         behind = {
@@ -96,8 +97,9 @@ class ClusterView:
         return ()
 
     def is_empty_handed(self, topology: Topology, number: int) -> bool:
-        """Say whether a member owns nothing, and has told in this epoch that it keeps nothing: a
-        copy that it still holds is none of what it keeps."""
+        """Return whether a member owns nothing and has reported, in this epoch, nothing to hand
+        over.
+        """
         told = self.standings.get(number)
         is_told = told is not None and told.epoch >= topology.epoch and not told.keeps
         return is_told and not topology.partitions_of(number)
@@ -112,8 +114,10 @@ class ClusterView:
 
 
 def to_prove(topology: Topology, number: int) -> tuple[int, ...]:
-    """Return the partitions that wait until this member is proven in them, and while a keyspace
-    gets other numbers, all that it holds."""
+    """Return the partitions for which a transfer waits on this member.
+
+    While a keyspace's n, r or w is changing, these are all of the member's partitions.
+    """
     if topology.altering:
         return topology.partitions_of(number)
     moving = (transfer.partition for transfer in topology.transfers)

@@ -1,12 +1,12 @@
-"""Members that come, go, take another's place or change, and what of that is refused.
+"""Applies and validates the changes that add, remove, replace or modify members.
 
-    joining --has its partitions--> joined --removed--> leaving --holds nothing--> no member
-       '--removed--> withdrawing --holds nothing--> no member
+A new member is JOINING until it has its partitions, and then JOINED. A removed member is LEAVING,
+or WITHDRAWING if it had not finished joining, until it holds nothing.
 
-Laws: a number never names two members; whoever is lost is no member from the next epoch on; as many
-nodes are left as the largest n asks for, but after a recovery.
-Tests: tests/unit/core/ring/test_membership.py. Left out: which rows follow from it
-(kvnode.core.ring.targets).
+Invariants:
+- A member number is never reused.
+- A member that is declared lost is gone from the next epoch on.
+- Enough nodes remain for the largest n, except after a recovery or the loss of a member.
 """
 
 from __future__ import annotations
@@ -23,34 +23,34 @@ from kvnode.core.ring.types import Member, MemberState, NodeId
 
 
 class AddNode(NamedTuple):
-    """Have a node join."""
+    """Adds a node to the cluster."""
 
     node: str
     address: str
     rack: str = ""
     weight: float = 1.0
     voter: int = 0
-    """As Member has it."""
+    """The node's store id, as in Member."""
 
 
 class RemoveNode(NamedTuple):
-    """Have a member's copies go elsewhere, and it leave."""
+    """Removes a member after moving its replicas to other nodes."""
 
     node: str
     lost: bool = False
-    """Its copies are gone: others take its places now."""
+    """Whether its data is permanently lost, so that others take its positions immediately."""
     accepts_loss: bool = False
-    """Also where too few others are sure to have what it held."""
+    """Whether to proceed even if acknowledged writes may be lost with it."""
 
 
 class ReplaceNode(NamedTuple):
-    """Have a new node take a member's place in each row; nothing else moves."""
+    """Gives a member's position in every preference list to a new node. No other data moves."""
 
     node: str
     by: str
     address: str
     rack: str | None = None
-    """None: as the old one's; so with the weight."""
+    """None keeps the old node's rack, and likewise its weight."""
     weight: float | None = None
     voter: int = 0
     lost: bool = False
@@ -58,7 +58,7 @@ class ReplaceNode(NamedTuple):
 
 
 class SetNode(NamedTuple):
-    """Change what is known of a member; None stays. A weight of 0 drains it."""
+    """Changes a member's attributes. None keeps a value, and a weight of 0 drains the node."""
 
     node: str
     address: str | None = None
@@ -67,32 +67,31 @@ class SetNode(NamedTuple):
 
 
 class NameVoter(NamedTuple):
-    """A member's store began anew, and has forgotten what its last life promised: have it vote."""
+    """Restores the vote of a member whose store has lost its promises, under its new store id."""
 
     number: int
     voter: int
 
 
 class TransferAction(Enum):
-    """What is to become of partitions that move."""
+    """An operator's instruction for the transfers in progress."""
 
     PAUSE = auto()
-    """No further one begins."""
+    """Start no further transfers."""
     RESUME = auto()
-    """They go on, to the shares that members have now."""
+    """Continue towards the members' current shares."""
     CANCEL = auto()
-    """Those that fill go back to the old row, and no further one begins."""
+    """Revert the partitions that are still filling, and start no further transfers."""
 
 
 class SteerTransfers(NamedTuple):
-    """Pause, resume or cancel what moves."""
+    """Pauses, resumes or cancels rebalancing."""
 
     order: TransferAction
 
 
 class Recover(NamedTuple):
-    """Most voters are gone for good, or have forgotten what they promised: go on without these,
-    whatever that loses."""
+    """Continues without these members after a majority of votes was lost, even if data is lost."""
 
     lost: tuple[str, ...]
 
@@ -101,12 +100,12 @@ MemberChange = AddNode | RemoveNode | ReplaceNode | SetNode | NameVoter | SteerT
 
 
 def can_decide(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> bool:
-    """Say whether most voters are left, and remember what they have promised.
+    """Return whether a majority of the voters remains and still has its promises.
 
     Args:
-        topology: in force.
-        lost: members that are gone for good.
-        lives: of members' stores; who is missing has told of no other than the topology names.
+        topology: The current topology.
+        lost: The members that are permanently lost.
+        lives: The store ids that members have reported. Others are assumed to be unchanged.
     """
     left = [each for each in topology.voters if each.id not in lost]
     able = [each for each in left if lives.get(each.number, each.voter) == each.voter]
@@ -114,16 +113,20 @@ def can_decide(topology: Topology, lost: Collection[str], lives: Mapping[int, in
 
 
 def check_recovery(topology: Topology, lost: Collection[str], lives: Mapping[int, int]) -> None:
-    """See that without a recovery nothing can be decided any more. Raises: Impossible."""
+    """Check that a recovery is necessary.
+
+    Raises:
+        InvalidChange: A majority can still decide changes.
+    """
     if can_decide(topology, lost, lives):
         raise InvalidChange(
-            "most members are left, and agree without a recovery: `kvnode remove ID --lost` does "
-            "without the others"
+            "no recovery is needed, because a majority of the members remains: remove the "
+            "others with `kvnode remove ID --lost`"
         )
 
 
 class MembershipEditor:
-    """The members of the next topology, while changes are made to them."""
+    """Builds the member list of the next topology."""
 
     __slots__ = (
         "_is_recovery", "_members", "_owners_before", "accepts_loss", "is_cancelled",
@@ -131,7 +134,7 @@ class MembershipEditor:
     )  # fmt: skip
 
     def __init__(self, topology: Topology) -> None:
-        """Begin with those of a topology."""
+        """Start with the members of a topology."""
         self._members = {member.number: member for member in topology.members}
         self._owners_before = sum(member.owns for member in topology.members)
         self._is_recovery = False
@@ -139,19 +142,23 @@ class MembershipEditor:
         self.is_paused = topology.is_paused
         self.is_cancelled = False
         self.is_dealt_anew = False
-        """Whether shares have changed."""
+        """Whether the members' shares have changed, so that partitions must be reassigned."""
         self.accepts_loss = False
         self.lost: dict[int, Member] = {}
         self.successors: dict[int, int] = {}
-        """Who takes whose place."""
+        """The successor of each member that is being replaced, by number."""
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """All who are members now, in order."""
+        """The members after the changes so far, in order."""
         return tuple(self._members.values())
 
     def make(self, change: MemberChange) -> None:
-        """Make one change. Raises: Impossible."""
+        """Apply one change.
+
+        Raises:
+            InvalidChange: The change cannot be applied.
+        """
         match change:
             case AddNode():
                 self._add(change)
@@ -178,7 +185,11 @@ class MembershipEditor:
                 assert_never(change)
 
     def check(self, topology: Topology) -> None:
-        """See that those who are left can hold every keyspace. Raises: Impossible."""
+        """Check that enough nodes remain for every keyspace.
+
+        Raises:
+            InvalidChange: A keyspace's n would exceed the number of nodes.
+        """
         owners = sum(member.owns for member in self.members)
         largest = max(topology.keyspaces, key=lambda keyspace: keyspace.copies)
         if self._is_recovery and owners:
@@ -190,11 +201,16 @@ class MembershipEditor:
             left = f"{owners} nodes" if owners > 1 else "1 node" if owners else "no node"
             text = f"keyspace {largest.name} has n = {largest.copies} and {left} would be left"
             few = f"`kvnode keyspace alter {largest.name} --n {max(1, owners)}`"
-            raise InvalidChange(f"{text}: add one first, or in the same change; or {few} first")
+            raise InvalidChange(
+                f"{text}: add a node first or in the same change, or run {few} first"
+            )
 
     def on_cancelled(self, holders: Collection[int], replicas: int) -> None:
-        """What was to move stays, and so does who was to leave. A newcomer that has nothing goes,
-        unless too few would be left for so many copies."""
+        """Update the members' states after a cancellation.
+
+        Members that were leaving stay. A joining node without data withdraws, unless it is needed
+        to reach `replicas` nodes.
+        """
         owners = 0
         for number, member in sorted(
             self._members.items(), key=lambda each: each[0] not in holders
@@ -218,11 +234,11 @@ class MembershipEditor:
             self._join(change)
             self.is_dealt_anew = True
         elif not known.stays:
-            raise InvalidChange(f"{known.id} is about to leave: add it again once it has left")
+            raise InvalidChange(f"{known.id} is leaving the cluster: add it again once it has left")
         elif known.address != change.address:
-            text = f"{known.id} is a member already, at {known.address}"
+            text = f"{known.id} is already a member, at {known.address}"
             raise InvalidChange(
-                f"{text}: kvnode set {known.id} --address {change.address} moves it"
+                f"{text}: to move it, run `kvnode set {known.id} --address {change.address}`"
             )
 
     def _join(self, new: AddNode) -> int:
@@ -244,7 +260,7 @@ class MembershipEditor:
     def _remove(self, member: Member, *, lost: bool, accepts_loss: bool) -> None:
         if lost:
             self.lost[member.number] = self._members.pop(member.number)
-            self._owners_before -= member.owns  # its copies are gone already
+            self._owners_before -= member.owns  # Its replicas are already gone.
             self.accepts_loss |= accepts_loss
         elif member.stays:
             joined = member.state is MemberState.JOINED
@@ -255,8 +271,11 @@ class MembershipEditor:
         old, by = self._known(change.node), self._find(change.by)
         if by is not None:
             if by.address == change.address and not old.stays:
-                return  # it was asked for before
-            text = f"{by.id} is a member already: kvnode remove {old.id} has the others take over"
+                return  # This is a repeated request.
+            text = (
+                f"{by.id} is already a member: to move the data of {old.id} to the existing "
+                f"nodes, run `kvnode remove {old.id}`"
+            )
             raise InvalidChange(text)
         rack = old.rack if change.rack is None else change.rack
         weight = old.weight if change.weight is None else change.weight
@@ -274,14 +293,14 @@ class MembershipEditor:
         }
         if "address" in told:
             self._take_address(told["address"])
-        # Also where they are as before: what was to move for them may have been cancelled.
+        # Reassign even if the values are unchanged, because an earlier transfer may be cancelled.
         self.is_dealt_anew |= change.rack is not None or change.weight is not None
         self._alter(known.number, **told)
 
     def _take_address(self, address: str) -> None:
         for member in self.members:
             if member.address.lower() == address.lower():
-                raise InvalidChange(f"{address} is the address of {member.id}")
+                raise InvalidChange(f"{address} is already the address of {member.id}")
 
     def _find(self, node: str) -> Member | None:
         return next((member for member in self.members if member.id == node), None)
@@ -290,5 +309,5 @@ class MembershipEditor:
         found = self._find(node)
         if found is None:
             names = ", ".join(member.id for member in self.members)
-            raise UnknownName(f"{node} is no member: there are {names}")
+            raise UnknownName(f"{node} is not a member; the members are {names}")
         return found

@@ -1,11 +1,9 @@
-"""Since which epoch each partition has the owners that it has.
+"""Tracks the epoch in which each partition's owners last changed.
 
-While copies move there is a new epoch every second, and each concerns few partitions. What owners
-have told of one, or agreed on, holds on as long as its rows, its stage and its owners' terms do. A
-node that has not heard of some epochs takes a change in them for later than it was: whatever was
-told in between counts for nothing, which does no harm.
-
-Tests: tests/unit/core/ring/test_ownership_epochs.py. Left out: what was told.
+Rebalancing creates about one epoch per second, and each affects only a few partitions. What owners
+have reported about a partition stays valid as long as its preference lists, stage and terms are
+unchanged. A node that has skipped some epochs dates their changes too late, which only invalidates
+more than necessary.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from kvnode.core.ring.topology import Topology
 
 
 class OwnershipEpochs:
-    """What one node knows of it, in this life."""
+    """The epochs of the ownership changes that this process has seen."""
 
     __slots__ = ("_changed", "_first", "_topology")
 
@@ -26,11 +24,11 @@ class OwnershipEpochs:
 
     @property
     def epoch(self) -> int:
-        """The latest that was followed."""
+        """The latest epoch that was applied."""
         return self._topology.epoch
 
     def follow(self, topology: Topology) -> None:
-        """Another topology may be in force. Costs one comparison if it is the same."""
+        """Apply a topology. This returns at once if it is the current one."""
         if topology is self._topology:
             return
         for partition in changed_partitions(self._topology, topology):
@@ -38,19 +36,18 @@ class OwnershipEpochs:
         self._topology = topology
 
     def since(self, partition: Partition) -> int:
-        """Return the epoch since which a partition's owners are these."""
+        """Return the epoch since which a partition has had its current owners."""
         return self._changed.get(partition, self._first)
 
     def changed_after(self, epoch: int) -> frozenset[Partition]:
-        """Return the partitions that have other owners since a later epoch than this."""
+        """Return the partitions whose owners have changed after this epoch."""
         return frozenset(partition for partition, at in self._changed.items() if at > epoch)
 
 
 def changed_partitions(before: Topology, now: Topology) -> list[Partition]:
-    """Return the partitions with other rows, another stage or other terms, in order; all of them
-    where a keyspace has other numbers.
+    """Return, in order, the partitions whose preference lists, stage or terms differ.
 
-    Cost: O(partitions).
+    If a keyspace's n, r or w has changed, these are all partitions. This costs O(partitions).
     """
     since = {keyspace.stored: keyspace.since for keyspace in before.keyspaces}
     if any(since.get(each.stored, each.since) != each.since for each in now.keyspaces):

@@ -1,11 +1,9 @@
-"""What changes would cost: copies, bytes, time and room, and what may fail meanwhile. Nothing is
-changed by a plan.
+"""Estimates the cost and risk of topology changes without applying them.
 
-Bytes are estimated from what members have on their disks: a partition is as large as another, since
-keys are spread by their hash. While others move, a plan has what is left of those changes, too.
-
-Law: a change that cannot be made, or for which there is no room, has no plan but a reason.
-Tests: tests/unit/core/ring/test_plans.py.
+A plan gives the replicas, bytes, time and disk space involved, and the failures that the cluster
+tolerates meanwhile. Sizes come from the members' disk usage, assuming equally large partitions. If
+other transfers are in progress, the plan includes their remainder. A change that is invalid or does
+not fit on the disks raises an error instead.
 """
 
 from __future__ import annotations
@@ -28,42 +26,45 @@ from kvnode.core.ring.types import NOBODY, Keyspace, Member, Row, TransferStage
 from kvproto.formatting import count, listed, size
 
 _STEPS_S = 2.0
-"""What a move takes if there is nothing to copy: its epochs come at least half a second apart."""
+"""The time that rebalancing takes without any data, as its epochs are half a second apart."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlan:
-    """What becomes of one member: of those before the changes and those after them."""
+    """The effect of a plan on one current or future member."""
 
     node: str
     copies_before: int
     copies_after: int
     bytes_received: int
     free_after: int
-    """0: it has not told."""
+    """Its free bytes afterwards, or 0 if it has not reported them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What changes would move."""
+    """The data that a set of changes would move."""
 
     epoch: int
-    """That it was made for."""
+    """The epoch for which the plan was made."""
     nodes: tuple[NodePlan, ...]
     copies: int
     copies_total: int
     bytes: int
     seconds_idle: int
     seconds_busy: int
-    """While clients are served."""
+    """The estimated duration while the cluster serves clients."""
     warnings: tuple[str, ...]
 
 
 def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Plan:
-    """Return what these changes would move; without any, what is left to move.
+    """Return the plan for these changes, or without changes for the transfers in progress.
 
-    A newcomer's standing is under the number that it will get, from `topology.next_number` on.
-    Raises: Impossible.
+    `view` lists a new node's status under the number that it will get, from `topology.next_number`
+    on.
+
+    Raises:
+        InvalidChange: The changes are invalid, or a node lacks disk space.
     """
     after = changed(topology, changes, b"") if changes else topology
     before, ends = _rows(topology, after)
@@ -102,9 +103,11 @@ def plan(topology: Topology, changes: Sequence[Change], view: ClusterView) -> Pl
 
 
 def _rows(topology: Topology, after: Topology) -> tuple[list[Row], list[Row]]:
-    """Return who is read now and who owns in the end, as far as there is anything to move: a new
-    keyspace is empty, and one that is dropped needs no copies. Where keyspaces get another n, these
-    are the rows of theirs alone."""
+    """Return the current and the final preference lists, limited to positions that need data.
+
+    A new keyspace is empty and a dropped one needs no replicas. If keyspaces are changing their n,
+    the lists are those of these keyspaces only.
+    """
     if filling := _filling(after):
         numbers = [(each.n, each.other.n) for each in filling if each.other]
         before = [row[:n] for n, _ in numbers for row in after.owner_numbers]
@@ -119,7 +122,9 @@ def _filling(topology: Topology) -> list[Keyspace]:
 
 
 def _is_estimate(after: Topology) -> bool:
-    """Say whether nobody knows how much there is to move: of one keyspace among others."""
+    """Return whether the sizes are only upper bounds, because one keyspace of several is
+    changing.
+    """
     return bool(_filling(after)) and len(after.keyspaces) > 1
 
 
@@ -129,10 +134,16 @@ def _free(view: ClusterView, number: int) -> int:
 
 
 def _check_room(member: Member, received: int, view: ClusterView) -> None:
-    """See that what a member gets fits. Raises: Impossible."""
+    """Check that a member has disk space for the data that it would receive.
+
+    Raises:
+        InvalidChange: It does not.
+    """
     free, need = _free(view, member.number), TRANSFER_ROOM * received + view.min_free_bytes
     if received and member.number in view.standings and free < need:
-        text = f"{member.id} has no room for the {size(received)} that it would get"
+        text = (
+            f"{member.id} has too little disk space for the {size(received)} that it would receive"
+        )
         raise InvalidChange(f"{text}: {size(free)} free, {size(need)} needed")
 
 
@@ -149,90 +160,98 @@ def _warnings(
     }
     names = listed([member.id for member in lost.values()])
     if gone := sum(lost.keys() >= {*row} - {NOBODY} for row in topology.owner_numbers):
-        yield f"{count(gone, 'partition')} lose every copy"
+        yield f"{count(gone, 'partition')} will lose every replica"
     if risky := at_risk(topology, lost):
-        yield f"What only {names} had in {count(len(risky), 'partition')} is given up"
+        yield f"Writes that only {names} held in {count(len(risky), 'partition')} will be lost"
     if lost:
-        yield f"What {names} had taken for others, and not handed on, is given up"
+        yield f"Undelivered hints on {names} will be lost"
     yield from _short_of_owners(after)
     for keyspace in _filling(topology):
         now = after.keyspace(keyspace.name)
         if now is not None and now.other is None:
-            yield f"Keyspace {keyspace.name} keeps its n, r and w: alter it again afterwards"
+            yield (
+                f"The change of n, r or w of keyspace {keyspace.name} is cancelled: repeat it "
+                "afterwards"
+            )
     yield from _of_altered(after, view)
     if not received:
         return
     yield from _alone_in_their_racks(after, received)
     if after.is_paused:
-        yield "Transfers are paused: nothing moves until kvnode transfers --resume"
+        yield "Transfers are paused: nothing moves until `kvnode transfers --resume`"
     away = [member for member in after.members if member.number not in view.up]
     for member in away:
         if received[member.number] and not _filling(after):
-            yield f"{member.id} does not answer: what it is to get waits for it"
+            yield f"{member.id} is unreachable: its new partitions will wait until it is back"
     yield _may_die(after, len(lost) + sum(member.votes for member in away))
 
 
 def _of_altered(after: Topology, view: ClusterView) -> Iterator[str]:
-    """Say what becomes of copies where keyspaces get another n, and what that waits for."""
+    """Yield warnings about the keyspaces whose n changes, and the nodes that block them."""
     for keyspace in _filling(after):
         what, fewer = f"keyspace {keyspace.name}", keyspace.n - (keyspace.other or keyspace).n
         if fewer > 0:
-            yield f"{count(fewer * after.partitions, 'copy', 'copies')} of {what} go"
+            yield (
+                f"{count(fewer * after.partitions, 'partition replica')} of {what} will be removed"
+            )
         awaited = {number for _, number in replication_change.awaited(after, keyspace)}
         for member in after.members:
             if member.number in awaited and member.number not in view.up:
-                yield f"{member.id} does not answer: {what} keeps its n, r and w until it does"
+                yield f"{member.id} is unreachable: {what} keeps its n, r and w until it is back"
     if _is_estimate(after):
-        yield "Bytes and times are those of all keyspaces: it may be less"
+        yield "Sizes and times are upper bounds, because they include all keyspaces"
 
 
 def _short_of_owners(after: Topology) -> Iterator[str]:
-    """Say which keyspaces lack copies, or refuse, since fewer nodes are left than they ask for."""
+    """Yield warnings for keyspaces whose n, r or w exceeds the number of remaining nodes."""
     left = sum(member.owns for member in after.members)
     largest = max(after.keyspaces, key=lambda each: each.copies)
     if left < largest.copies:
         yield (
-            f"Keyspace {largest.name} has {left} of its {largest.copies} copies until `kvnode add` "
-            f"has others join, or `kvnode keyspace alter {largest.name} --n {left}` asks for fewer"
+            f"Keyspace {largest.name} has only {left} of its {largest.copies} replicas until "
+            f"you add nodes with `kvnode add`, or run `kvnode keyspace alter {largest.name} "
+            f"--n {left}`"
         )
     for keyspace in after.keyspaces:
         short = {flag: need for flag in ("r", "w") if (need := getattr(keyspace, flag)) > left}
         if not short:
             continue
         what = " and ".join({"r": "reads", "w": "writes"}[flag] for flag in short)
-        way = "`kvnode add` has another one join"
+        way = "add a node with `kvnode add`"
         with suppress(InvalidChange):
             settled = replace(after, transfers=(), goals=())
             changed(settled, [AlterKeyspace(keyspace.name, dict.fromkeys(short, left))], b"")
             flags = " ".join(f"--{flag} {left}" for flag in short)
-            way = f"`kvnode keyspace alter {keyspace.name} {flags}`, or {way}"
-        need = f"{max(short.values())} nodes, and {left} {'is' if left == 1 else 'are'} left"
-        yield f"Keyspace {keyspace.name} refuses {what}, which need {need}, until {way}"
+            way = f"run `kvnode keyspace alter {keyspace.name} {flags}`, or {way}"
+        need = f"{max(short.values())} nodes while {left} {'is' if left == 1 else 'are'} left"
+        yield f"Keyspace {keyspace.name} will refuse {what}, which need {need}: {way}"
 
 
 def _alone_in_their_racks(after: Topology, received: Counter[int]) -> Iterator[str]:
-    """Say who gets a copy of everything, since copies lie in as many racks as there are."""
+    """Yield a warning for each node that will replicate everything because it is alone in its
+    rack.
+    """
     racks = Counter(member.rack for member in after.members if member.owns)
     if 1 < len(racks) <= after.replicas < racks.total():
         for member in after.members:
             if received[member.number] and racks[member.rack] == 1:
-                rack = f"rack {member.rack}" if member.rack else "a rack without a name"
-                yield f"{member.id} is alone in {rack}, and gets a copy of every partition"
+                rack = f"rack {member.rack}" if member.rack else "the unnamed rack"
+                yield f"{member.id} is alone in {rack}, so it gets a replica of every partition"
 
 
 def _may_die(topology: Topology, away: int) -> str:
-    """Say how many more nodes may die while every keyspace is read and written."""
+    """Describe how many further node failures every keyspace tolerates during the move."""
     least = min(topology.keyspaces, key=_spare)
     spare = _spare(least)
     if spare == 0:
-        return f"No node may die meanwhile, as ever: keyspace {least.name} needs every owner"
+        return f"Tolerates no node failure, as before: keyspace {least.name} needs every replica"
     left = spare - away
     if left < 1:
-        return "No other node may die meanwhile"
-    return f"{'One node' if left == 1 else f'{left} nodes'} may die meanwhile"
+        return "Tolerates no further node failure during the move"
+    return f"Tolerates {count(left, 'node failure')} during the move"
 
 
 def _spare(keyspace: Keyspace) -> int:
-    """Return how many owners a keyspace can do without, by all of its numbers."""
+    """Return how many replicas a keyspace can lose, under both its old and its new settings."""
     sets = [keyspace.numbers, *([keyspace.other] if keyspace.other else [])]
     return min(n - max(r, w) for n, r, w in sets)

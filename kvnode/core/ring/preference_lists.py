@@ -1,9 +1,13 @@
-"""The rows of all partitions while the next topology is made of one: read, on their way, wanted.
+"""A mutable copy of all preference lists, from which the next topology is built.
 
-Laws: a term begins with the epoch that makes a member a holder of a partition, and ends once it is
-one no more; nobody moves forward in a row to a keyspace of which it has no copy, since whoever was
-a holder before is believed there. Tests: tests/unit/core/ring/test_preference_lists.py. Left out:
-which rows are wanted (kvnode.core.ring.targets), when a stage ends (kvnode.core.rebalance.steps).
+Each partition has a current list that reads use, and may have a second one in transition and a
+target list.
+
+Invariants:
+- A member's term begins in the epoch that makes it a replica of a partition, and ends when it stops
+  being one.
+- An owner never moves up to a position that adds a keyspace whose data it lacks, because it would
+  be trusted for that keyspace at once.
 """
 
 from __future__ import annotations
@@ -17,12 +21,12 @@ from kvnode.core.ring.types import NOBODY, OwnerTerm, Row, TargetReplicas, Trans
 
 
 class PreferenceLists:
-    """What may still be changed of a topology's rows."""
+    """The current, transitional and target preference lists of all partitions."""
 
     __slots__ = ("_ns", "_topology", "epoch", "goals", "moving", "read")
 
     def __init__(self, topology: Topology, epoch: int) -> None:
-        """Begin with those of a topology; `epoch` is that of the next one."""
+        """Copy the lists of a topology. `epoch` is that of the topology being built."""
         self._topology = topology
         ns = {each.n for each in topology.keyspaces}
         self._ns = sorted(ns | {each.other.n for each in topology.altering if each.other})
@@ -35,32 +39,33 @@ class PreferenceLists:
         self.goals = {each.partition: _wide(each.row, width) for each in topology.goals}
 
     def end(self, partition: int) -> Row:
-        """Return the row that a partition has once it moves no more."""
+        """Return the list that a partition will have once its current transfer has finished."""
         transfer = self.moving.get(partition)
         is_new = transfer is not None and transfer.stage is TransferStage.FILLING
         return transfer.row if transfer and is_new else self.read[partition]
 
     def fill(self, partition: int, row: Row) -> None:
-        """Have a partition begin to move."""
+        """Start a partition's transfer to a new list."""
         self.moving[partition] = Transfer(partition, row, TransferStage.FILLING, self.epoch)
 
     def hand_over(self, partition: int) -> None:
-        """Have the row that was filled be read."""
+        """Switch a partition's reads to the list that has been filled."""
         old, self.read[partition] = self.read[partition], self.moving[partition].row
         self.moving[partition] = Transfer(partition, old, TransferStage.HANDING_OVER, self.epoch)
 
     def is_same(self, one: Row, other: Row) -> bool:
-        """Say whether every keyspace has the same owners by both rows, in whatever order."""
+        """Return whether two lists give every keyspace the same owners, in any order."""
         return one == other or all({*one[:n]} == {*other[:n]} for n in self._ns)
 
     @property
     def is_free(self) -> bool:
-        """Whether owners may change places: all keyspaces have as many copies."""
+        """Whether owners may swap positions, which is so if all keyspaces have the same n."""
         return len(self._ns) == 1
 
     def ordered(self, wanted: Sequence[int], held: Row) -> Row:
-        """Return the owners in the order wanted. Where places are kept, those in the row `held`
-        stay where they are, and newcomers take the places of the others, as far as there are any.
+        """Return the wanted owners as a preference list.
+
+        If positions matter, the owners in `held` keep theirs and new owners fill the vacated ones.
         """
         if self.is_free:
             return _wide(tuple(wanted), len(held))
@@ -71,12 +76,12 @@ class PreferenceLists:
         return row
 
     def is_as_before(self) -> bool:
-        """Say whether nothing has changed."""
+        """Return whether no list has changed."""
         same = PreferenceLists(self._topology, self.epoch)
         return (self.read, self.moving, self.goals) == (same.read, same.moving, same.goals)
 
     def built(self, **changes: Any) -> Topology:
-        """Return the topology with these rows and further changes of its fields."""
+        """Return the topology with these lists and with the given fields changed."""
         transfers = tuple(self.moving[partition] for partition in sorted(self.moving))
         return replace(
             self._topology,
@@ -94,7 +99,7 @@ def terms_after(
     moving: Mapping[int, Transfer],
     epoch: int,
 ) -> tuple[OwnerTerm, ...]:
-    """Return the terms of the epoch whose rows these are; `known` are those so far."""
+    """Return the owners' terms for the new epoch, given its lists and the `known` terms so far."""
     terms = {(each.partition, each.owner): each.epoch for each in known}
     for partition, rows in enumerate(zip(before.owner_numbers, read, strict=True)):
         was, now = before.transfer(partition), moving.get(partition)

@@ -1,1 +1,1 @@
-"""How copies are dealt: evenly, across racks, and so that little moves."""
+"""Assigns replicas to nodes evenly and across racks, while moving as few as possible."""

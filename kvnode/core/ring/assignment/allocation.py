@@ -1,14 +1,10 @@
-"""Dealing copies evenly: a table of rows and columns, filled cell by cell under both sums.
+"""Fills a table of rows and columns so that each row meets its demand and each column its quota.
 
-A row is a partition, a column a rack or a node that may hold one copy of it. `AllocationTable.fill`
-keeps the old cells that the sums allow, releases the others, deals the gaps by turns, and where the
-deal is stuck makes room along a shortest augmenting path (as in Ford and Fulkerson's maximum flow):
-so it meets every demand that can be met.
-
-Laws: a row never holds a column twice, nor one that is not among its options; after `fill`, no row
-holds more columns than its demand and no column more rows than its quota; the same arguments give
-the same table. Tests: tests/unit/core/ring/assignment/test_allocation.py. Leaves out: what the sums
-should be (kvnode.core.ring.assignment.ownership).
+A row is a partition, and a column is a rack or a node that can hold one replica of it.
+`AllocationTable.fill` keeps the previous cells that the sums allow, releases the others, and fills
+the gaps in rotation. When that gets stuck, it frees a cell along a shortest augmenting path, as in
+Ford and Fulkerson's maximum flow. It therefore meets every demand that can be met, and the same
+arguments always give the same table.
 """
 
 from __future__ import annotations
@@ -22,10 +18,10 @@ K = TypeVar("K", str, int)
 
 
 class AllocationTable(Generic[K]):
-    """Which columns (racks or nodes) each row (a partition) holds; filled step by step.
+    """The columns (racks or nodes) that each row (a partition) holds.
 
-    Law: no row holds more columns than its demand when `fill` has run, no column more rows than
-    its quota, and no row a column twice or one that is not among its options.
+    After `fill`, no row exceeds its demand and no column its quota. A row never holds a column
+    twice, or one that is not among its options.
     """
 
     def __init__(
@@ -43,13 +39,14 @@ class AllocationTable(Generic[K]):
         self._room: dict[K, int] = dict(quota)
         self._dealt: list[tuple[int, K]] = []
         self._columns: dict[K, dict[int, bool]] = {}
-        """Who holds each column, and whether since before: made when the deal is stuck, not sooner,
-        since most never are."""
-        self._moved: set[tuple[int, K]] = set()  # cells from before that an exchange has taken
-        self._dead: set[K] = set()  # asked for membership only: no chain through these ends in room
+        """For each column, its rows and whether each held it before. Built only if filling gets
+        stuck.
+        """
+        self._moved: set[tuple[int, K]] = set()  # Previous cells that an augmenting path has moved.
+        self._dead: set[K] = set()  # Columns through which no path reaches spare capacity.
 
     def widen(self, more: Mapping[K, int]) -> None:
-        """Let columns take so many more: what is held stays, and is old to the next `fill`."""
+        """Raise the columns' quotas. The next `fill` treats the current cells as previous ones."""
         for column, count in more.items():
             self._room[column] += count
         self._dealt.clear()
@@ -58,9 +55,9 @@ class AllocationTable(Generic[K]):
         self._dead.clear()
 
     def fill(self, old: Mapping[int, Sequence[K]]) -> None:
-        """Meet all demands, holding on to as much of `old` as the quotas allow.
+        """Meet all demands, keeping as many cells of `old` as the quotas allow.
 
-        Rows that hold something already keep that, and nothing else of `old`.
+        A row that already holds cells keeps them and takes nothing from `old`.
         """
         room = self._room
         for row, held in self.rows.items():
@@ -88,9 +85,10 @@ class AllocationTable(Generic[K]):
         self._room[column] += 1
 
     def _release(self) -> None:
-        """Take back what is over a demand or a quota, where the fewest gaps are.
+        """Release the cells above a demand or a quota, starting with the rows that have fewest
+        gaps.
 
-        So the gaps are spread: two gaps of one row cannot go to the same newcomer.
+        This spreads the gaps, which matters because a new node can fill only one gap of each row.
         """
         for row, held in self.rows.items():
             while len(held) > self.demand[row]:
@@ -110,7 +108,7 @@ class AllocationTable(Generic[K]):
             gaps += 1
 
     def _deal(self) -> None:
-        """Fill the gaps by turns: a column's turns are spread evenly over the deal."""
+        """Fill the gaps in rotation, with each column's turns spread evenly over the rows."""
         need = {column: room for column, room in self._room.items() if room > 0}
         ids = {column: at for at, column in enumerate(self._room, self._salt)}
         turns = [(_jitter(ids[column], 0) / room, 0, column) for column, room in need.items()]
@@ -137,7 +135,7 @@ class AllocationTable(Generic[K]):
                     self._put(row, best)
 
     def _make_room(self, row: int) -> bool:
-        """Fill one gap of `row` by moving others; say whether that could be done."""
+        """Fill one gap of `row` by moving other cells. Return whether that was possible."""
         if max(self._room.values()) <= 0:
             return False
         if not self._columns:
@@ -145,7 +143,9 @@ class AllocationTable(Generic[K]):
         return self._augment(row, sparing=True) or self._augment(row, sparing=False)
 
     def _index(self) -> None:
-        """Note who holds each column: first those from before, then in the order of the deal."""
+        """Index the rows of each column: previous cells first, then new ones in the order of
+        filling.
+        """
         self._columns = {column: {} for column in self._room}
         dealt = set(self._dealt)
         for row, held in self.rows.items():
@@ -156,7 +156,9 @@ class AllocationTable(Generic[K]):
             self._columns[column][row] = False
 
     def _augment(self, start: int, *, sparing: bool) -> bool:
-        """Search the shortest chain of exchanges; `sparing` leaves old owners where they are."""
+        """Find and apply the shortest augmenting path. With `sparing`, previous cells are not
+        moved.
+        """
         found_in: dict[K, int] = {}
         freed: dict[int, K] = {}
         full: deque[K] = deque()
@@ -170,7 +172,7 @@ class AllocationTable(Generic[K]):
                     return True
                 full.append(column)
             if len(found_in) + len(self._dead) == len(self._columns):
-                break  # there is no other column to find
+                break  # Every column has been visited.
         if not sparing:
             self._dead.update(found_in)
         return False
@@ -178,9 +180,10 @@ class AllocationTable(Generic[K]):
     def _reached(
         self, start: int, full: deque[K], freed: dict[int, K], *, sparing: bool
     ) -> Iterator[int]:
-        """Yield `start`, then who could give up one of the `full` columns, to which more are added.
+        """Yield `start`, and then the rows that could release one of the `full` columns.
 
-        One by one, since most chains are short and a column may be held by thousands.
+        The caller appends to `full`. This is lazy because most paths are short, while thousands of
+        rows may hold a column.
         """
         yield start
         while full:
@@ -210,26 +213,26 @@ class AllocationTable(Generic[K]):
 
 
 def mixed_order(partitions: int, *, seed: int) -> list[int]:
-    """Return all partitions in an order in which neighbours lie far apart.
+    """Return all partitions in an order in which consecutive ones lie far apart on the ring.
 
-    It begins elsewhere for other members: else every newcomer would land in the same partitions.
+    The seed shifts the start. Otherwise every new node would receive the same partitions.
     """
     start = _scramble(seed)
-    # The golden section; an odd stride visits every place of a ring of a power of two.
+    # The stride follows the golden ratio. An odd stride visits every position of a power of two.
     stride = partitions * 618 // 1000 | 1
     return [(start + at * stride) % partitions for at in range(partitions)]
 
 
 def _jitter(column: int, turn: int) -> float:
-    """Return 0 to 1: where in its stretch of the deal a column takes its turn.
+    """Return a number between 0 and 1 that shifts a column's turn within its interval.
 
-    With it, who shares partitions with whom varies: a dead node's load goes to many, not to two.
+    This varies which nodes share partitions, so that a dead node's load spreads over many others.
     """
     return _scramble(column << 20 ^ turn) / 2**32
 
 
 def _scramble(x: int) -> int:
-    """Return 32 bits that look random: the finaliser of MurmurHash3."""
+    """Return 32 pseudo-random bits, using the finaliser of MurmurHash3."""
     x &= 0xFFFFFFFF
     x = (x ^ x >> 16) * 0x85EBCA6B & 0xFFFFFFFF
     x = (x ^ x >> 13) * 0xC2B2AE35 & 0xFFFFFFFF

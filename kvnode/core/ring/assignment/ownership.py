@@ -1,29 +1,25 @@
-"""Who owns which partition: one pure function of the previous owners and the members.
+"""Assigns the owners of every partition, as a pure function of the members and previous owners.
 
-Laws, each subject to those before it:
-1. the owners of a partition are distinct nodes;
-2. they lie in as many racks as there are, up to the number of owners, for every prefix of the list
-   too, and a rack's copies of a partition differ by at most one from partition to partition;
-3. load is even: a node owns its share rounded down or up (so at most 1.05 times the mean where that
-   is 20 or more); the first owners, and the others place by place, are even as far as racks allow;
-4. little moves: what a node owned it keeps, up to its share; and nothing moves, no place either,
-   when the same members are assigned a second time, whatever was there before the first.
-The same arguments give the same owners: no chance, no order of sets, no clock.
+The goals, in order of priority:
 
-How: shares are exact fractions, filled up under the bounds that laws 1 and 2 set, then rounded so
-that racks and nodes both stay within one of theirs. Copies are dealt first to racks, then in each
-rack to nodes, then to places in the list: three times one problem
-(kvnode.core.ring.assignment.allocation).
-Rows that are nearly equal and columns of at most a row each can always be filled (Gale and Ryser,
-1957), so the first two always succeed. The places are an edge colouring (de Werra, 1971).
+1. The owners of a partition are distinct nodes.
+2. They lie in as many racks as possible, and so does every prefix of the preference list. A rack's
+   number of replicas differs by at most one between partitions.
+3. Load is even: each node owns its share, rounded down or up. Each position of the preference lists
+   is spread as evenly as the racks allow.
+4. Little data moves: a node keeps what it owned, up to its share. Assigning the same members again
+   changes nothing.
 
-Why a second look moves nothing: quotas round up who has more, so they are what everyone owns now,
-and nothing is trimmed, released or dealt. At a place that racks keep uneven, what is within the
-parts is a maximum matching already: no chain of exchanges places one more. So only those beyond
-their part are asked again, find no room, and stay because they were there.
+Shares are exact fractions within the bounds that goals 1 and 2 impose. They are rounded so that
+both racks and nodes stay within one of their share. Replicas are then assigned to racks, to nodes
+within each rack, and to positions in the list, each time with an `AllocationTable`. The first two
+steps always succeed (Gale and Ryser, 1957). The third is an edge colouring (de Werra, 1971).
 
-Tests: tests/unit/core/ring/assignment/test_ownership.py, tests/property/test_ownership_laws.py.
-Decision: docs/decisions/0002-ownership.md. Leaves out: moving the data; weights by measured load.
+A repeated assignment moves nothing, because rounding favours the nodes that already own more, so
+the quotas equal the current ownership. Where racks keep a position uneven, the existing choice is
+already a maximum matching, and the remaining nodes stay where they were.
+
+See docs/decisions/0002-ownership.md.
 """
 
 from __future__ import annotations
@@ -41,23 +37,23 @@ Owners = tuple[tuple[int, ...], ...]
 """For each partition, the numbers of its owners in order."""
 
 WEIGHT_STEPS: Final = 1_000
-"""Weights count in thousandths, so that shares are exact."""
+"""Weights are counted in thousandths, so that shares are exact fractions."""
 
 
 class Candidate(Protocol):
-    """What ownership asks of a member."""
+    """The attributes of a member that the assignment uses."""
 
     @property
     def number(self) -> int:
-        """Its name in the result."""
+        """The member's number, which identifies it in the result."""
 
     @property
     def rack(self) -> str:
-        """What may fail together with others of the same name."""
+        """The member's rack. Members of one rack may fail together."""
 
     @property
     def weight(self) -> float:
-        """Its share of partitions, relative to the others'."""
+        """The member's share of partitions, relative to the others' weights."""
 
 
 def assign(
@@ -69,14 +65,13 @@ def assign(
 ) -> Owners:
     """Return the owners of every partition.
 
-    Args:
-        previous: the owners until now, in which former members may appear; empty at birth.
-        members: who may own, at least one; their order does not matter.
-        partitions: how many, a power of two.
-        replicas: owners of each partition, in a cluster that has as many members.
+    This takes 5 ms for 5 members and 256 partitions, and 0.6 s for 1,000 and 16,384.
 
-    Cost: 5 ms for 5 members and 256 partitions, 0.2 s for 1,000 and 4,096, 0.6 s for 1,000 and
-    16,384.
+    Args:
+        previous: The current owners, which may include former members. Empty for a new cluster.
+        members: The nodes that can own partitions, at least one, in any order.
+        partitions: The number of partitions, a power of two.
+        replicas: The number of owners for each partition, if there are that many members.
     """
     assert partitions.bit_count() == 1
     members = sorted(members, key=lambda member: member.number)
@@ -92,11 +87,10 @@ def assign(
 
 
 def widen(owners: Owners, members: Sequence[Candidate], *, replicas: int) -> Owners:
-    """Return the same owners in their places, and behind them as many more as `replicas` asks for.
+    """Return the preference lists extended to `replicas` owners, with existing positions unchanged.
 
-    Whoever owned before owns what it did: a keyspace with more copies than any so far moves nothing
-    of the others. Who comes next lies in a rack of its own if there is one, and has the least to
-    own so far for its weight.
+    A keyspace with a larger n than before therefore moves no data of the others. Each added owner
+    is in an unused rack if there is one, and has the lowest load for its weight.
     """
     width = min(replicas, len(members))
     rows = [list(row) for row in owners]
@@ -118,10 +112,10 @@ def widen(owners: Owners, members: Sequence[Candidate], *, replicas: int) -> Own
 
 
 def shares(members: Sequence[Candidate], *, partitions: int, replicas: int) -> dict[int, Fraction]:
-    """Return the ideal number of partitions of each member, by number.
+    """Return the ideal number of partitions for each member, by member number.
 
-    In proportion to weights, but nobody owns a partition twice; and where distinct racks demand it,
-    a rack gets less (at most one copy of each partition) or more (at least one).
+    Shares follow the weights, but no node owns a partition twice. A rack gets at most one replica
+    of each partition if there are enough racks, and at least one otherwise.
     """
     width = min(replicas, len(members))
     weights = {member.number: _steps(member.weight) for member in members}
@@ -166,7 +160,7 @@ def _fill(
         wanted = {key: weight * scale for key, weight in free.items()}
         above = {key: x - high[key] for key, x in wanted.items() if x > high[key]}
         below = {key: low[key] - x for key, x in wanted.items() if low and x < low[key]}
-        # The graver side is right to be fixed; the other may come back within its bounds.
+        # Fix the side with the larger violation. The other may then return within its bounds.
         if sum(above.values()) >= sum(below.values()):
             fixed = {key: Fraction(high[key]) for key in above}
         else:
@@ -180,7 +174,7 @@ def _fill(
 def _quotas(
     members: Sequence[Candidate], old: Sequence[tuple[int, ...]], *, partitions: int, replicas: int
 ) -> dict[int, int]:
-    """Return whole numbers of partitions: each rack and each node has its share rounded."""
+    """Return each node's number of partitions, with both racks' and nodes' shares rounded."""
     share = shares(members, partitions=partitions, replicas=replicas)
     owned = dict.fromkeys(share, 0)
     for number in chain.from_iterable(old):
@@ -198,7 +192,9 @@ def _quotas(
 
 
 def _rounded(share: Mapping[K, Fraction], total: int, owned: Mapping[K, int]) -> dict[K, int]:
-    """Round each share down or up so that they sum to `total`; up first where more is owned."""
+    """Round the shares so that they sum to `total`, rounding up those that already own more
+    first.
+    """
     result = {key: floor(x) for key, x in share.items()}
     uneven = [key for key, x in share.items() if x.denominator != 1]
     uneven.sort(key=lambda key: (owned[key] <= result[key], result[key] - share[key]))
@@ -208,7 +204,7 @@ def _rounded(share: Mapping[K, Fraction], total: int, owned: Mapping[K, int]) ->
     return result
 
 
-# --- dealing --------------------------------------------------------------------------------------
+# --- assigning ------------------------------------------------------------------------------------
 
 
 def _rack_sums(rack_of: Mapping[int, str], counts: Mapping[int, int]) -> dict[str, int]:
@@ -224,10 +220,10 @@ def _trimmed(
     node_quota: Mapping[int, int],
     order: Sequence[int],
 ) -> list[list[int]]:
-    """Return `old` without owners where both the node and its rack have too many.
+    """Return `old` without the replicas that exceed both their node's and their rack's quota.
 
-    One in each partition at a time. Left to itself, the deal to racks would also take from nodes
-    that have too few, and the deal to nodes would have to give them others.
+    Each round removes at most one replica from a partition. Without this step, the assignment to
+    racks would also take replicas from nodes that have too few, which would then need others.
     """
     owned = Counter(chain.from_iterable(old))
     spare = {number: owned[number] - quota for number, quota in node_quota.items()}
@@ -250,7 +246,7 @@ def _trimmed(
 
 
 def _always(rack_quota: Mapping[str, int], partitions: int) -> dict[str, int]:
-    """Return how many copies of every partition each rack holds at least."""
+    """Return the number of replicas that each rack holds of every partition at least."""
     return {rack: count // partitions for rack, count in rack_quota.items()}
 
 
@@ -299,7 +295,7 @@ def _deal_to_nodes(
     return rows
 
 
-# --- places ---------------------------------------------------------------------------------------
+# --- positions ------------------------------------------------------------------------------------
 
 
 def _in_places(
@@ -308,7 +304,9 @@ def _in_places(
     rack_of: Mapping[int, str],
     order: Sequence[int],
 ) -> Owners:
-    """Put the owners of each partition in order, evenly at each place; keep old places if even."""
+    """Order each partition's owners so that every position is spread evenly, keeping old
+    positions.
+    """
     width = len(rows[0])
     result: list[list[int]] = [[] for _ in rows]
     left = [list(row) for row in rows]
@@ -318,8 +316,9 @@ def _in_places(
         before = {p: [n for n in old[p][place : place + 1] if n in options[p]] for p in order}
         chosen = _one_each(options, count, width - place, before)
         for p in order:
-            # Without room (racks come first): who was here, else who has most places to take. To
-            # ask the latter first would stir what is already as even as racks allow.
+            # If racks leave no even choice, keep the previous node, or else take the one with the
+            # most positions left. The reverse order would reshuffle lists that are already as even
+            # as possible.
             held = chosen[p] or before[p] or (max(options[p], key=count.__getitem__),)
             number = next(iter(held))
             result[p].append(number)
@@ -333,10 +332,10 @@ def _one_each(
     places: int,
     before: Mapping[int, Sequence[int]],
 ) -> Mapping[int, Mapping[int, None]]:
-    """Choose one of each partition's options, so that a node is chosen for its part of its count.
+    """Choose one option for each partition, so that each node gets its share of this position.
 
-    First for the part rounded down, then for the rest up to the part rounded up: else those who
-    are chosen early would leave the others less than their part.
+    The shares are first filled rounded down, and then rounded up. Otherwise the nodes chosen early
+    would leave the others less than their share.
     """
     demand = dict.fromkeys(options, 1)
     table = AllocationTable(
@@ -349,7 +348,7 @@ def _one_each(
 
 
 def _other_racks(left: list[int], before: list[int], rack_of: Mapping[int, str]) -> list[int]:
-    """Return those of `left` in racks that are not represented yet; all, when all racks are."""
+    """Return the nodes of `left` whose racks are not used yet, or all of them if there are none."""
     if not before:
         return left
     used = {rack_of[number] for number in before}

@@ -1,1 +1,1 @@
-"""Keyspaces that change while they are used."""
+"""Changes to keyspaces that are in use."""

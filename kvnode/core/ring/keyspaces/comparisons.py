@@ -1,11 +1,9 @@
-"""What this node has compared since a keyspace began to get other numbers.
+"""Tracks the exchanges that this node has completed since a keyspace's n, r or w began to change.
 
-It counts where it did before. But reads go by the new numbers only once whoever has to has told
-that it has all that was acknowledged by the old ones
-(kvnode.core.ring.keyspaces.replication_change): by the rule that ends a doubt, too
-(kvnode.core.replica.proofs), from exchanges that began in this stage.
-
-Law: after a restart it compares anew. Tests: tests/unit/core/ring/keyspaces/test_comparisons.py.
+The node still counts towards the old quorums. Reads switch to the new settings only after every
+affected node has reported that it holds all writes acknowledged under the old ones. The rule for
+that is the same as for proving a partition (kvnode.core.replica.proofs), applied to exchanges that
+began in the current stage. After a restart the node compares again.
 """
 
 from __future__ import annotations
@@ -23,15 +21,17 @@ def has_heard_enough(
     keyspace: Keyspace,
     heard: Mapping[int, bool],
 ) -> bool:
-    """Say whether a node has all of a keyspace that it ought to, by whom it has been compared with:
-    `heard` says of each whether it was proven."""
+    """Return whether a node's completed exchanges guarantee that it has all writes of a keyspace.
+
+    `heard` maps each peer with a complete exchange to whether that peer was proven.
+    """
     if number not in topology.holders(partition, keyspace.copies):
         return True
     row = topology.row(partition, keyspace.n)
     needed = len(topology.owner_numbers[partition][: keyspace.n]) - keyspace.w + 1
     if sum(heard.get(node, False) for node in row) >= max(1, needed):
         return True
-    # What is acknowledged while it fills is at enough of those that are read.
+    # Writes acknowledged during the filling stage are on enough of the current owners.
     transfer = topology.transfer(partition)
     is_handed_over = transfer is not None and transfer.stage is TransferStage.HANDING_OVER
     n = keyspace.n if keyspace.stage is TransferStage.FILLING else keyspace.copies
@@ -40,14 +40,14 @@ def has_heard_enough(
 
 
 class Comparisons:
-    """Those of one node."""
+    """The partitions that this node must still compare for the keyspace changes in progress."""
 
     __slots__ = ("_filling", "_heard", "_left", "_number", "_topology", "since")
 
     def __init__(self, number: int, topology: Topology) -> None:
         self._number = number
         self.since = 0
-        """The epoch in which those began that count; an exchange notes it as it begins."""
+        """The epoch in which the current stage began. An exchange records it when it starts."""
         self._left: dict[Partition, None] = {}
         self._heard: dict[Partition, dict[int, bool]] = {}
         self._filling: tuple[Keyspace, ...] = ()
@@ -55,22 +55,24 @@ class Comparisons:
 
     @property
     def left(self) -> tuple[Partition, ...]:
-        """The partitions that are to be compared yet."""
+        """The partitions that still need comparing."""
         return tuple(self._left)
 
     def is_done(self, partition: Partition) -> bool:
-        """Say whether enough was compared of a partition."""
+        """Return whether a partition has been compared with enough owners."""
         return partition not in self._left
 
     def is_new_to(self, partition: Partition) -> bool:
-        """Say whether this node gets to own a keyspace in a partition, and has yet to get it."""
+        """Return whether this node is a new replica of a keyspace in the partition and still lacks
+        it.
+        """
         row = self._topology.owner_numbers[partition]
         return partition in self._left and any(
             self._number in row[keyspace.n : keyspace.copies] for keyspace in self._filling
         )
 
     def follow(self, topology: Topology) -> None:
-        """Another topology is in force."""
+        """Apply a new topology."""
         self._topology = topology
         self._filling = tuple(k for k in topology.altering if k.stage is TransferStage.FILLING)
         since = max((keyspace.since for keyspace in self._filling), default=0)
@@ -84,7 +86,7 @@ class Comparisons:
     def on_complete(
         self, partition: Partition, peer: int, *, since: int, is_peer_proven: bool
     ) -> None:
-        """An exchange is complete that began when `since` was this."""
+        """Record a complete exchange that began when `self.since` had the value `since`."""
         if since == self.since and partition in self._left:
             self._heard.setdefault(partition, {})[peer] = is_peer_proven
             self._look(partition)

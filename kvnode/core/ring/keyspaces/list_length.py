@@ -1,7 +1,6 @@
-"""Rows that are as long as the keyspaces ask for.
+"""Adjusts the length of the preference lists to the largest n of any keyspace.
 
-Law: whoever had a place keeps it, if it is still there, but for open places that are closed.
-Tests: tests/unit/core/ring/keyspaces/test_list_length.py.
+Every remaining owner keeps its position, except when `closed_up` removes vacant positions.
 """
 
 from __future__ import annotations
@@ -15,8 +14,9 @@ from kvnode.core.ring.types import NOBODY, Keyspace, Row
 
 
 def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topology:
-    """Return the topology with these keyspaces, and rows as long as they need: also those of what
-    moves and is to move."""
+    """Return the topology with these keyspaces, and with all preference lists resized to fit
+    them.
+    """
     kept = tuple(keyspaces)
     length, wanted = len(topology.owner_numbers[0]), max(each.copies for each in kept)
     if wanted == length:
@@ -33,8 +33,11 @@ def with_keyspaces(topology: Topology, keyspaces: Iterable[Keyspace]) -> Topolog
 
 
 def closed_up(topology: Topology) -> Topology:
-    """Return the topology with open places behind all owners, wherever each keyspace has the same
-    owners then: fewer copies are to be those that there are."""
+    """Return the topology with vacant positions moved to the end of each preference list.
+
+    A list is changed only if every keyspace keeps the same owners. Lowering n then keeps the
+    replicas that exist.
+    """
     ns = {each.n for each in topology.keyspaces}
 
     def closed(row: Row) -> Row:
@@ -45,8 +48,9 @@ def closed_up(topology: Topology) -> Topology:
 
 
 def _longer(row: Row, read: Row, owning: Sequence[int]) -> Row:
-    """Return a row that is as long as the one that is read, with the same further owners if it can
-    have them."""
+    """Extend a preference list to the length of the current one, with the same owners if
+    possible.
+    """
     more = dict.fromkeys(each for each in (*read[len(row) :], *owning) if each not in row)
     return row + tuple(more)[: len(read) - len(row)]
 

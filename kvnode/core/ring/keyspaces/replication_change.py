@@ -1,22 +1,17 @@
-"""A keyspace whose n, r or w change while it is used: for a while it has two sets of these numbers,
-as a partition that moves has two rows.
+"""Changes a keyspace's n, r or w while it is in use.
 
-    settled --altered--> filling --all compared--> handing over --no old read--> settled
-       ^------cancelled-----'
+For a while the keyspace has both sets of values, and every write must satisfy both. There are two
+stages:
 
-    filling       reads go by the old numbers, a write has to satisfy both; ends once those have
-                  been compared, in this stage, who may lack what the new numbers promise
-    handing over  reads go by the new ones, a write has to satisfy both; ends once no read by the
-                  old ones can succeed, and where copies go, once nobody who keeps one is in doubt
+1. FILLING: reads use the old values. The stage ends when every owner that may lack writes has been
+   compared with its peers. Until then the change can be cancelled.
+2. HANDING_OVER: reads use the new values. The stage ends when no read with the old values can
+   succeed and, if replicas are to be removed, all remaining owners are proven.
 
-All partitions take each step together, so a keyspace has one set of numbers to tell clients, and
-going back is one step. Where both sets are as good for every read and write, there are no stages.
+All partitions change stage together, so clients see one set of values. A change that makes no
+difference to any read or write takes effect at once.
 
-Laws: whatever was acknowledged is seen by each read, by whichever numbers its coordinator goes;
-a copy goes only once all who stay have what it has.
-Tests: tests/unit/core/ring/keyspaces/test_replication_change.py. Left out: comparing
-(kvnode.core.ring.keyspaces.comparisons), copies that are owned no more
-(kvnode.core.keyspace_cleanup).
+Every read sees all acknowledged writes, whichever values its coordinator uses.
 """
 
 from __future__ import annotations
@@ -33,14 +28,14 @@ from kvnode.core.ring.types import NOBODY, Keyspace, ReplicationSettings, Transf
 
 
 def altered(keyspace: Keyspace, now: ReplicationSettings, epoch: int) -> Keyspace:
-    """Return a settled keyspace that is to have these numbers, from `epoch` on or by and by."""
+    """Return the keyspace with new values, either in effect at once or in the filling stage."""
     if _are_as_good(keyspace.numbers, now):
         return replace(keyspace, n=now.n, r=now.r, w=now.w, since=epoch)
     return replace(keyspace, other=now, stage=TransferStage.FILLING, since=epoch)
 
 
 def cancelled(topology: Topology, epoch: int) -> Topology:
-    """Return the topology with the old numbers wherever reads still go by them."""
+    """Return the topology with all changes cancelled that are still in the filling stage."""
     return with_keyspaces(
         topology,
         (
@@ -51,7 +46,7 @@ def cancelled(topology: Topology, epoch: int) -> Topology:
 
 
 def step(topology: Topology, view: ClusterView) -> Topology | None:
-    """Return the next epoch if any keyspace has done with its stage; None: none has."""
+    """Return the next topology if any keyspace has finished its stage, or else None."""
     epoch = topology.epoch + 1
     keyspaces = [
         each if each.stage is None or _is_held_up(topology, each, view) else _next(each, epoch)
@@ -66,8 +61,9 @@ def step(topology: Topology, view: ClusterView) -> Topology | None:
 
 
 def unready(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counter[int]:
-    """Return the owners whom a stage waits for until they have all that they are to have, and in
-    how many partitions. Costs O(partitions)."""
+    """Return, for each owner that the current stage waits for, its number of unfinished
+    partitions.
+    """
     return Counter(
         number
         for partition, number in awaited(topology, keyspace)
@@ -76,7 +72,7 @@ def unready(topology: Topology, keyspace: Keyspace, view: ClusterView) -> Counte
 
 
 def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]:
-    """Yield who must have all that it is to have before a stage ends: (partition, owner)."""
+    """Yield each (partition, owner) that must be complete before the current stage can end."""
     assert keyspace.other is not None
     is_filling = keyspace.stage is TransferStage.FILLING
     old, new = keyspace.numbers, keyspace.other
@@ -85,7 +81,8 @@ def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]
     if is_filling:
         first = 0 if _may_lack_too_much(old, new) else old.n
     else:
-        first = 0 if new.n < old.n else new.n  # the copies that go may be the last
+        # A replica that is removed may hold the only copy of a write.
+        first = 0 if new.n < old.n else new.n
     for partition, row in enumerate(topology.owner_numbers):
         for number in row[first : new.n]:
             if number != NOBODY:
@@ -93,8 +90,10 @@ def awaited(topology: Topology, keyspace: Keyspace) -> Iterator[tuple[int, int]]
 
 
 def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int, ...]:
-    """Return owners that are too many in an older epoch: reads by the numbers that are handed over
-    may still succeed."""
+    """Return r old owners of a partition that are still in an earlier epoch, if there are any.
+
+    A read with the old values could still succeed on them.
+    """
     if keyspace.stage is not TransferStage.HANDING_OVER or keyspace.other is None:
         return ()
     n, r, _ = keyspace.other
@@ -111,8 +110,10 @@ def late(topology: Topology, keyspace: Keyspace, view: ClusterView) -> tuple[int
 
 
 def new_to(topology: Topology, number: int) -> Iterator[tuple[int, int]]:
-    """Yield the partitions in which a member gets to own a keyspace that it did not own, beside
-    others, and since which epoch: what it has seen there says nothing of that one."""
+    """Yield each partition in which a member starts to replicate another keyspace, with the epoch.
+
+    Its node clock for that partition says nothing about that keyspace's data.
+    """
     for keyspace in topology.altering:
         if keyspace.stage is TransferStage.FILLING and keyspace.copies > keyspace.n:
             for partition, row in enumerate(topology.owner_numbers):
@@ -121,8 +122,11 @@ def new_to(topology: Topology, number: int) -> Iterator[tuple[int, int]]:
 
 
 def _are_as_good(old: ReplicationSettings, new: ReplicationSettings) -> bool:
-    """Say whether it makes no difference who goes by which: each read meets each write by either,
-    or none has to; and no owner may lack less than before."""
+    """Return whether nodes can safely mix the old and the new values.
+
+    That needs the same n and no larger w. Reads and writes must also overlap under every
+    combination, unless they overlap under neither set.
+    """
     if old.n != new.n or new.w > old.w:
         return False
     meets = old.r + new.w > new.n and new.r + old.w > new.n
@@ -149,8 +153,10 @@ def _is_held_up(topology: Topology, keyspace: Keyspace, view: ClusterView) -> bo
 
 
 def _may_lack_too_much(old: ReplicationSettings, new: ReplicationSettings) -> bool:
-    """Say whether owners that stay have to be compared: each may lack what n - w could, and copies
-    that go take theirs along."""
+    """Return whether the existing owners must be compared too.
+
+    Each may lack writes that only w owners received, which can be too few for the new values.
+    """
     lacking = old.n - old.w
     return new.n < old.n or new.n - new.w < lacking or new.r <= lacking
 
