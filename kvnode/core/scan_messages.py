@@ -1,9 +1,8 @@
-"""What is said about ranges of keys: by a client who lists them, and by the owners of their parts.
+"""The messages of scans: clients' page requests, and the slices that owners return.
 
-Places are storage keys, or lie between two of them. A range goes from `start` to before `end`; an
-`end` that is empty is past all keys. Told in order, a range is told up to a *place*: where whoever
-goes on begins; in reverse, before which.
-Test: tests/unit/core/scan/test_slices.py. Left out: columns of the wire (kvnode.runtime).
+A range has an inclusive `start` and an exclusive `end`, and an empty `end` means no bound. A result
+is complete up to a position (`place`), which is a storage key or lies between two. The scan
+continues from that position, or before it if it runs in reverse.
 """
 
 from __future__ import annotations
@@ -19,79 +18,83 @@ from kvnode.core.ring.topology import Keyspace
 
 
 class ScanDetail(IntEnum):
-    """What is told of each key. Numbers of the wire."""
+    """The information that a scan returns for each key. The numbers are part of the wire format."""
 
     KEYS = 0
     ITEMS = 1
-    """With value, context and expiry."""
+    """Keys with their values, contexts and expiry times."""
     COUNT = 2
-    """How many there are, and no more."""
+    """Only the number of keys."""
     RECORDS = 3
-    """Whatever is stored, deleted and hidden keys included, with all versions."""
+    """Whole stored records, including tombstones and the parts of large values."""
     COLLECTIONS = 4
-    """Keys of collections that have any entry."""
+    """The names of the collections that have at least one entry."""
 
 
 class KeyRange(NamedTuple):
-    """A range, and which of the keys in it are meant."""
+    """A range of storage keys, with a filter for the keys in it."""
 
     start: bytes
     end: bytes
     head: bytes
-    """What follows the token in each of these: the keyspace, as it is stored, and maybe more."""
+    """The bytes that must follow a key's token: the stored keyspace name and an optional prefix."""
     is_plain: bool
-    """Only what a user calls a key: no entries of collections, nor parts of large values."""
+    """Whether to exclude the entries of collections and the parts of large values."""
     is_reverse: bool = False
-    """The last one first. Such a range lies in one partition."""
+    """Whether to scan backwards. A reverse range lies within one partition."""
     is_entries_only: bool = False
     """Only entries of collections. Replicas of 0.2.0 ignore this; the coordinator also filters."""
 
 
 class SliceRequest(NamedTuple):
-    """Tell what you hold in a part of a range, in order."""
+    """Requests an owner's keys in a range within one partition, in order."""
 
     id: int
     partition: Partition
     span: KeyRange
     limit: int
-    """Records to look at, at most."""
+    """The most records to examine."""
     room: int
-    """Bytes of records to tell, at most; one that is larger is told only where SLICE_BYTES are."""
+    """The most bytes of records to return. A larger record is returned only if this is
+    SLICE_BYTES.
+    """
     with_records: bool
     is_alone: bool
-    """Nobody else is asked: only who holds a damaged record can know."""
+    """Whether no other owner is asked, so that this one must verify its checksums itself."""
     is_brief: bool = False
-    """Another owner has told this part: a digest will do."""
+    """Whether a digest is enough, because another owner has returned this slice."""
 
 
 class SliceResponse(NamedTuple):
-    """The answer to SliceRequest: columns, in its order."""
+    """The response to SliceRequest, as parallel columns in scan order."""
 
     id: int
     status: Status
-    """DONE: durable, and it counts."""
+    """DONE means that the slice is durable and counts towards r."""
     keys: tuple[StorageKey, ...]
     states: tuple[int, ...]
-    """Fingerprints: equal ones are equal states, votes aside."""
+    """The records' fingerprints. Equal fingerprints mean equal records, apart from votes."""
     lasts: tuple[int, ...]
-    """Until when there is a value, ms since 1970: see kvnode.core.versions.record.lasts_until."""
+    """Until when each key has a value, in ms since 1970
+    (kvnode.core.versions.record.lasts_until).
+    """
     records: tuple[bytes, ...]
-    """Encoded, if they were asked for."""
+    """The encoded records, if they were requested."""
     place: bytes
-    """Up to which this is all; empty: to the end of the part."""
+    """The position up to which the slice is complete; empty for the end of the requested range."""
     looked: int = 0
-    """At so many records, those of other keyspaces included."""
+    """The number of records examined, including those of other keyspaces."""
     digest: int = 0
-    """In place of all columns, if they were not asked for: see kvnode.core.scan.merging."""
+    """The digest that replaces the columns in a brief response (kvnode.core.scan.merging)."""
 
 
 def refuse_slice(ask: SliceRequest | SliceResponse, status: Status) -> SliceResponse:
-    """Return the answer that tells nothing, and why: to an ask, or in the place of a longer one."""
+    """Return an empty response with this status and the id of `ask`."""
     return SliceResponse(ask.id, status, (), (), (), (), b"")
 
 
 class ClientList(NamedTuple):
-    """A client asks for a page, checked at the edge."""
+    """A client's request for one scan page, which has already been validated."""
 
     id: int
     keyspace: Keyspace
@@ -99,18 +102,18 @@ class ClientList(NamedTuple):
     what: ScanDetail
     r: int
     limit: int
-    """Keys, at most."""
+    """The most keys to return."""
     deadline_us: int
     is_bare: bool = False
-    """Items are told without contexts."""
+    """Whether to return items without their contexts."""
 
 
 class ListedKey(NamedTuple):
-    """A key that is there, and what was asked of it."""
+    """One key in a scan page, with the details that were requested."""
 
     key: StorageKey
     value: bytes = b""
-    """Of RECORDS: the record."""
+    """The value, or for RECORDS the encoded record."""
     context: bytes = b""
     timestamp: int = 0
     expires_ms: int = 0
@@ -118,18 +121,18 @@ class ListedKey(NamedTuple):
 
 
 class ListResult(NamedTuple):
-    """A page."""
+    """One scan page."""
 
     id: int
     listed: tuple[ListedKey, ...]
     total: int
     place: bytes
-    """Where the next one begins; empty: this was the last."""
+    """The position at which the next page begins; empty if this is the last page."""
 
 
 @dataclass(slots=True)
 class ClientLists:
-    """An event: a client asks for pages."""
+    """An event: a client's requests for scan pages."""
 
     session: int
     lists: Sequence[ClientList]

@@ -1,15 +1,15 @@
-"""Which rows to aim at once members have changed, and what becomes of what moves already.
+"""Computes the target preference lists after a membership change.
 
-Shares are dealt anew from the rows where things are or will be, so as little as possible moves. A
-partition that fills goes on if its newcomers are wanted still; else it goes back, and gets its goal
-later. Where copies are lost, others take their places at once: newcomers in the row that is read,
-in doubt until they have proven themselves, as a member is whose disk was wiped.
+Partitions are reassigned starting from where they are or will be, so that as little as possible
+moves. A partition that is filling continues if its new replicas are still wanted. Otherwise it
+reverts and gets its target later.
 
-Laws: the goals are what `assign` gives for the members, but for the order in a row, which moves
-nobody forward to a keyspace of which it has no copy; whoever is lost is in no row.
-Tests: tests/unit/core/ring/test_targets.py, tests/property/test_transfer_laws.py. Left out: when
-copies begin to move (kvnode.core.rebalance.steps); a rack that changes where keyspaces have
-different n may leave the copies of the smaller ones in one rack.
+Other nodes take a lost member's positions immediately. They enter the list that reads use, and are
+unproven until they have caught up, like a member whose disk was wiped.
+
+The targets are the result of `assign`, except that no owner moves up to a position for a keyspace
+whose data it lacks. If keyspaces have different n, changing a rack can leave the replicas of those
+with a smaller n in one rack.
 """
 
 from __future__ import annotations
@@ -25,14 +25,18 @@ from kvnode.core.ring.types import NOBODY, Member, OwnerTerm, Row, Transfer, Tra
 from kvproto.formatting import listed
 
 Place = tuple[int, int]
-"""A partition, and who holds it."""
+"""A partition and one of its owners."""
 
 _NAMED_MAX = 5
-"""Partitions that a refusal names; more are counted."""
+"""The most partitions that an error message lists by number."""
 
 
 def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topology:
-    """Return the topology with these members, and rows as they ask for. Raises: Impossible."""
+    """Return the topology with these members and the target lists that follow from them.
+
+    Raises:
+        InvalidChange: Too few nodes would remain, or data could be lost.
+    """
     membership.check(topology)
     rows = PreferenceLists(topology, epoch)
     terms = {(each.partition, each.owner): each.epoch for each in topology.terms}
@@ -55,7 +59,7 @@ def aimed(topology: Topology, membership: MembershipEditor, epoch: int) -> Topol
 
 
 def _cancel(rows: PreferenceLists) -> None:
-    """Have nothing begin, and what fills go back; newcomers in a row that is read stay in it."""
+    """Drop all targets and revert the filling partitions. Replacements for lost members stay."""
     rows.goals.clear()
     for partition, transfer in [*rows.moving.items()]:
         if transfer.stage is TransferStage.FILLING and transfer.row != rows.read[partition]:
@@ -70,10 +74,10 @@ def _holders(rows: PreferenceLists) -> dict[int, None]:
 def _wanted(
     topology: Topology, rows: PreferenceLists, membership: MembershipEditor
 ) -> Sequence[Row]:
-    """Return who is to own each partition."""
+    """Return the wanted owners of each partition."""
     heirs = membership.successors
     partitions = range(topology.partitions)
-    if not membership.is_dealt_anew:  # then each place is as it was to be, under another name
+    if not membership.is_dealt_anew:  # A successor simply takes its predecessor's positions.
         return [_renamed(rows.goals.get(each) or rows.end(each), heirs) for each in partitions]
     owning = [member for member in membership.members if member.owns]
     numbers = {member.number for member in owning}
@@ -82,8 +86,8 @@ def _wanted(
         read, end = rows.read[partition], _renamed(rows.end(partition), heirs)
         is_of_use = all(number in numbers or number in read for number in end)
         row = end if is_of_use else _renamed(read, heirs)
-        # Of equals the first gives its place up, and where places are kept a newcomer gets it: it
-        # would come first in most rows.
+        # Among equals the first owner gives up its position, and a new node inherits it. Without
+        # this rotation, the new node would be first in most lists.
         turn = 0 if rows.is_free else partition % len(row)
         ends.append(row[turn:] + row[:turn])
     return assign(ends, owning, partitions=topology.partitions, replicas=topology.replicas)
@@ -94,28 +98,34 @@ def _renamed(row: Row, heirs: Mapping[int, int]) -> Row:
 
 
 def _aim(rows: PreferenceLists, wanted: Sequence[Row]) -> None:
-    """Have each partition get the row that is wanted, as soon as it can. Raises: Impossible."""
+    """Set each partition's target to the wanted list.
+
+    Raises:
+        InvalidChange: The first position of a list would be vacant.
+    """
     for partition, row in enumerate(wanted):
         read, end = rows.read[partition], rows.end(partition)
         if any(number not in row and number not in read for number in end):
-            del rows.moving[partition]  # it fills somebody who is not wanted
+            del rows.moving[partition]  # It is filling a node that is no longer wanted.
             end = read
         goal = rows.ordered(row, end)
         if goal[0] == NOBODY:
-            text = "too few nodes would be left for keyspaces that have fewer copies than others"
-            raise InvalidChange(f"{text}: add one first")
+            text = "too few nodes would remain for the keyspaces with a smaller n than others"
+            raise InvalidChange(f"{text}: add a node first")
         if goal == end:
             rows.goals.pop(partition, None)
         else:
             rows.goals[partition] = goal
 
 
-# --- copies that are lost -------------------------------------------------------------------------
+# --- lost replicas --------------------------------------------------------------------------------
 
 
 def at_risk(topology: Topology, lost: Mapping[int, Member]) -> list[int]:
-    """Return the partitions in which the lost ones may have held all copies of a write that was
-    acknowledged: those are at w owners, and newcomers may not have them yet."""
+    """Return the partitions in which the lost members may have held every copy of a write.
+
+    An acknowledged write is on w owners, and pending replicas may not have it yet.
+    """
     return [
         partition
         for partition, row in enumerate(topology.owner_numbers)
@@ -124,14 +134,19 @@ def at_risk(topology: Topology, lost: Mapping[int, Member]) -> list[int]:
 
 
 def _check_losses(topology: Topology, lost: Mapping[int, Member]) -> None:
-    """See that others have what the lost ones held. Raises: Impossible."""
+    """Check that other nodes have every acknowledged write of the lost members.
+
+    Raises:
+        InvalidChange: Some writes may exist only on them.
+    """
     if risky := at_risk(topology, lost):
         names = listed([member.id for member in lost.values()])
         more = f" and {len(risky) - _NAMED_MAX:,} more" if len(risky) > _NAMED_MAX else ""
         where = ", ".join(map(str, risky[:_NAMED_MAX])) + more
         raise InvalidChange(
-            f"{names} may have held the only copies of some writes, in partitions {where}: start "
-            "what can still be started, or give them up with --accept-loss"
+            f"{names} may have held the only copies of some writes, in partitions {where}: "
+            "start any of these nodes that still can, or accept losing those writes with "
+            "--accept-loss"
         )
 
 
@@ -148,10 +163,10 @@ def _is_at_risk(topology: Topology, partition: int, lost: Mapping[int, Member]) 
 def _strike(
     rows: PreferenceLists, lost: Mapping[int, Member], wanted: Sequence[Row]
 ) -> dict[Place, int]:
-    """Have others take the places of the lost ones now, in all rows. Returns their terms.
+    """Replace the lost members in all lists now, and return the terms of their replacements.
 
-    Each begins anew, also who fills the partition already: it may lack what the lost one had
-    acknowledged since it was proven.
+    Each replacement starts a new term, even if it was already filling the partition. It may lack
+    writes that the lost member acknowledged after the replacement was proven.
     """
     terms: dict[Place, int] = {}
     for partition, read in enumerate(rows.read):
@@ -159,7 +174,8 @@ def _strike(
         other = transfer.row if transfer else ()
         if not any(number in lost for number in read + other):
             continue
-        heirs = sorted(wanted[partition], key=other.__contains__)  # holders last: they begin anew
+        # Prefer nodes that are not in the other list, because those would have to start over.
+        heirs = sorted(wanted[partition], key=other.__contains__)
         rows.read[partition] = now = _healed(read, lost, heirs)
         new = [number for number in now if number not in (NOBODY, *read)]
         terms |= {(partition, number): rows.epoch for number in new}
@@ -174,13 +190,13 @@ def _strike(
 
 
 def _healed(row: Row, lost: Mapping[int, Member], heirs: Iterable[int]) -> Row:
-    """Return the row with heirs in the places of the lost, as far as there are any."""
+    """Return the list with the lost members' positions given to the available heirs."""
     result = [NOBODY if number in lost else number for number in row]
     for heir in heirs:
         if heir not in result and NOBODY in result:
             result[result.index(NOBODY)] = heir
     if result[0] == NOBODY:
-        # Nobody before the first who is left has anything: whatever it lacks there is lost.
+        # The first position must be filled. No remaining node has the data that this owner lacks.
         first = next(at for at, held in enumerate(result) if held != NOBODY)
         result[0], result[first] = result[first], NOBODY
     return tuple(result)

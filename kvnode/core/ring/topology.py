@@ -1,12 +1,11 @@
-"""Who the members are, which keyspaces exist and who owns what: one immutable value with an epoch.
+"""The topology: an immutable snapshot of the members, keyspaces and partition owners.
 
-Laws: owners of a partition are distinct, and so are the members of its preference list, which
-begins with the owners; ids, addresses and numbers are unique; a number never names two members in
-the life of a cluster; a change of the topology raises the epoch by one.
-Tests: tests/unit/core/ring/test_topology.py.
-Source: DeCandia et al., "Dynamo" (SOSP 2007), sections 4.3 and 6.2 (strategy 3).
-Leaves out: what it is made of (kvnode.core.ring.types), how owners are chosen
-(kvnode.core.ring.assignment.ownership), the codec, who is alive.
+Invariants:
+- The nodes in a partition's preference list are distinct, and the owners come first.
+- Members' ids, addresses and numbers are unique, and a number is never reused.
+- Every change increases the epoch.
+
+See Dynamo (SOSP 2007), sections 4.3 and 6.2 (strategy 3).
 """
 
 from __future__ import annotations
@@ -35,11 +34,12 @@ from kvnode.core.users.rights import User, everybody
 
 CLUSTER_ID_BYTES: Final = 16
 PLANNED_EPOCH: Final = 0
-"""Of what a cluster.toml says before anybody goes by it (kvnode.core.ring.bootstrap)."""
+"""The epoch of a topology that was read from cluster.toml and is not in effect yet."""
 FIRST_EPOCH: Final = 1
 PREFERENCE_MAX: Final = 64
-"""Members in one preference list. Bounds what a large cluster keeps for each partition; further
-stand-ins would only be asked when more than 60 nodes in a row are unreachable."""
+"""The most members in a preference list, which bounds the memory per partition in a large cluster.
+Further fallback nodes would be used only if over 60 consecutive nodes were unreachable.
+"""
 
 MemberRow = tuple[Member, ...]
 
@@ -48,41 +48,44 @@ MemberRow = tuple[Member, ...]
 class Topology:
     """The members, keyspaces and owners of one epoch.
 
-    All fields but the indexes are plain data: two topologies are equal when their data are. The
-    indexes are built once, at O(partitions + members); preference lists on first use.
+    Two topologies are equal if their data fields are. The indexes are built once, in O(partitions +
+    members), and preference lists on first use.
     """
 
     cluster_id: bytes
     name: str
     epoch: int
     partitions: int
-    """How many; a power of two, fixed at the cluster's birth."""
+    """The number of partitions: a power of two that is fixed when the cluster is created."""
     members: tuple[Member, ...]
-    """In order of their numbers."""
+    """The members, ordered by number."""
     next_number: int
-    """What the next new member gets; above every number that was ever given out."""
+    """The number for the next new member, which is above all numbers ever assigned."""
     keyspaces: tuple[Keyspace, ...]
     owner_numbers: Owners
-    """For each partition, the numbers of the owners that reads ask, in order, as many as the
-    largest n needs. NOBODY has the place of a lost copy that there is no node for: `row` leaves it
-    out."""
+    """For each partition, the owners that reads use, in order, as many as the largest n. NOBODY
+    marks the position of a lost replica that has no replacement, and `row` omits it.
+    """
     dropped: tuple[DroppedKeyspace, ...] = ()
-    """The latest keyspaces that are no more, in order. What is left of them goes by and by."""
+    """The most recently dropped keyspaces, in order. Their data is removed in the background."""
     made: tuple[AppliedChange, ...] = ()
-    """The latest changes, in order."""
+    """The most recently applied changes, in order."""
     transfers: tuple[Transfer, ...] = ()
-    """What moves now, in order of partitions."""
+    """The partitions that are moving now, in order."""
     goals: tuple[TargetReplicas, ...] = ()
-    """What is still to move, in order of partitions; who moves already gets this row after that."""
+    """The targets of partitions that have yet to move, in order. A running transfer finishes
+    first.
+    """
     is_paused: bool = False
-    """Whether no further partition is to begin to move."""
+    """Whether starting further transfers is paused."""
     terms: tuple[OwnerTerm, ...] = ()
-    """Of owners that are such since a later epoch than the first, in order."""
+    """The terms of the owners that acquired a partition after the first epoch, in order."""
     users: tuple[User, ...] = ()
-    """In order of their names; without the administrator, as long as he is as he was."""
+    """The users, ordered by name. The user `admin` is listed only if it has been changed."""
     message: bytes = field(default=b"", repr=False, compare=False)
-    """What it came in, if another node told it: a newer version may have said more than is known
-    here, which is handed on with it (kvnode.runtime.topology_codec)."""
+    """The encoded form in which another node sent this topology. It is passed on unchanged, because
+    a newer version may have added fields (kvnode.runtime.topology_codec).
+    """
 
     _by_id: dict[str, Member] = field(init=False, repr=False, compare=False)
     _by_number: dict[int, Member] = field(init=False, repr=False, compare=False)
@@ -96,7 +99,8 @@ class Topology:
 
     def __post_init__(self) -> None:
         def keep(name: str, value: object) -> None:
-            object.__setattr__(self, name, value)  # frozen: the indexes are set here only
+            # The class is frozen, and only this method sets the indexes.
+            object.__setattr__(self, name, value)
 
         keep("_by_id", {member.id: member for member in self.members})
         keep("_by_number", {member.number: member for member in self.members})
@@ -135,41 +139,45 @@ class Topology:
 
     @property
     def is_planned(self) -> bool:
-        """Whether nobody goes by it yet: its cluster is not founded, or lives and was not heard."""
+        """Whether this topology comes from cluster.toml and is not in effect yet."""
         return self.epoch == PLANNED_EPOCH
 
     @property
     def altering(self) -> tuple[Keyspace, ...]:
-        """The keyspaces whose n, r or w change."""
+        """The keyspaces whose n, r or w is changing."""
         return tuple(keyspace for keyspace in self.keyspaces if keyspace.other is not None)
 
     @property
     def partition_bits(self) -> int:
-        """How many top bits of a token name its partition."""
+        """The number of top bits of a token that select its partition."""
         return self.partitions.bit_length() - 1
 
     @property
     def replicas(self) -> int:
-        """The largest n of all keyspaces: how many owners a partition is meant to have."""
+        """The largest n of all keyspaces, which is the number of owners that a partition should
+        have.
+        """
         return max(keyspace.copies for keyspace in self.keyspaces)
 
     def owners(self, partition: int, n: int) -> MemberRow:
-        """Return the first `n` owners, in order; fewer only where there are too few nodes.
+        """Return the first `n` owners of a partition, or fewer if there are too few nodes.
 
-        Cost: two look-ups for an n that a keyspace uses; the same tuple object each time.
+        The result is cached for every n that a keyspace uses.
         """
         rows = self._owner_rows.get(n)
         return self._row(partition, n) if rows is None else rows[partition]
 
     def row(self, partition: int, n: int) -> tuple[int, ...]:
-        """Return the numbers of the first `n` owners that reads ask, in order; fewer only where
-        there are too few nodes."""
+        """Return the numbers of the first `n` owners that reads use, or fewer if nodes are
+        lacking.
+        """
         row = self.owner_numbers[partition][:n]
         return row if NOBODY not in row else _present(row)
 
     def holders(self, partition: int, n: int) -> tuple[int, ...]:
-        """Return the numbers of all who must hold what a keyspace with this n has in a partition:
-        those of `row`, and while it moves those of its other row that are not among them."""
+        """Return the numbers of a partition's current and pending replicas for a keyspace with this
+        n.
+        """
         row = self.row(partition, n)
         if not self._moving or partition not in self._moving:
             return row
@@ -177,11 +185,13 @@ class Topology:
         return row + tuple(each for each in other if each not in row)
 
     def transfer(self, partition: int) -> Transfer | None:
-        """Return how a partition's copies move; None: they do not."""
+        """Return a partition's transfer, or None if it is not moving."""
         return self._moving.get(partition)
 
     def newcomers(self, partition: int) -> Row:
-        """Return who must be proven before a partition's stage ends: it is new since that began."""
+        """Return the pending replicas, which must be proven before the partition's stage can
+        end.
+        """
         transfer = self._moving.get(partition)
         if transfer is None:
             return ()
@@ -190,7 +200,7 @@ class Topology:
         return tuple(each for each in row if self.term(partition, each) >= transfer.since)
 
     def predecessor(self, partition: int, newcomer: int) -> int:
-        """Return whose place a newcomer takes in a partition that fills; NOBODY: no one's."""
+        """Return the owner that a pending replica replaces in a filling partition, or NOBODY."""
         transfer, read = self._moving.get(partition), self.owner_numbers[partition]
         if transfer is None or transfer.stage is not TransferStage.FILLING:
             return NOBODY
@@ -199,21 +209,20 @@ class Topology:
         return go[come.index(newcomer)] if newcomer in come else NOBODY
 
     def term(self, partition: int, owner: int) -> int:
-        """Return the epoch since which a holder has been one without a break."""
+        """Return the epoch since which a node has replicated a partition without interruption."""
         return self._terms.get((partition, owner), FIRST_EPOCH)
 
     @property
     def voters(self) -> MemberRow:
-        """Return the members whose vote counts for the next topology."""
+        """The members that vote on the next topology."""
         return tuple(member for member in self.members if member.votes)
 
     def preference(self, partition: int) -> MemberRow:
-        """Return the owners and then the stand-ins, in the order in which they are asked.
+        """Return a partition's preference list: its owners, followed by the fallback nodes.
 
-        Stand-ins come in the order in which the ring's next partitions name them. A keyspace's
-        primaries are the first n; all that follow are fallbacks, further owners included. Holds
-        every member that stays, up to `PREFERENCE_MAX`. Cost: a walk at first use, then one
-        look-up.
+        Fallback nodes are ordered by their appearance in the following partitions of the ring. For
+        a keyspace, the first n are primaries and all others are fallbacks. The list has every
+        member that is not leaving, up to `PREFERENCE_MAX`. It is cached after the first call.
         """
         found = self._preferences.get(partition)
         if found is None:
@@ -225,7 +234,7 @@ class Topology:
         return self._by_keyspace.get(name)
 
     def stored(self, name: str) -> Keyspace | None:
-        """Return the keyspace whose records are stored under a name; None: it is no more."""
+        """Return the keyspace with this stored name, or None if it was dropped or is unknown."""
         return self._by_stored.get(name)
 
     def member(self, node: str) -> Member | None:
@@ -237,11 +246,11 @@ class Topology:
         return self._by_user.get(name)
 
     def by_number(self, number: int) -> Member | None:
-        """Return the member with that number, or None if it left or never was."""
+        """Return the member with that number, or None if there is none."""
         return self._by_number.get(number)
 
     def partitions_of(self, number: int) -> tuple[int, ...]:
-        """Return the partitions that a member holds, in order, for the largest n."""
+        """Return, in order, the partitions of which a member is a current or pending replica."""
         moving = self._moving
         return tuple(
             partition
@@ -250,9 +259,9 @@ class Topology:
         )
 
     def with_members(self, members: Sequence[Member]) -> Topology:
-        """Return the next epoch with these members; owners move as little as the laws allow.
+        """Return the next epoch with these members, moving as few replicas as possible.
 
-        A member that was there before keeps its number; a new one takes `next_number` or above.
+        An existing member must keep its number, and a new one must have `next_number` or above.
         """
         for member in members:
             known = self._by_id.get(member.id)
@@ -281,7 +290,8 @@ class Topology:
     def _walk(self, partition: int) -> MemberRow:
         ring = self.owner_numbers[partition + 1 :] + self.owner_numbers[:partition]
         seen = dict.fromkeys(self.row(partition, self.replicas))
-        # Who leaves stands in for nobody: it would never go. Members that own nothing come last.
+        # A leaving member is no fallback, or it could never leave. Members without partitions come
+        # last.
         staying = {member.number for member in self.members if member.stays}
         end = min(PREFERENCE_MAX, len(staying.union(seen)))
         for number in chain(chain.from_iterable(ring), self._by_number):
@@ -292,7 +302,7 @@ class Topology:
         return tuple(self._by_number[number] for number in seen)
 
     def _check(self) -> None:
-        """Assert every invariant of the value. Cost: O(partitions * replicas + members)."""
+        """Assert the invariants. This costs O(partitions * replicas + members)."""
         assert len(self.cluster_id) == CLUSTER_ID_BYTES
         assert self.epoch >= PLANNED_EPOCH
         assert self.partitions.bit_count() == 1

@@ -1,8 +1,4 @@
-"""What a topology is made of: members, keyspaces, and rows of owners on their way; plain data.
-
-Tests: tests/unit/core/ring/test_types.py. Left out: what holds among them
-(kvnode.core.ring.topology).
-"""
+"""The plain data types that a topology consists of: members, keyspaces and transfers."""
 
 from __future__ import annotations
 
@@ -15,13 +11,13 @@ from kvnode.core.keys import stored_name
 NodeId = NewType("NodeId", str)
 
 Row = tuple[int, ...]
-"""The numbers of a partition's owners, in order."""
+"""A preference list: the numbers of a partition's owners, in order."""
 NOBODY: Final = 0
-"""In a row: the place of a copy that was lost, while there are too few nodes to take it."""
+"""Marks the position of a lost replica while there are too few nodes to replace it."""
 
 
 class Resolve(StrEnum):
-    """How a keyspace decides between concurrent versions."""
+    """The rule by which a keyspace resolves concurrent versions."""
 
     MAJORITY = "majority"
     NEWEST = "newest"
@@ -32,69 +28,78 @@ class Durability(StrEnum):
     """What an acknowledgement promises about a replica's disk."""
 
     FSYNC = "fsync"
-    """The log is synced first: an acknowledged write outlives a power cut."""
+    """The log is synced before the acknowledgement, so the write survives a power cut."""
     PERIODIC = "periodic"
-    """The log is synced soon: an acknowledged write outlives the process, not the power."""
+    """The log is synced soon after. The write survives a process crash, but maybe not a power
+    cut.
+    """
 
 
 class MemberState(StrEnum):
-    """Where a member stands between joining and leaving."""
+    """A member's state between joining and leaving the cluster."""
 
     JOINING = "joining"
-    """It has no vote until it has its partitions: newcomers that die stop nobody."""
+    """The member has no vote until it has its partitions, so its failure cannot block changes."""
     JOINED = "joined"
     LEAVING = "leaving"
-    """It votes until it holds nothing any more; then it is no member."""
+    """The member votes until it holds no data, and is then removed."""
     WITHDRAWING = "withdrawing"
-    """It leaves before it had joined, so it never votes."""
+    """The member is leaving before it had finished joining, so it never votes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """One node as all others know it. Its id and number stay when its address changes."""
+    """A node of the cluster. Its id and number stay the same when its address changes."""
 
     id: NodeId
     number: int
-    """From 1, small, never reused: owners, votes and files name the member by it."""
+    """A small positive integer that is never reused. Preference lists, votes and files refer to
+    it.
+    """
     address: str
-    """host:port, an IPv6 host in brackets."""
+    """The node's host:port, with an IPv6 host in brackets."""
     rack: str = ""
     weight: float = 1.0
-    """Its share of partitions, relative to the others'. 0: it owns nothing, and stands in."""
+    """Its share of partitions, relative to the others'. With 0 it serves only as a fallback
+    node.
+    """
     state: MemberState = MemberState.JOINED
     voter: int = 0
-    """Which life of its store has its vote on the next topology (kvnode.core.paxos); 0: that
-    with which the cluster was founded."""
+    """The id of the store that holds this member's vote (kvnode.core.paxos). 0 is the store with
+    which the cluster was created.
+    """
 
     @property
     def votes(self) -> bool:
-        """Whether it has a vote on the next topology."""
+        """Whether this member votes on the next topology."""
         return self.state in (MemberState.JOINED, MemberState.LEAVING)
 
     @property
     def stays(self) -> bool:
-        """Whether it is to be a member for good."""
+        """Whether this member is staying in the cluster, as opposed to leaving it."""
         return self.state in (MemberState.JOINED, MemberState.JOINING)
 
     @property
     def owns(self) -> bool:
-        """Whether it is to have a share of the partitions."""
+        """Whether this member should have a share of the partitions."""
         return self.stays and self.weight > 0
 
 
 class TransferStage(StrEnum):
-    """How far a partition's copies have moved, or a keyspace's numbers. The names are part of the
-    wire."""
+    """The stage of a partition's transfer, or of a change of n, r or w. The names are on the
+    wire.
+    """
 
     FILLING = "filling"
-    """The old row is read, both are written. Ends once who is new in the other one is proven. Both
-    are the same where newcomers took the places of copies that are lost: they are in doubt."""
+    """Reads use the old list and writes go to both, until the new replicas are proven. The lists
+    are equal if the new replicas have replaced lost ones.
+    """
     HANDING_OVER = "handing over"
-    """The new row is read, both are written. Ends once no read of the old one can succeed."""
+    """Reads use the new list and writes go to both, until no read of the old list can succeed."""
 
 
 class ReplicationSettings(NamedTuple):
-    """How many owners a keyspace has, how many must answer a read, and how many take a write."""
+    """A keyspace's replication factor, read quorum and write quorum."""
 
     n: int
     r: int
@@ -103,7 +108,7 @@ class ReplicationSettings(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Keyspace:
-    """A separate space of keys and the rules that hold in it."""
+    """A namespace of keys with its own replication, conflict and expiry settings."""
 
     name: str
     n: int = 3
@@ -114,24 +119,27 @@ class Keyspace:
     ttl_s: int | None = None
     durability: Durability = Durability.FSYNC
     life: int = 0
-    """The epoch that made it; 0: it is as old as the cluster. What is stored carries it, so nothing
-    of a keyspace that was dropped is ever read in a later one of the same name."""
+    """The keyspace's generation: the epoch that created it, or 0 if it is as old as the cluster.
+    Storage keys include it, so a later keyspace of the same name never reads this one's data.
+    """
     other: ReplicationSettings | None = None
-    """Beside n, r and w, by which reads go, while these change: the new ones while it is filling,
-    the old ones while it is handed over. A write has to satisfy both."""
+    """The second set of n, r and w while they change: the new one during filling and the old one
+    during the handover. Reads use the main set, and writes must satisfy both.
+    """
     stage: TransferStage | None = None
-    """How far that is."""
+    """The stage of the change of n, r or w, if one is in progress."""
     since: int = 0
-    """The epoch that changed n, r or w last, or began a stage of that; 0: none did."""
+    """The epoch of the latest change of n, r or w, or of its current stage; 0 if there was none."""
 
     @property
     def numbers(self) -> ReplicationSettings:
-        """Return those by which reads go."""
+        """The n, r and w that reads currently use."""
         return ReplicationSettings(self.n, self.r, self.w)
 
     def r_for(self, asked: int, before: Keyspace) -> int:
-        """Return the r of a read that asked for so many when the keyspace had other numbers: what
-        was usual then is what is usual now."""
+        """Return the r for a read that was created under older settings. A default stays the
+        default.
+        """
         return self.r if asked == before.r else min(asked, self.n)
 
     def w_for(self, asked: int, before: Keyspace) -> int:
@@ -140,12 +148,12 @@ class Keyspace:
 
     @property
     def copies(self) -> int:
-        """How many of a row's owners hold its records."""
+        """The number of owners that store this keyspace's records, under either set of settings."""
         return self.n if self.other is None else max(self.n, self.other.n)
 
     @property
     def stored(self) -> str:
-        """What its records are stored under (kvnode.core.keys)."""
+        """The name under which its records are stored (kvnode.core.keys)."""
         return stored_name(self.name, self.life)
 
     def __post_init__(self) -> None:
@@ -156,29 +164,30 @@ class Keyspace:
 
 
 class DroppedKeyspace(NamedTuple):
-    """A keyspace that is no more."""
+    """A keyspace that has been dropped."""
 
     stored: str
-    """What its records were stored under."""
+    """The name under which its records were stored."""
     n: int
     epoch: int
-    """The one that dropped it."""
+    """The epoch that dropped it."""
 
 
 class Transfer(NamedTuple):
-    """A partition whose copies move: it has two rows of owners for a while."""
+    """A partition that is moving, and therefore has two preference lists."""
 
     partition: int
     row: Row
-    """Beside the row that is read (`Topology.owner_numbers`): the new one while it is filling, the
-    old one while it is handed over."""
+    """The list that reads do not use: the new one during filling, the old one during the
+    handover.
+    """
     stage: TransferStage
     since: int = 0
-    """The epoch that began the stage."""
+    """The epoch in which the current stage began."""
 
 
 class OwnerTerm(NamedTuple):
-    """Since when an owner has been one of a partition without a break."""
+    """The epoch since which a node has owned a partition without interruption."""
 
     partition: int
     owner: int
@@ -186,15 +195,15 @@ class OwnerTerm(NamedTuple):
 
 
 class TargetReplicas(NamedTuple):
-    """The row that a partition still has to get."""
+    """The preference list to which a partition has yet to move."""
 
     partition: int
     row: Row
 
 
 class AppliedChange(NamedTuple):
-    """A change of the topology, which whoever asks for it again is told of."""
+    """A topology change that has been applied, recorded so that a retry gets the same result."""
 
     id: bytes
     epoch: int
-    """The one that it made."""
+    """The epoch that the change created."""

@@ -1,7 +1,7 @@
-"""How users come, change and go.
+"""Applies and validates the changes that create, alter and remove users.
 
-Laws: names are unique; `admin` is there from the start and stays, and somebody always administers
-all. Tests: tests/unit/core/ring/test_users.py.
+User names are unique. The user `admin` always exists, and at least one user can always administer
+the cluster.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from kvnode.core.ring.errors import InvalidChange, UnknownName
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User, everybody
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
-"""It stands in certificates, files' names and `name:password`."""
+"""A valid user name. It must be safe in certificates, file names and `name:password`."""
 
 
 class CreateUser(NamedTuple):
-    """Make a user."""
+    """Creates a user."""
 
     name: str
     password: str
-    """As of `User`."""
+    """The password's hash, as in `User`."""
     rights: tuple[Right, ...]
 
 
 class AlterUser(NamedTuple):
-    """Give a user another password, or other rights in place of all; None: they stay."""
+    """Changes a user's password or replaces all its rights. None keeps the current value."""
 
     name: str
     password: str | None
@@ -37,7 +37,7 @@ class AlterUser(NamedTuple):
 
 
 class RemoveUser(NamedTuple):
-    """Have nobody of that name any more."""
+    """Removes a user."""
 
     name: str
 
@@ -46,15 +46,22 @@ UserChange = CreateUser | AlterUser | RemoveUser
 
 
 def with_user(users: Sequence[User], change: UserChange, epoch: int) -> tuple[User, ...]:
-    """Return the users once this epoch has changed one. Raises: Impossible."""
+    """Return the users after applying a change in this epoch.
+
+    Raises:
+        InvalidChange: The change is invalid.
+    """
     known = everybody(users)
     match change:
         case CreateUser(name, password, rights):
             if name in known:
-                raise InvalidChange(f"user {name} exists already")
+                raise InvalidChange(f"user {name} already exists")
             if not _NAME.fullmatch(name):
-                text = 'begins with a letter or digit, and has up to 64 of these and "_.@-"'
-                raise InvalidChange(f"a user's name {text}")
+                text = (
+                    "must begin with a letter or digit, and have up to 64 letters, digits and "
+                    '"_.@-"'
+                )
+                raise InvalidChange(f"a user name {text}")
             known[name] = User(name=name, password=password, rights=rights, since=epoch)
         case AlterUser(name, password, rights):
             old = _found(known, name)
@@ -65,8 +72,8 @@ def with_user(users: Sequence[User], change: UserChange, epoch: int) -> tuple[Us
             )
         case RemoveUser(name):
             if name == ADMINISTRATOR.name:
-                text = "take away its rights instead, once somebody else has them"
-                raise InvalidChange(f"user {name} always exists: {text}")
+                text = "remove its rights instead, once another user has the admin right"
+                raise InvalidChange(f"user {name} cannot be removed: {text}")
             del known[_found(known, name).name]
         case _:
             assert_never(change)
@@ -81,20 +88,20 @@ def _found(known: dict[str, User], name: str) -> User:
 
 
 def _check(known: dict[str, User]) -> None:
-    """Raises: Impossible."""
+    """Check the limits on users and rights, and that an administrator remains."""
     if len(known) > USERS_MAX:
         raise InvalidChange(f"a cluster has at most {USERS_MAX:,} users")
     for user in known.values():
         if len(user.rights) > RIGHTS_MAX:
-            raise InvalidChange(f"a user has at most {RIGHTS_MAX} rights, each for one place")
+            raise InvalidChange(f"a user has at most {RIGHTS_MAX} rights")
         for right in user.rights:
             if right.prefix and not right.keyspace:
-                raise InvalidChange("a right for a prefix needs the keyspace that it is in")
+                raise InvalidChange("a right for a prefix must also name a keyspace")
             if right.prefix and right.role is Role.ADMIN:
                 raise InvalidChange(
-                    "to administer is for all, or for a keyspace, and for no prefix"
+                    "the admin right applies to the cluster or to a keyspace, not to a prefix"
                 )
             if len(right.prefix) > KEY_BYTES_MAX:
-                raise InvalidChange(f"a prefix has at most {KEY_BYTES_MAX:,} bytes, as a key has")
+                raise InvalidChange(f"a prefix has at most {KEY_BYTES_MAX:,} bytes, like a key")
     if not any(user.may(Role.ADMIN) for user in known.values()):
-        raise InvalidChange("nobody would administer the cluster any more")
+        raise InvalidChange("no user would be left to administer the cluster")

@@ -1,1 +1,1 @@
-"""Ranges of keys: what owners tell of their parts, and pages of that for clients."""
+"""Scans: owners read slices of a key range, and a coordinator merges them into pages."""

@@ -1,18 +1,17 @@
-"""Listings at their coordinator: pages in progress, and whom they ask.
+"""Coordinates the pages of clients' scans.
 
-    ClientList -> parts of the range, each told by one owner -> r - 1 others confirm its digest, or
-    tell theirs -> keys on which they differ are read, one by one, as a get is -> further parts,
-    until the page is full, or its time over -> ListResult
+A page is built from parts, each within one partition. One owner returns a part in full, and r - 1
+others confirm its digest or return their own version. Keys on which they differ are read
+individually with a quorum read. The page continues with further parts until it is full or its time
+is up.
 
-Owners that fail, are silent or in doubt are replaced by others; where r of a part cannot be had the
-page ends before it, so that what was found is told, and the next page fails by itself or goes on.
+An owner that fails, is suspected or is unproven is replaced by another. If a part cannot get r
+responses, the page ends before it and returns what it has. The next page then retries that part.
 
-Laws: each page is answered once, before its deadline; what a write was acknowledged for before a
-page began is in it, or behind its place; while clients are served, one that runs for long is at
-work at a time, in short steps with rests between.
-Tests: tests/unit/core/scan/test_coordinator.py; as whole clusters: tests/sim/test_listing.py.
-Source: docs/internals/read-path.md. Left out: what owners tell (slices), and what that comes to
-(merging).
+Invariants:
+- Each page is answered exactly once, before its deadline.
+- A page includes every write in its range that was acknowledged before it began.
+- While the node serves other clients, only one long scan works at a time, in short steps.
 """
 
 from __future__ import annotations
@@ -52,22 +51,22 @@ from kvnode.core.versions.dvvset import NOTHING_SEEN
 from kvnode.core.versions.record import DamagedRecord, decode, told
 
 LIST_ID = 0b0101 << 60
-"""The top four bits of the ids of what pages ask."""
+"""The top four bits of the ids of slice requests."""
 INSIDE = SessionId(0)
-"""The session by which this node reads keys for its pages: clients' begin at 1."""
+"""The session for a page's internal quorum reads. Clients' sessions start at 1."""
 _LASTING = (ErrorCode.UNKNOWN_KEYSPACE,)
-"""Failures that the next page would meet as well: told at once, whatever was found."""
-_DROPPED = "the keyspace was dropped while it was listed"
-_OLD = "runs an older version, which lists nothing"
+"""Errors that the next page would get too, and that are therefore returned at once."""
+_DROPPED = "the keyspace was dropped during the scan"
+_OLD = "runs an older version that does not support scans"
 
 
 def is_list(number: int) -> bool:
-    """Say whether an id belongs to a page."""
+    """Return whether a request id belongs to a scan page."""
     return number >> 60 == LIST_ID >> 60
 
 
 class ScanCoordinator:
-    """The pages that one node makes."""
+    """The scan pages that this node is coordinating."""
 
     __slots__ = (
         "_cluster_key", "_coordinator", "_is_busy", "_last_read", "_now", "_out", "_pages",
@@ -77,19 +76,19 @@ class ScanCoordinator:
     def __init__(self, replica: Replica, coordinator: Coordinator, *, cluster_key: bytes) -> None:
         self._replica = replica
         self.slices = SliceReader(replica)
-        """What this node tells others, and itself."""
+        """Serves this node's own slices, both to its peers and to itself."""
         self._coordinator = coordinator
         self._cluster_key = cluster_key
         self._pages: dict[ScanPage, None] = {}
         self._parts: dict[int, tuple[ScanPage, PagePart]] = {}
-        """What is being asked, by the id of its questions."""
+        """The parts with outstanding requests, by request id."""
         self._reads: dict[int, tuple[PagePart, StorageKey]] = {}
-        """Keys that are being read."""
+        """The keys that are being read individually, by read id."""
         self._unread: deque[tuple[PagePart, StorageKey]] = deque()
-        """Those that are next."""
+        """The keys that are queued for an individual read."""
         self._last_read = 0
         self._waiting: deque[ScanPage] = deque()
-        """Pages whose next step waits for a rest to end."""
+        """The pages whose next step waits for the throttle."""
         self._rests_until = Instant(0)
         self._is_busy = False
         self._out = Outbox()
@@ -97,21 +96,21 @@ class ScanCoordinator:
         self._wall_ms = 0
 
     def next_wake(self) -> Instant | None:
-        """Return the earliest instant at which `end` has something to do."""
+        """Return when `end` must be called next, or None if no page is in progress."""
         if not self._pages:
-            return None  # nearly always
-        # While one is working the others wait for that, whatever the time is.
+            return None  # This is the usual case.
+        # While one page is working, the others wait for its step to finish and not for a timer.
         rest = self._rests_until if self._waiting and not self._is_one_working() else None
         return earliest(rest, min(page.ends_at for page in self._pages))
 
-    # ---- what happens --------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------
 
     def begin(self, out: Outbox, now: Instant, wall_ms: int) -> None:
         """Start a turn."""
         self._out, self._now, self._wall_ms = out, now, wall_ms
 
     def on_lists(self, event: ClientLists) -> None:
-        """A client asks for pages."""
+        """Start the pages that a client has requested."""
         for request in event.lists:
             page = ScanPage(event.session, self._renewed(request), self._now)
             if (refusal := self._refusal(request)) is not None:
@@ -121,7 +120,7 @@ class ScanCoordinator:
             self._go_on(page)
 
     def on_tell(self, node: NodeNumber, tell: SliceResponse | Any) -> None:
-        """An owner tells of a part, or an old one of something else."""
+        """Handle an owner's slice. An old version replies with another type of message."""
         page, part = self._parts.get(tell.id, (None, None))
         if page is None or part is None or not part.is_awaiting(node):
             return
@@ -132,7 +131,7 @@ class ScanCoordinator:
         self._look(page, part)
 
     def on_silent(self) -> None:
-        """A node is silent or gone: others are asked in its place."""
+        """Ask other owners in place of those that are suspected or down."""
         for page, part in list(self._parts.values()):
             for node in part.asks:
                 if part.is_awaiting(node) and not self._is_linked(node):
@@ -140,7 +139,7 @@ class ScanCoordinator:
             self._look(page, part)
 
     def follow(self) -> None:
-        """Another topology is in force: what is being asked is asked anew, by that."""
+        """Restart all outstanding parts under a new topology."""
         for page in list(self._pages):
             self._drop_parts(page)
             keyspace = self._replica.topology.stored(page.request.keyspace.stored)
@@ -152,15 +151,15 @@ class ScanCoordinator:
                 self._go_on(page)
 
     def _renewed(self, request: ClientList) -> ClientList:
-        """Return a request by the numbers that its keyspace has now."""
+        """Return the request adjusted to its keyspace's current n and r."""
         before = request.keyspace
         now = self._replica.topology.stored(before.stored)
         if now is None or now is before:
-            return request  # nearly always
+            return request  # This is the usual case.
         return request._replace(keyspace=now, r=now.r_for(request.r, before))
 
     def end(self, *, is_busy: bool) -> None:
-        """End the turn: take what was read, and go on where a rest is over."""
+        """End the turn: process finished reads, time pages out, and resume throttled pages."""
         self._is_busy = is_busy
         while results := self._out.clients.pop(INSIDE, None):
             for result in results:
@@ -180,7 +179,8 @@ class ScanCoordinator:
         elif self._must_rest(page):
             self._waiting.append(page)
         elif self._is_busy and page.is_enough:
-            self._answer(page)  # after the rest: the next one may be asked of another node
+            # Respond after the pause, because the client may send its next page to another node.
+            self._answer(page)
         else:
             self._ask_parts(page)
 
@@ -207,7 +207,7 @@ class ScanCoordinator:
             self._look(page, part)
 
     def _look(self, page: ScanPage, part: PagePart) -> None:
-        """See what becomes of a part, now that something was said or is missing."""
+        """Merge a part if r owners have responded, and otherwise ask more owners or fail it."""
         if part.id not in self._parts:
             return
         if len(part.told) >= page.request.r:
@@ -243,13 +243,14 @@ class ScanCoordinator:
     # ---- owners --------------------------------------------------------------------------
 
     def _ask_on(self, page: ScanPage, part: PagePart) -> bool:
-        """Ask more owners, until r may well tell; say whether r can."""
+        """Ask more owners until r responses are likely. Return False if r is impossible."""
         suspects, r = self._coordinator.suspects, page.request.r
         waits = [node for node in part.asks if part.is_awaiting(node)]
         fresh = [node for node in part.owners if node not in part.asks and self._is_linked(node)]
         if len(part.told) + len(waits) + len(fresh) < r:
             return False
-        # The first one by itself, so that others need not tell the same; but for who is in a hurry.
+        # Ask one owner first, so that the others need only send a digest. A small scan asks all at
+        # once.
         wanted = r if part.told or page.is_small else 1
         missing = wanted - len(part.told) - sum(node not in suspects for node in waits)
         fresh.sort(key=lambda node: (node in suspects, node != self._replica.number))
@@ -265,7 +266,7 @@ class ScanCoordinator:
         return node == self._replica.number or node in self._coordinator.reachable
 
     def _why_void(self, node: NodeNumber, tell: SliceResponse | Any, request: ClientList) -> str:
-        """Return why what a node says does not count towards r; empty: it does."""
+        """Return why a response does not count towards r, or "" if it counts."""
         if not isinstance(tell, SliceResponse):
             return _OLD
         if tell.status is not Status.DONE:
@@ -273,10 +274,10 @@ class ScanCoordinator:
         space = request.keyspace
         must_be_current = space.n > 1 and request.r + space.w > space.n
         if node == self._replica.number and not self._coordinator.has_met and must_be_current:
-            return "has met no other node yet"
+            return "has not connected to another node yet"
         return ""
 
-    # ---- what they told ------------------------------------------------------------------
+    # ---- merging the responses -----------------------------------------------------------
 
     def _merge(self, page: ScanPage, part: PagePart) -> None:
         request = page.request
@@ -310,18 +311,22 @@ class ScanCoordinator:
             merged = merge_records(tells, is_reverse=page.request.span.is_reverse)
         except DamagedRecord as exc:
             if alike := [node for node in part.told if part.asks[node].is_brief]:
-                for node in alike:  # they may hold it undamaged
+                for node in alike:  # Their copies may be undamaged.
                     del part.told[node]
                     self._ask(page, part, node)
                 return
-            part.failure = self._failed(page.request, ErrorCode.CORRUPT_DATA, f"a record: {exc}")
+            part.failure = self._failed(
+                page.request, ErrorCode.CORRUPT_DATA, f"the scan found a damaged record: {exc}"
+            )
             return
         part.place = merged.place
         part.rows = {key: ListedKey(key, record) for key, record in merged.records.items()}
 
     def _listed(self, request: ClientList, key: StorageKey, record: bytes) -> ListedKey | None:
-        """Return a value on which owners agree; None: it has to be read."""
-        if (found := told(key, record)) is not None:  # nearly always
+        """Return the item for a record on which the owners agree, or None if it needs a quorum
+        read.
+        """
+        if (found := told(key, record)) is not None:  # This is the usual case.
             is_bare = request.is_bare
             context = b"" if is_bare else seal_vector(self._cluster_key, key, found.vector)
             return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)
@@ -369,14 +374,14 @@ class ScanCoordinator:
         self._read_on()
 
     def _page_of(self, part: PagePart) -> ScanPage | None:
-        """Return the page that a part belongs to, if it still does."""
+        """Return the page that a part belongs to, or None if the part was dropped."""
         return next((page for page in self._pages if part in page.parts), None)
 
     # ---- failures ------------------------------------------------------------------------
 
     def _refusal(self, request: ClientList) -> Failure | None:
         if len(self._pages) >= PAGES_MAX:
-            text = f"{len(self._pages)} listings are in progress at this node"
+            text = f"node overloaded: {len(self._pages)} scans are in progress"
             failure = self._failed(request, ErrorCode.OVERLOADED, text)
             return failure._replace(retry_after_ms=OVERLOADED_RETRY_MS)
         if self._coordinator.clock_is_off:
@@ -386,9 +391,12 @@ class ScanCoordinator:
     def _unreached(self, request: ClientList, part: PagePart) -> Failure:
         said = dict.fromkeys(part.told, "listed") | part.failed
         replies = [ReplyReport(each, said.get(each, "unreached"), 0) for each in part.owners]
-        text = f"{len(part.told)} of {request.r} owners of a part can list it"
+        text = (
+            f"read quorum not met for partition {part.partition}: {len(part.told)} of {request.r} "
+            "required replicas responded"
+        )
         if _OLD in part.failed.values():
-            text += ": others run an older version, and are to be updated first"
+            text += "; the others run an older version and must be upgraded first"
         return self._failed(request, ErrorCode.UNAVAILABLE, text, replies)
 
     def _failed(

@@ -1,15 +1,10 @@
-"""What several owners' slices of one part come to.
+"""Merges several owners' slices of the same key range.
 
-    all tell the same state          -> that is what a get would find
-    all tell of nothing but absence  -> no key
-    they differ, or there is         -> to be read, as any get is: with votes and mending
-    something to weigh
+- If all owners report the same state for a key, a get would return that state.
+- If all report it as deleted or expired, the key is left out.
+- If they differ, or the key has siblings, it needs a quorum read with voting and read repair.
 
-One owner tells a part; of the others a digest of the same part will do, unless it differs.
-
-Laws: what r owners tell is told up to the first of their places; a key that any of them holds
-alive is among what is agreed or to be read; the order of owners changes nothing.
-Tests: tests/unit/core/scan/test_merging.py. Left out: who is asked (kvnode.core.scan.page).
+The result extends only as far as the shortest slice, and does not depend on the owners' order.
 """
 
 from __future__ import annotations
@@ -33,22 +28,24 @@ _SEED = 0x736C6963  # "slic"
 
 
 class MergedSlice(NamedTuple):
-    """One part, as r owners tell it."""
+    """The merge of r owners' slices."""
 
     keys: dict[StorageKey, bool]
-    """In the order asked for: whether all agree that there is a value; else it is to be read."""
+    """The keys in scan order: True if all agree on a value, False if the key needs a quorum
+    read.
+    """
     place: bytes
-    """Up to which that is all; empty: to its end."""
+    """The position up to which the result is complete; empty for the end of the part."""
 
 
 def digest_of(states: Sequence[int]) -> int:
-    """Return what equal columns of states have in common, and others have not; never 0."""
+    """Return a non-zero hash of a slice's fingerprints."""
     low: int = mmh3.hash64(struct.pack(f"<{len(states)}Q", *states), _SEED, signed=False)[0]
     return low or 1
 
 
 def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = False) -> MergedSlice:
-    """Return what slices of the same part say together, as of cluster time `now_ms`."""
+    """Merge slices of the same part, evaluating expiry at cluster time `now_ms`."""
     first = tells[0]
     place = first_place(tells, is_reverse=is_reverse)
     if all(_columns(tell) == _columns(first) for tell in tells[1:]):
@@ -68,21 +65,22 @@ def merge(tells: Sequence[SliceResponse], *, now_ms: int, is_reverse: bool = Fal
 
 
 class MergedRecords(NamedTuple):
-    """One part, all that is stored of it included."""
+    """The merge of r owners' slices, with whole records."""
 
     records: dict[StorageKey, bytes]
     place: bytes
 
 
 def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -> MergedRecords:
-    """Return all records that slices of the same part tell: as one owner holds them, where all tell
-    the same state, votes aside; else the join of what they hold.
+    """Merge the records of slices of the same part.
+
+    A record on which all owners agree, apart from votes, is taken unchanged from one of them.
 
     Raises:
-        DamagedRecord: one of them is, and no other owner tells the same state.
+        DamagedRecord: A record is damaged, and no other owner has an equal one.
     """
     place = first_place(tells, is_reverse=is_reverse)
-    if all(tell is tells[0] for tell in tells):  # nearly always
+    if all(tell is tells[0] for tell in tells):  # This is the usual case.
         return MergedRecords(_sound(tells[0]), place)
     held: dict[StorageKey, list[tuple[int, bytes]]] = {}
     for tell in tells:
@@ -94,7 +92,7 @@ def merge_records(tells: Sequence[SliceResponse], *, is_reverse: bool = False) -
 
 
 def first_place(tells: Sequence[SliceResponse], *, is_reverse: bool) -> bytes:
-    """Return up to where all slices tell everything; empty: to the end of the part."""
+    """Return the position up to which all slices are complete; empty for the end of the part."""
     places = [tell.place for tell in tells if tell.place]
     if not places:
         return b""
@@ -106,7 +104,11 @@ def _columns(tell: SliceResponse) -> tuple[object, ...]:
 
 
 def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
-    """Return the records of a slice. Raises: DamagedRecord."""
+    """Return the records of a slice after verifying them.
+
+    Raises:
+        DamagedRecord: A checksum is wrong.
+    """
     records = dict(zip(tell.keys, tell.records, strict=True))
     for key, data in records.items():
         verify(key, data)
@@ -114,14 +116,14 @@ def _sound(tell: SliceResponse) -> dict[StorageKey, bytes]:
 
 
 def _record_of(key: StorageKey, told: Sequence[tuple[int, bytes]]) -> bytes:
-    """Return what owners hold of a key, each by its state and its record."""
+    """Return one record for a key, given each owner's fingerprint and record."""
     records = [data for _, data in told]
     if any(state != told[0][0] for state, _ in told):
         return _joined(key, records)
     for data in records[:-1]:
         with suppress(DamagedRecord):
             verify(key, data)
-            return data  # nearly always the first
+            return data  # Usually the first one is valid.
     verify(key, records[-1])
     return records[-1]
 

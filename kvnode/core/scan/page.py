@@ -1,18 +1,15 @@
-"""One page of a listing at its coordinator: which parts of the range are asked for next, and what
-has come of them so far.
+"""The state of one scan page: which parts of its range to request next, and its results so far.
 
-A page goes through its range part by part, each within one partition. It asks for as many at a
-time as a step has room for, going by what the last ones held: so an empty keyspace is listed in a
-few round trips, and hardly anything is read that the page does not tell.
+A page moves through its range in parts, each within one partition. It requests as many parts at
+once as one step can hold, judging by the size of the previous ones. An empty keyspace therefore
+takes only a few round trips, and little is read that the page does not return.
 
 A limit counts the keys that are returned, but replicas count every record that they read, including
 tombstones, expired values and keys that the listing is not about. Each step therefore reads as many
 records per missing key as the previous step needed for each key that it found.
 
-Laws: what a page tells lies before its place, and nothing that it does not tell does; it holds no
-more than the bounds of kvnode.core.constants allow, whatever is stored; each step brings it on.
-Tests: tests/unit/core/scan/test_page.py.
-Left out: who is asked, and when (kvnode.core.scan.coordinator).
+A page returns exactly the keys before its cursor. Its size is bounded whatever is stored, and every
+step advances it.
 """
 
 from __future__ import annotations
@@ -45,23 +42,23 @@ from kvnode.core.scan_messages import (
 from kvnode.core.versions.resolve import Confidence
 
 _SMALL = 128
-"""A range of so few keys of one collection is an operation like others, and never rests."""
+"""A range of at most this many entries of one collection is not throttled."""
 _HURRY = 10
-"""This part of its time before its deadline a page tells how far it has come."""
+"""A page returns its progress when one tenth of its timeout is left."""
 _GROWTH = 16
 """After a step that found no key, the next one reads this many times as many records."""
 
 
 class SizeEstimate(NamedTuple):
-    """What partitions hold, as far as the last ones tell."""
+    """The estimated contents of a partition, based on the previous ones."""
 
     keys: int
     size: int
-    """Bytes of records, if these were told."""
+    """The bytes of its records, if those were returned."""
 
 
 class PagePart:
-    """A stretch of a range within one partition."""
+    """The part of a page's range that lies within one partition."""
 
     __slots__ = (
         "asks", "failed", "failure", "id", "looked", "owners", "partition", "place", "rows", "span",
@@ -74,40 +71,42 @@ class PagePart:
         self.span = span
         self.owners = owners
         self.asks: dict[NodeNumber, SliceRequest] = {}
-        """What each owner was last asked."""
+        """The latest request to each owner."""
         self.told: dict[NodeNumber, SliceResponse] = {}
-        """What each holds: of who has told the same digest, what the first one has told."""
+        """Each owner's slice. An owner that confirmed the digest shares the first owner's slice."""
         self.looked = 0
         """The largest number of records that a replica has read for this part."""
         self.failed: dict[NodeNumber, str] = {}
-        """Owners that were asked and do not count, and why."""
+        """The owners whose responses do not count, with the reason."""
         self.rows: dict[StorageKey, ListedKey | None] | None = None
-        """What there is, in order, once enough has been heard; None: being read."""
+        """The merged keys in order, once r owners have responded. A value of None is still being
+        read.
+        """
         self.place = b""
-        """Up to which it is known then; empty: to the end of the part."""
+        """The position up to which the rows are complete; empty for the end of the part."""
         self.failure: Failure | None = None
-        """Why it is not known further."""
+        """The error that prevents the part from going further."""
 
     @property
     def is_done(self) -> bool:
-        """Whether all is known that will be."""
+        """Whether the part has its final result."""
         if self.failure is not None and self.rows is None:
             return True
         return self.rows is not None and None not in self.rows.values()
 
     @property
     def held(self) -> SizeEstimate:
-        """What its owners have looked at."""
+        """The records and bytes that the owners have read for this part."""
         sizes = (sum(map(len, tell.records)) for tell in self.told.values())
         return SizeEstimate(self.looked, max(sizes, default=0))
 
     def is_awaiting(self, node: NodeNumber) -> bool:
-        """Say whether an owner was asked and has not said anything."""
+        """Return whether an owner's response is outstanding."""
         return node in self.asks and node not in self.told and node not in self.failed
 
     @property
     def known(self) -> KeyRange:
-        """The stretch that the first owner has told: of which others are asked."""
+        """The range that the first owner's slice covers, which the other owners are asked for."""
         place = next((tell.place for tell in self.told.values()), b"")
         if not place:
             return self.span
@@ -116,24 +115,26 @@ class PagePart:
         return self.span._replace(end=place)
 
     def take_tell(self, node: NodeNumber, tell: SliceResponse) -> bool:
-        """Note what an owner holds; False: something else than the first, so it has to tell all."""
+        """Record an owner's slice. Return False if its digest differs, so that it must send all
+        keys.
+        """
         self.looked = max(self.looked, tell.looked)
         ask = self.asks[node]
         end = ask.span.start if ask.span.is_reverse else ask.span.end
         if ask.is_brief:
             first = next(iter(self.told.values()))
-            # An older node has told all columns.
+            # An older node sends the full slice instead of a digest.
             digest = tell.digest or digest_of(tell.states)
             if tell.place not in (b"", end) or digest != digest_of(first.states):
                 return False
             self.told[node] = first
-        elif not tell.digest:  # else it came twice
+        elif not tell.digest:  # Otherwise this is a duplicate of the digest response.
             is_all = tell.place or ask.span == self.span
             self.told[node] = tell if is_all else tell._replace(place=end)
         return True
 
     def end_before(self, key: StorageKey, why: Failure) -> None:
-        """A key cannot be read: nothing is told of it, nor of what follows."""
+        """End the part before a key whose read has failed."""
         assert self.rows is not None
         self._keep(list(self.rows).index(key))
         self.failure = why
@@ -156,7 +157,9 @@ class PagePart:
         self.place = StorageKey(key + b"\x00") if self.span.is_reverse else key
 
     def take_read(self, key: StorageKey, result: GetResult, what: ScanDetail) -> None:
-        """Put what a get found in its place, or nothing, as a get would say."""
+        """Replace a key's placeholder with the result of its quorum read, or remove it if
+        absent.
+        """
         assert self.rows is not None
         left = result.detail if result.confidence == Confidence.SIBLINGS else None
         if result.value is None and (left is None or all(s.is_tombstone for s in left.siblings)):
@@ -175,7 +178,7 @@ class PagePart:
 
 
 class ScanPage:
-    """A page in progress."""
+    """One scan page in progress."""
 
     __slots__ = (
         "_bytes", "_hard_end", "_held", "_records_per_key", "_soft_end", "count", "failure",
@@ -187,13 +190,13 @@ class ScanPage:
         self.request = request
         span = request.span
         self.place = span.end if span.is_reverse else span.start
-        """Up to which all is told."""
+        """The position up to which the page is complete."""
         time_us = request.deadline_us - now
         self._hard_end = Instant(request.deadline_us - time_us // _HURRY)
         self._soft_end = Instant(now + min(PAGE_US, time_us // 2))
         self.step_began = now
         self.step_keys = SLICE_KEYS
-        """How many records are looked at in a step."""
+        """The most records that one step examines."""
         self.parts: list[PagePart] = []
         self.listed: list[ListedKey] = []
         self.count = 0
@@ -202,48 +205,52 @@ class ScanPage:
         self._records_per_key = 1.0
         """How many records the next step expects to read for each key that it finds."""
         self.width = 1
-        """How many parts are asked for at a time."""
+        """The number of parts that one step requests."""
         self.failure: Failure | None = None
 
     @property
     def is_small(self) -> bool:
-        """Whether it is as soon done as a get or a few."""
-        is_of_one = bool(self.request.span.end)  # else of a whole keyspace
+        """Whether the page costs no more than a few gets."""
+        is_of_one = bool(self.request.span.end)  # A scan of a whole keyspace has no end key.
         return is_of_one and self.request.limit <= _SMALL
 
     @property
     def ends_at(self) -> Instant:
-        """When it is to be answered whatever is under way: soon, if there is anything to tell."""
+        """When the page must be answered despite outstanding requests. It is earlier after
+        progress.
+        """
         return self._soft_end if self.has_moved else self._hard_end
 
     @property
     def is_through(self) -> bool:
-        """Whether all of the range was looked at."""
+        """Whether the page has reached the end of the range."""
         span = self.request.span
         return self.place == (span.start if span.is_reverse else span.end)
 
     @property
     def is_full(self) -> bool:
-        """Whether no more goes into it."""
+        """Whether the page has reached its limit in keys or bytes."""
         return self._room <= 0 or self._bytes >= PAGE_BYTES
 
     @property
     def is_enough(self) -> bool:
-        """Whether it holds as much as its client should take at a time while others are served."""
+        """Whether the page has as many keys as it should return while the node serves other
+        clients.
+        """
         return len(self.listed) >= PAGE_KEYS_BUSY
 
     @property
     def has_moved(self) -> bool:
-        """Whether anything was looked at."""
+        """Whether the page has advanced from its starting position."""
         span = self.request.span
         return self.place != (span.end if span.is_reverse else span.start)
 
     def is_over(self, now: Instant) -> bool:
-        """Say whether it is to be answered now that a step is done."""
+        """Return whether the page should be answered after the step that has just finished."""
         return self.is_through or self.is_full or self.failure is not None or now >= self._soft_end
 
     def next_parts(self, bits: int) -> list[tuple[Partition, KeyRange]]:
-        """Return what to ask for next."""
+        """Return the partitions and ranges for the next step."""
         span = self.request.span
         if span.is_reverse:
             return [(partition_of_key(StorageKey(span.start), bits), span._replace(end=self.place))]
@@ -259,7 +266,7 @@ class ScanPage:
 
     @property
     def keys_each(self) -> int:
-        """How many records each part is to look at: twice its share, as some hold more."""
+        """The records that each part may examine: twice its share, because some parts hold more."""
         records = self._step_records
         if self.request.span.end:
             return records  # A collection lies in one partition.
@@ -267,14 +274,16 @@ class ScanPage:
 
     @property
     def bytes_each(self) -> int:
-        """How many bytes of records each part may tell."""
+        """The bytes of records that each part may return."""
         return min(SLICE_BYTES, 2 * SLICE_BYTES // self.width)
 
     def ask(self, part: PagePart, node: NodeNumber, *, gone: Set[NodeNumber]) -> SliceRequest:
-        """Return what an owner is asked of a part; from those that are `gone` nothing may come."""
+        """Create the request for a part to one owner. No response is expected from nodes in
+        `gone`.
+        """
         what = self.request.what
         is_brief = bool(part.told) and node not in part.asks
-        # One full copy will do: the others' fingerprints say whether theirs are equal.
+        # One full copy is enough, because the others' fingerprints show whether theirs are equal.
         is_told = any(ask.with_records for each, ask in part.asks.items() if each not in gone)
         is_full = what is ScanDetail.RECORDS or (what is ScanDetail.ITEMS and not is_told)
         ask = part.asks[node] = SliceRequest(
@@ -290,8 +299,8 @@ class ScanPage:
         return ask
 
     def take_step(self) -> None:
-        """All parts are done: add what they tell, in order, up to the first that is not whole."""
-        # A part that was cut, or begun before, has more than this shows: so what was known fades.
+        """Add the finished parts to the page in order, up to the first incomplete one."""
+        # A partial read underestimates a partition's size, so the previous estimate decays slowly.
         keys, size = (7 * each // 8 for each in self._held)
         held = [part.held for part in self.parts]
         self._held = SizeEstimate(
@@ -301,9 +310,9 @@ class ScanPage:
         looked = sum(max(1, each.keys) for each in held)
         found = sum(len(part.rows or ()) for part in self.parts)
         self._records_per_key = max(1.0, looked / found) if found else _GROWTH * looked
-        is_whole = all(map(self._take, self.parts))  # up to the first that is not
+        is_whole = all(map(self._take, self.parts))  # This stops at the first incomplete part.
         self.parts = []
-        # A single part has room for a record of any size.
+        # A step with a single part accepts a record of any size.
         self.width = min(4 * self.width, self._width_for(self._held)) if is_whole else 1
 
     def trim(self, part: PagePart) -> None:
@@ -312,13 +321,13 @@ class ScanPage:
             part.trim(self._room)
 
     def result(self) -> ListResult:
-        """Return what the client is told."""
+        """Return the result for the client."""
         place = b"" if self.is_through else self.place
         return ListResult(self.request.id, tuple(self.listed), self.count, place)
 
     @property
     def _room(self) -> int:
-        """How many more keys it may tell."""
+        """The number of further keys that fit into the page."""
         if self.request.what is ScanDetail.COUNT:
             return SLICE_KEYS
         return min(self.request.limit, PAGE_KEYS) - len(self.listed)
@@ -330,12 +339,12 @@ class ScanPage:
         return max(1, min(most, int(self._room * self._records_per_key)))
 
     def _width_for(self, held: SizeEstimate) -> int:
-        """Return of how many parts a step has room for all that they hold."""
+        """Return how many whole partitions of the estimated size fit into one step."""
         keys = self._step_records // (held.keys + 1)
         return max(1, min(SLICES_AT_ONCE, keys, SLICE_BYTES // (held.size + 1)))
 
     def _take(self, part: PagePart) -> bool:
-        """Add what a part tells; say whether that was all of it, and there is room for more."""
+        """Add a part's rows. Return whether the part was complete and the page can take more."""
         span, is_reverse = part.span, part.span.is_reverse
         self.failure = part.failure
         if part.rows is None:
@@ -352,11 +361,11 @@ class ScanPage:
         return not part.place and not self.is_full
 
     def _room_for(self, rows: Sequence[tuple[StorageKey, ListedKey | None]]) -> int:
-        """Return how many of these go into the page."""
+        """Return how many of these rows fit into the page."""
         if self.request.what is ScanDetail.COUNT:
             return len(rows)
         room = max(0, self._room)
-        # Before each of them: the last one may be larger than what is left.
+        # Test the size before each row, so the last row may exceed the limit.
         before = accumulate([_size(row) for _, row in rows[:room]], initial=self._bytes)
         return sum([size < PAGE_BYTES for size in before][:-1])
 
@@ -364,7 +373,7 @@ class ScanPage:
         self.count += len(rows)
         if self.request.what is not ScanDetail.COUNT:
             listed = [row for _, row in rows if row is not None]
-            assert len(listed) == len(rows)  # a part that is done has read all of them
+            assert len(listed) == len(rows)  # A finished part has no outstanding reads.
             self.listed += listed
             self._bytes += sum(map(_size, listed))
 

@@ -1,14 +1,11 @@
-"""The owner's part of a listing: a slice of what is held, as it lies in the store.
+"""An owner's side of a scan: reads a slice of the local store for a coordinator.
 
-    SliceRequest -> Scans of the store, one a turn -> SliceResponse, once what it shows is durable
+A SliceRequest is served by one scan of the store per turn, and the response is sent once the
+records in it are durable. For each key it gives the record's fingerprint and the time until which
+the key has a value. If another owner has already returned the slice, it gives only a digest.
 
-For each key it tells a fingerprint of its state, and until when there is a value; to whom another
-owner has told that, a digest of it all.
-
-Laws: a key is told, or lies behind the place; one at least is looked at, so that whoever goes on
-comes to the end; only a bounded number of scans is under way. An owner in doubt says so.
-Tests: tests/unit/core/scan/test_slices.py.
-Left out: what several owners' slices come to (kvnode.core.scan.merging).
+A response includes every matching key before its position, and always advances by at least one key.
+An unproven owner says so in the status. The number of concurrent slices is bounded.
 """
 
 from __future__ import annotations
@@ -37,16 +34,16 @@ from kvnode.core.versions.record import UNDECIDED, DamagedRecord, compiled, last
 
 _compiled = compiled("sliced")
 SLICE_ID = 0b0100 << 60
-"""The top four bits of the ids of scans for listings."""
+"""The top four bits of the ids of the store scans that serve slices."""
 
 
 def is_slice(number: int) -> bool:
-    """Say whether an id belongs to a scan for a listing."""
+    """Return whether a scan id belongs to a slice."""
     return number >> 60 == SLICE_ID >> 60
 
 
 class SliceReader:
-    """The slices that one node is reading for others, and for itself."""
+    """Serves the slice requests of all coordinators, including this node's."""
 
     __slots__ = ("_asked", "_last", "_replica")
 
@@ -54,10 +51,12 @@ class SliceReader:
         self._replica = replica
         self._last = 0
         self._asked: dict[int, tuple[NodeNumber, SliceRequest, SliceResponse]] = {}
-        """By the id of the scan under way: who asks for what is left, and what was read so far."""
+        """For each outstanding scan: the requester, the rest of its request, and the result so
+        far.
+        """
 
     def on_ask(self, peer: NodeNumber, ask: SliceRequest, out: Outbox) -> None:
-        """A node lists what is held here."""
+        """Start reading a slice for a coordinator."""
         bits = self._replica.topology.partition_bits
         if not 0 <= ask.partition < 1 << bits or len(self._asked) >= SLICES_MAX:
             out.send(peer, refuse_slice(ask, Status.REFUSED_LOAD))
@@ -70,7 +69,7 @@ class SliceReader:
         self._scan(peer, ask._replace(span=span, limit=limit), nothing, out)
 
     def on_scanned(self, event: Scanned, out: Outbox) -> None:
-        """A slice was read, or some of it; what it shows leaves once it is durable."""
+        """Handle a scan's result: read on, or send the slice once its records are durable."""
         peer, ask, before = self._asked.pop(event.id)
         if event.pairs is None:
             out.send(peer, refuse_slice(ask, Status.ABSTAINED))
@@ -82,7 +81,7 @@ class SliceReader:
         told = _joined(before, tell)
         left = _rest(ask, tell)
         if left is None or tell.place != _behind(event.pairs[-1][0], ask.span):
-            # Mostly nothing of it was written just now, and need not wait for the log.
+            # Usually no key was written just now, and the response need not wait for the log.
             is_dirty = any(map(self._replica.is_dirty, told.keys))
             out.send(peer, _brief(told) if ask.is_brief else told, durable=is_dirty)
         else:
@@ -101,7 +100,7 @@ class SliceReader:
 
 
 def _rest(ask: SliceRequest, tell: SliceResponse) -> SliceRequest | None:
-    """Return what is left of an ask after some of its answer; None: nothing."""
+    """Return the rest of a request after a partial result, or None if it is finished."""
     limit = ask.limit - tell.looked
     if not tell.place or limit <= 0:
         return None
@@ -131,7 +130,9 @@ def _joined(first: SliceResponse, then: SliceResponse) -> SliceResponse:
 def tell_of(
     ask: SliceRequest, pairs: Sequence[tuple[bytes, bytes]], status: Status, *, is_whole: bool
 ) -> SliceResponse:
-    """Return what a slice of the store says; `is_whole`: nothing follows it in its part."""
+    """Return the response for scanned pairs. `is_whole` means that they reach the end of the
+    part.
+    """
     place = b"" if is_whole else _behind(pairs[-1][0], ask.span)
     meant = [pair for pair in pairs if is_entry(pair[0])] if ask.span.is_entries_only else pairs
     rows, states, lasts = _sliced(meant, ask.span, is_alone=ask.is_alone)
@@ -154,8 +155,7 @@ _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, 
 
 
 def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
-    """Return what a listing is about: keys with their records, their fingerprints, and until when
-    each has a value."""
+    """Return the matching keys with their records, their fingerprints and their expiry times."""
     found: _Sliced | None = None if is_alone else _compiled(pairs, span.head, span.is_plain)
     return sliced_by_text(pairs, span, is_alone=is_alone) if found is None else found
 
@@ -163,7 +163,7 @@ def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: b
 def sliced_by_text(
     pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool
 ) -> _Sliced:
-    """Return the same, whatever the records are."""
+    """The Python version of `_sliced`, which handles every kind of record."""
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]
     if span.is_plain:
@@ -174,14 +174,14 @@ def sliced_by_text(
 
 
 def _fitting(rows: Sequence[tuple[bytes, bytes]], room: int) -> int:
-    """Return how many records may be told: one at least where a whole answer has room for them."""
+    """Return how many records fit into `room` bytes: at least one if that is a whole slice's."""
     sizes = accumulate(len(data) for _, data in rows)
     count = sum(size <= room for size in sizes)
     return count or int(room >= SLICE_BYTES)
 
 
 def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
-    """Return a record's fingerprint, and until when it has a value."""
+    """Return a record's fingerprint and the time until which it has a value."""
     try:
         if is_alone:
             verify(key, data)
@@ -191,8 +191,10 @@ def _state(key: StorageKey, data: bytes, *, is_alone: bool) -> tuple[int, int]:
 
 
 def _behind(key: bytes, span: KeyRange) -> bytes:
-    """Return where whoever goes on after a key begins: past its whole collection, if the span
-    includes no entry of that collection."""
+    """Return the position at which a scan continues after a key.
+
+    This skips the key's whole collection if the range includes none of its entries.
+    """
     if span.is_reverse:
         return key
     end = sort_part_at(key) if span.is_plain or not has_head(key, span.head) else len(key)
