@@ -48,7 +48,7 @@ _REST_US = 10_000_000
 """Between two looks whether a counter's writers can be folded."""
 _MINUTE_MS = 60_000
 
-_UNTOLD = "too few owners told what the key holds"
+_UNTOLD = "read quorum not met: too few replicas returned the key's current record"
 
 Read = Callable[[ClientGet, Then], None]
 """Begins a read for this node itself."""
@@ -78,7 +78,10 @@ class Counters:
         for its loser; and a touch for a write."""
         for member in self._replica.topology.members if self.unable else ():
             if member.number in self.unable:
-                return f"{member.id} runs a version without counters and touches: upgrade it first"
+                return (
+                    f"{member.id} runs a version that does not support counters and touches: "
+                    "upgrade it first"
+                )
         return ""
 
     def ask_first(self, origin: int, request: ClientPut) -> None:

@@ -67,7 +67,7 @@ class Forwards:
 
     def on_unreachable(self, op_id: int, op: ForwardOp, node: NodeNumber) -> None:
         """The link to the node that coordinates for us is gone."""
-        self._end(op_id, op, op.on_unreachable(node, "the link to it is gone"))
+        self._end(op_id, op, op.on_unreachable(node, "the connection to it was lost"))
 
     def on_silent(self, op_id: int, op: ForwardOp) -> None:
         """The node that coordinates for us has been silent for too long: ask another, too."""
@@ -82,7 +82,7 @@ class Forwards:
         if now >= op.request.deadline_us:
             self._end(op_id, op, op.on_lost("the deadline passed"))
         elif 0 < op.late_until_us <= now and not self._may_be_answered(op):
-            self._end(op_id, op, op.on_lost("it is silent"))
+            self._end(op_id, op, op.on_lost("it is not responding"))
         else:
             self._ops.wake_at_deadline(op.request, op_id)
 

@@ -46,10 +46,10 @@ from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
 
-_NO_OWNER = (ErrorCode.UNAVAILABLE, "no owner of the key can be reached")
-_NO_SPACE = (ErrorCode.STORAGE_FULL, "no space is left at this node")
-_UNREADABLE = (ErrorCode.CORRUPT_DATA, "this node cannot read what it holds of the key")
-_ELSEWHERE = (ErrorCode.STALE_EPOCH, "other nodes hold the key, which can be reached")
+_NO_OWNER = (ErrorCode.UNAVAILABLE, "no replica of the key is reachable")
+_NO_SPACE = (ErrorCode.STORAGE_FULL, "this node has no disk space left")
+_UNREADABLE = (ErrorCode.CORRUPT_DATA, "the key's record on this node is damaged")
+_ELSEWHERE = (ErrorCode.STALE_EPOCH, "the key belongs to other nodes, which are reachable")
 _PASSING = (
     Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD, Status.REFUSED_EPOCH,
 )  # fmt: skip
@@ -235,7 +235,10 @@ class PutCoordinator:
             spare = len(self._ops.stand_ins(request.key, holders))
             lacks = lacking(rows, near + away[:spare], request.w)
         if lacks:
-            text = f"{max(0, request.w - lacks)} of {request.w} owners can be reached"
+            text = (
+                f"write quorum not met: {max(0, request.w - lacks)} of {request.w} required "
+                "replicas are reachable"
+            )
             self._answer_not_applied(origin, request, (ErrorCode.UNAVAILABLE, text))
         return not lacks
 
@@ -396,5 +399,5 @@ class PutCoordinator:
     ) -> None:
         text = str(exc)
         if isinstance(exc, RecordLimitExceeded):
-            text = f"read the key and merge first: it would have {exc}"
+            text = f"the write would give the key {exc}: read the key and merge its siblings first"
         self._answer_not_applied(origin, request, (ErrorCode.INVALID_REQUEST, text))

@@ -197,7 +197,7 @@ class PutOp:
 
     def on_late(self, now: Instant) -> Failure:
         """The silent have had their moment: another coordinator may reach others."""
-        return self._uncertain("those that are left are silent", now)
+        return self._uncertain("the others are not responding", now)
 
     def on_ack(self, node: NodeNumber, state: Record | None, now: Instant) -> PutResult | None:
         """A node holds the write durably; `state` is what it holds if that is not what was
@@ -240,7 +240,7 @@ class PutOp:
         ]
         if not lacking(self.rows, open_slots, self.request.w):
             return None
-        return self._uncertain("too few owners can still acknowledge", now)
+        return self._uncertain("too few replicas can still acknowledge", now)
 
     def follow(
         self, holders: Sequence[NodeNumber], rows: Rows, lasting: Collection[NodeNumber]
@@ -317,7 +317,9 @@ class PutOp:
     def _uncertain(self, why: str, now: Instant) -> Failure:
         w = self.request.w
         filled = w - lacking(self.rows, {self.slot_of(node) for node in self._acked}, w)
-        text = f"{max(0, filled)} of {w} owners acknowledged: {why}"
+        text = (
+            f"write quorum not met: {max(0, filled)} of {w} required replicas acknowledged; {why}"
+        )
         return Failure(
             self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, self._replies(now)
         )
@@ -361,7 +363,9 @@ class ForwardOp:
             if len(self.over) < len(self.sent_to):
                 return None
             if reply.outcome is Outcome.NOT_APPLIED and self._may_be_applied():
-                return self.on_lost("one that was silent may have applied it")
+                return self.on_lost(
+                    "an earlier replica that stopped responding may have applied it"
+                )
         return reply._replace(id=self.request.id)
 
     def on_unreachable(self, node: NodeNumber, why: str) -> Failure | None:
@@ -371,7 +375,7 @@ class ForwardOp:
 
     def on_lost(self, why: str) -> Failure:
         """Its owner, or the time, is gone: it may have been applied there."""
-        text = f"sent on to an owner of the key, but {why}"
+        text = f"the write was forwarded to a replica of the key, but {why}"
         return Failure(self.request.id, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, text, 0, ())
 
     def _may_be_applied(self) -> bool:

@@ -135,6 +135,6 @@ class Fetched:
         return data
 
     def _note_damage(self, key: StorageKey, why: DamagedRecord) -> UnreadableRecord:
-        self.alarms.append(f"a record here is damaged: {why}")
+        self.alarms.append(f"a local record is damaged: {why}")
         self.damaged[key] = None
         return UnreadableRecord()

@@ -222,7 +222,7 @@ class Replica(FastPath):
         except UnreadableRecord:
             return ReplicaWriteReply(request.id, Status.ABSTAINED, _NOTHING)
         except (DamagedRecord, RecordLimitExceeded) as exc:
-            self.alarms.append(f"refused a record of another node: {exc}")
+            self.alarms.append(f"refused a record from another node: {exc}")
             return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
 
     def on_read(self, request: ReplicaRead, now: Instant) -> ReplicaReadReply:
@@ -249,7 +249,7 @@ class Replica(FastPath):
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = held = self._load(key)
         if clashing := clashes(held, theirs):
-            self.alarms.append(f"one dot, two payloads: {clashing[0]}")
+            self.alarms.append(f"dot {clashing[0]} has two different payloads")
             if request.kind is not WriteKind.OVERRULE:
                 self.disputed[key] = None
                 return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)
@@ -291,7 +291,7 @@ class Replica(FastPath):
             # Nothing but tombstones, or nothing at all: it frees what it finds, as a delete does.
             return self.refusal(is_delete=all(each.is_tombstone for each in theirs.versions))
         if request.version >= len(theirs.versions):
-            raise DamagedRecord("no version of that index")
+            raise DamagedRecord("the write names a version that its record does not have")
         written = theirs.versions[request.version]
         if self.clock.is_too_far(written.timestamp, self._wall_ms):
             return Status.REFUSED_SKEW

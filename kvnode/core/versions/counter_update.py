@@ -174,7 +174,7 @@ def after(mine: Record, request: CounterWrite, now_ms: int) -> CounterState:
         count = count.touch(max(request.timestamp, latest + 1), request.expires_ms)
     writer, number = split_id(request.write_id)
     if writer < born_at((now_ms - COUNTER_WRITER_MS) // _MINUTE_MS):
-        raise NotCountable("this writer began more than a day ago: it must begin anew")
+        raise NotCountable("this counter writer id is more than a day old: use a new one")
     return count.add(writer, WriterTotal(number, int(request.value)))
 
 
