@@ -138,7 +138,7 @@ class Background:
     # ---- within --------------------------------------------------------------------------
 
     def _on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
-        self.reaping.on_peer_floors(peer, view, heard)
+        self.reaping.proof.on_report(peer, view.partition, heard)
 
     def _give_up(self, partition: Partition) -> None:
         self.cleanup.give_up(partition)

@@ -250,7 +250,7 @@ def test_one_dot_with_two_payloads_is_refused_and_raises_the_alarm(
     answer = link.ask(frame(topology, writes=write_of(key, second)))
     assert status_of(answer) == peer_pb2.REFUSED_INVALID
     assert pair.metric(_NODE, "alarms") == alarms + 1
-    assert "one dot, two payloads" in pair.log(_NODE)
+    assert "has two different payloads" in pair.log(_NODE)
     read = peer_pb2.ReplicaReads(id=[2], key=[key], timeout_ms=[_FAR_OFF])
     assert b"one" in link.ask(frame(topology, reads=read)).read_replies.record[0]
 

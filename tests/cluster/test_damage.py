@@ -320,7 +320,7 @@ def test_a_record_with_a_wrong_byte_is_brought_back_from_its_other_owners(
     with nodes.client("n3") as client:
         assert client.get("key7") == value_of("key7")
         until(lambda: answers_from_all(client), what="recovering")
-    assert "alarm a record here is damaged" in nodes.log("n3")
+    assert "alarm a local record is damaged" in nodes.log("n3")
     nodes.kill("n3")
     assert missing_on(nodes.store("n3"), {b"key7": value_of("key7")}) == []
 

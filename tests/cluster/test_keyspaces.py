@@ -168,7 +168,7 @@ def test_what_is_altered_survives_kills_and_can_be_cancelled(
         db.put_many(dict.fromkeys(KEYS, b"v"))
         nodes.kill("n3")
         db.alter_keyspace("default", r=1, w=3)
-        words = "n3 does not answer, and keyspace default waits for it"
+        words = "n3 is unreachable, which blocks keyspace default"
         until(lambda: words in "".join(db.transfers().waits), what="saying whom it waits for")
         assert [str(each) for each in db.transfers().altering] == [
             "keyspace default filling (r = 2 -> 1, w = 2 -> 3)"

@@ -23,7 +23,7 @@ def test_two_of_five_go_on(cluster: Callable[..., Nodes]) -> None:
         for node in ("n3", "n4", "n5"):
             nodes.kill(node)
         status, said = nodes.run("recover", "--lost", "n2,n3,n4", "--yes")
-        assert (status, "n2 answers, and is not lost" in said) == (2, True), said
+        assert (status, "n2 is reachable, so it is not lost" in said) == (2, True), said
         status, said = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
         assert status == 0, said
         assert "What only n3, n4 and n5 had" in said
@@ -43,12 +43,12 @@ def test_nodes_whose_disks_were_lost_vote_again(cluster: Callable[..., Nodes]) -
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
         status, said = nodes.run("recover", "--yes")
-        assert (status, "most members are left" in said) == (2, True), said
+        assert (status, "a majority of the members remains" in said) == (2, True), said
         for node in ("n3", "n4"):
             nodes.kill(node)
             rmtree(nodes.store(node))
         nodes.start("n3", "n4")
-        with pytest.raises(kvclient.Unavailable, match="`kvnode recover` has them vote again"):
+        with pytest.raises(kvclient.Unavailable, match="run `kvnode recover`"):
             db.create_keyspace("carts", timeout=3)
         status, said = nodes.run("recover", "--yes")
         assert status == 0, said

@@ -239,7 +239,7 @@ def test_without_a_quorum_a_write_is_unavailable_and_says_how_many_were_missing(
     assert answer.code is StatusCode.UNAVAILABLE
     assert answer.failure is not None
     assert answer.failure.outcome == kv_pb2.NOT_APPLIED
-    assert "1 of 2 owners can be reached" in answer.text
+    assert "write quorum not met: 1 of 2 required replicas are reachable" in answer.text
 
 
 # ---- what a node tells of the cluster ----------------------------------------------------------

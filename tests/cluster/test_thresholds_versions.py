@@ -125,7 +125,7 @@ def test_replicas_whose_siblings_exceed_the_limit_together_converge_once_a_clien
     half = constants.SIBLINGS_MAX // 2 + 1
     values = [b"sibling %03d" % number for number in range(2 * half)]
     with rig_for(tmp_path, Recovery.ANTI_ENTROPY, keyspaces=KEPT) as rig:
-        rig.allowed_errors += ("refused a record of another node",)
+        rig.allowed_errors += ("refused a record from another node",)
         kept = rig.db.keyspace("kept")
         rig.cluster.kill("n1", "n2")
         for value in values[:half]:

@@ -20,7 +20,7 @@ from kvnode.core.conflicts.settler import Settler
 from kvnode.core.messages import Instant, NodeNumber
 from kvnode.core.quorum.coordinator import Coordinator
 from kvnode.core.quorum.read import Effects, Phase, ReadOp
-from kvnode.core.reaping.reaper import Reaper
+from kvnode.core.reaping.reap_proof import ReapProof
 from kvnode.core.replica.conflict_log import ConflictLog
 from kvnode.core.versions import resolve
 from kvnode.core.versions.dvvset import Record, Version
@@ -122,7 +122,7 @@ def _two_lives_wait_for_one_another() -> list[Place]:
 
 
 def _what_a_lost_owner_had_said_counts() -> list[Place]:
-    return [(Reaper, "on_down", lambda self, peer: None)]
+    return [(ReapProof, "on_down", lambda self, peer: None)]
 
 
 def _absence_hides_nothing_among_siblings() -> list[Place]:

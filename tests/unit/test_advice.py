@@ -32,14 +32,16 @@ SAFE = {
     "put it back from a copy of the folder": "one small file, and the store is to be kept",
     "put it back as it was": "cluster.toml, whose old text the nodes go by",
     "use another disk. Copy this node's folder there": "the damaged one is to be kept",
-    "kvnode remove {} has the others take over": "its copies go to others before it leaves",
-    "only if its disk is gone, kvnode remove {} --lost": "refused where others lack what it held",
+    "to the existing nodes, run `kvnode remove {}`": "its copies go to others before it leaves",
+    "only if its disk is permanently lost, run `kvnode remove {} --lost`": (
+        "refused if other nodes lack its data"
+    ),
     "Only if its disk is permanently lost": "replace --lost is refused likewise",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
     "permanently gone; rebuild its data from other replicas": "what the flag means",
     "permanently gone, run the command with --lost": "refused where others lack what it held",
     "Move a node's data to other nodes and remove it": "what the command does",
-    "name those that are lost for good": "one that answers is refused",
+    "name the members that are permanently lost": "one that answers is refused",
     # who commands a key or a life
     "Only where none was yet, `kvnode config --key": "else its nodes refuse the new key",
     "Only if that folder is lost for good": "nothing is left that could be preferred",

@@ -207,10 +207,10 @@ class _ReapingJob(Job):
 
     def on_up(self, peer: NodeNumber, tick: Tick) -> None:
         # A report from the peer's previous incarnation may have arrived after that one went down.
-        self.reaper.on_down(peer)
+        self.reaper.proof.on_down(peer)
 
     def on_down(self, peer: NodeNumber, tick: Tick) -> None:
-        self.reaper.on_down(peer)
+        self.reaper.proof.on_down(peer)
 
     def on_topology(self, changed: Set[Partition], tick: Tick) -> None:
         self.reaper.follow(changed)

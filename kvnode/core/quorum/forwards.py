@@ -25,7 +25,7 @@ from kvnode.core.messages import (
 from kvnode.core.quorum.operations import Operations
 from kvnode.core.quorum.put_op import ForwardOp
 
-_OLDER = "no node that coordinates the key's writes, and can be reached, understands this one: "
+_OLDER = "no reachable replica of the key supports this kind of write: "
 
 
 class Forwards:

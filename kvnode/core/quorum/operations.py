@@ -17,6 +17,7 @@ from kvnode.core.messages import (
     ClientGet,
     ClientPut,
     DigestResult,
+    Failure,
     GetResult,
     Instant,
     NodeNumber,
@@ -27,9 +28,11 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.put_op import ForwardOp, PutOp, Rows, WriteQuorum
 from kvnode.core.quorum.read import ReadOp
+from kvnode.core.quorum.replies import UNREACHED
 from kvnode.core.replica.replica import Replica
 from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.timer_wheel import TimerWheel, at_common_instant
+from kvproto.formatting import listed
 
 _Request = TypeVar("_Request", ClientGet, ClientPut)
 Operation = ReadOp | PutOp | ForwardOp
@@ -87,11 +90,23 @@ class Operations:
 
     def answer(self, origin: int, result: Result) -> None:
         """Answer whoever asked: a client's session, or (negative) the node that sent a write on."""
+        if type(result) is Failure:
+            result = self._naming_down_nodes(result)
         if origin >= 0:
             self.out.answer(SessionId(origin), result)
         else:
             assert not isinstance(result, GetResult | DigestResult)  # only writes are sent on
             self.out.send(-origin, result)
+
+    def _naming_down_nodes(self, failure: Failure) -> Failure:
+        """Return the failure with the unreachable replicas named in its message, once."""
+        numbers = [reply.node for reply in failure.replies if reply.answer == UNREACHED]
+        members = filter(None, map(self._replica.topology.by_number, sorted(numbers)))
+        names = [member.id for member in members]
+        if not names or failure.message.endswith(" down"):  # A forwarded write has them already.
+            return failure
+        verb = "is" if len(names) == 1 else "are"
+        return failure._replace(message=f"{failure.message}; {listed(names)} {verb} down")
 
     def is_mere_ack(self, reply: ReplicaWriteReply) -> bool:
         """Say whether nothing comes of an answer but that a client's write is counted once more, or

@@ -38,7 +38,6 @@ from kvnode.core.messages import (
     ReplicaWriteReply,
     Status,
 )
-from kvnode.core.quorum.asking import Asking
 from kvnode.core.quorum.read_effects import ReadEffects
 from kvnode.core.quorum.replies import UNREACHED, ReadReplies, asking_floors
 from kvnode.core.ring.topology import Resolve
@@ -67,24 +66,32 @@ Then: TypeAlias = Callable[[Record | None, bool], None]
 """Receives the merged record, or None without a quorum, and whether only owners made the quorum."""
 
 
-class ReadOp(Asking):
+class ReadOp:
     """One quorum read in progress."""
 
     __slots__ = (
         "_decision",
+        "_late",
         "_late_until_us",
+        "_may_stand_in",
         "_mending",
         "_patience",
         "_phase_ends_us",
+        "_reachable",
         "_waits_for_all",
+        "asked",
         "epoch",
+        "holders",
         "id",
         "judged_ms",
         "mended",
         "needs_payloads",
         "origin",
+        "owners",
         "phase",
         "repair_failed",
+        "replies",
+        "request",
         "started_us",
         "then",
         "wanted",
@@ -112,6 +119,7 @@ class ReadOp(Asking):
         self.then: Then | None = None
         """For an internal read, the callback that receives the result instead of a client."""
         self.owners = owners
+        """The replicas that count towards r."""
         self.holders = holders = owners if holders is None else holders
         self.epoch = epoch
         """The epoch of the topology that determined the owners."""
@@ -122,6 +130,7 @@ class ReadOp(Asking):
         self.repair_failed = False
         self.asked: list[NodeNumber] = []
         self._late: set[NodeNumber] = set()
+        """The nodes that were asked and are suspected. They may still respond."""
         self._mending: list[NodeNumber] = []
         self._decision: Decision | None = None
         self.judged_ms = 0
@@ -132,6 +141,7 @@ class ReadOp(Asking):
         """The end of the wait when only suspected nodes remain; 0 if that wait has not begun."""
         self._reachable = list(reachable)
         self._may_stand_in = request.keyspace.sloppy
+        """Whether fallback nodes are allowed and have not been added to the candidates yet."""
         self._waits_for_all = self.needs_payloads = request.explain
         if len(reachable) < len(owners):
             self.replies.failed = {each: UNREACHED for each in owners if each not in reachable}
@@ -348,7 +358,7 @@ class ReadOp(Asking):
                 fx, ErrorCode.CORRUPT_DATA, "the record is damaged on too many replicas", now
             )
         else:
-            self._fail(fx, ErrorCode.UNAVAILABLE, "the others are down or still catching up", now)
+            self._fail(fx, ErrorCode.UNAVAILABLE, "the others are unavailable or catching up", now)
 
     def _wait_for_late(self, now: Instant, fx: Effects) -> bool:
         """Start or continue the one short wait for suspected nodes. Return False once it is
@@ -386,3 +396,49 @@ class ReadOp(Asking):
         )
         replies = self.replies.reports((*self.owners, *self.asked), now - self.started_us)
         fx.fail(self, Failure(self.request.id, code, Outcome.NONE, text, 0, replies))
+
+    # ---- choosing the nodes to ask -------------------------------------------------------
+
+    def silent(self) -> list[NodeNumber]:
+        """Return the nodes that were asked and have neither responded nor failed."""
+        return [node for node in self.asked if not self.replies.has(node)]
+
+    def _hopeful(self) -> int:
+        """Return the number of outstanding requests to nodes that are not suspected."""
+        return sum(node not in self._late for node in self.silent())
+
+    def _think_of_stand_ins(self, fx: Effects) -> None:
+        if self._may_stand_in:
+            self._may_stand_in = False
+            self._reachable += fx.stand_ins(self)
+
+    def _think_of_all(self, fx: Effects) -> None:
+        """Allow asking every replica and fallback node, because r owners were not enough."""
+        if len(self.holders) > len(self.owners):
+            self._reachable += [n for n in fx.others(self) if n not in self._reachable]
+        self._think_of_stand_ins(fx)
+
+    def _ask_owners(self, fx: Effects) -> None:
+        """Ask all owners that have not been asked."""
+        for node in self._fresh():
+            if node in self.owners:
+                self._ask_one(node, fx)
+
+    def _ask(self, fx: Effects, count: int) -> int:
+        """Ask up to `count` more unsuspected nodes, owners first. Return how many there were."""
+        hopeful = 0
+        for node in self._fresh():
+            hopeful += hopeful < count and self._ask_one(node, fx)
+        return hopeful
+
+    def _ask_one(self, node: NodeNumber, fx: Effects) -> bool:
+        """Ask a node, and return whether it is likely to respond, that is, not suspected."""
+        self.asked.append(node)
+        if is_late := fx.is_suspect(node):
+            self._late.add(node)
+        fx.ask(self, node)
+        return not is_late
+
+    def _fresh(self) -> list[NodeNumber]:
+        failed = self.replies.failed
+        return [n for n in self._reachable if n not in self.asked and n not in failed]

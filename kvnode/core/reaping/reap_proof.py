@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import NamedTuple
 
-from kvnode.core.antientropy.exchange import SharedRanges
 from kvnode.core.antientropy.responder import Holdings, PeerClocks
 from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import NodeNumber
@@ -45,9 +44,9 @@ class ReapProof:
         self._seen: dict[bytes, ClockReport] = {}
         """A cache of decoded reports."""
 
-    def on_peer_floors(self, peer: NodeNumber, view: SharedRanges, heard: PeerClocks) -> None:
+    def on_report(self, peer: NodeNumber, partition: Partition, heard: PeerClocks) -> None:
         """Record a peer's node clock, replacing its earlier report."""
-        self._heard[peer, view.partition] = heard
+        self._heard[peer, partition] = heard
 
     def on_down(self, peer: NodeNumber) -> None:
         """Discard the reports of a peer that has gone down, because it may return with an empty
@@ -56,10 +55,14 @@ class ReapProof:
         for name in [name for name in self._heard if name[0] == peer]:
             del self._heard[name]
 
-    def _forget(self, partitions: Set[Partition]) -> None:
+    def forget(self, partitions: Set[Partition]) -> None:
         """Discard the reports for partitions whose owners have changed."""
         for name in [name for name in self._heard if name[1] in partitions]:
             del self._heard[name]
+
+    def clear_cache(self) -> None:
+        """Drop the decoded reports, which bounds their memory."""
+        self._seen.clear()
 
     def obstacles(self, key: StorageKey, record: Record) -> list[ReapBlocker]:
         """Return the owners that prevent a record from being reaped, each with what it lacks."""
@@ -106,7 +109,7 @@ class ReapProof:
             self._seen[report] = seen
         return seen
 
-    def _is_any_heard(self, partition: Partition) -> bool:
+    def has_enough_reports(self, partition: Partition) -> bool:
         """Return whether enough owners have reported for any record of the partition to be
         reaped.
         """
@@ -115,13 +118,14 @@ class ReapProof:
         owners = topology.holders(partition, least_n)
         return all(self._is_proven(node, partition) for node in owners)
 
-    def _silent_owner(self, partition: Partition) -> NodeNumber:
+    def unreported_owner(self, partition: Partition) -> NodeNumber:
+        """Return an owner that has no proven report, or this node if all have one."""
         topology = self._replica.topology
         owners = topology.holders(partition, topology.replicas)
         silent = (node for node in owners if not self._is_proven(node, partition))
         return next(silent, self._replica.number)
 
-    def _is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
+    def is_met(self, partition: Partition, need: tuple[NodeNumber, int], counter: int) -> bool:
         """Return whether an owner's clock has reached the counter that a record was waiting for."""
         node, actor = need
         if not actor or not self._is_proven(node, partition):
@@ -130,7 +134,8 @@ class ReapProof:
             return self._holdings.floors.floor(partition, actor) >= counter
         return self._seen_by(node, partition).floors.get(actor, 0) >= counter
 
-    def _is_owner(self, key: StorageKey) -> bool:
+    def is_owner(self, key: StorageKey) -> bool:
+        """Return whether this node is a current or pending replica of a key."""
         topology = self._replica.topology
         keyspace = topology.stored(keyspace_of(key))
         partition = self._holdings.trees.partition_of(key)

@@ -89,17 +89,38 @@ class _Left:
     """
 
 
-class Reaper(ReapProof):
+class Reaper:
     """Reaps the tombstones and expired records of one node."""
 
     __slots__ = (
-        "_asked", "_began", "_is_asking", "_is_busy", "_left", "_max_skew_ms", "_next_pass", "_of",
-        "_pass_began", "_scan", "_scans", "_share_ms", "_shares", "_todo", "_unanswered",
-        "_wakes_at", "_wall_ms", "forgetting", "reaped",
+        "_asked",
+        "_began",
+        "_holdings",
+        "_is_asking",
+        "_is_busy",
+        "_left",
+        "_max_skew_ms",
+        "_next_pass",
+        "_of",
+        "_pass_began",
+        "_replica",
+        "_scan",
+        "_scans",
+        "_share_ms",
+        "_shares",
+        "_todo",
+        "_unanswered",
+        "_wakes_at",
+        "_wall_ms",
+        "forgetting",
+        "proof",
+        "reaped",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, holdings: Holdings, limits: Limits) -> None:
-        super().__init__(replica, holdings)
+        self._replica = replica
+        self._holdings = holdings
+        self.proof = ReapProof(replica, holdings)
         self._of = max(1, min(_SHARES, limits.exchange_interval_ms // _SHARE_MS))
         self._share_ms = limits.exchange_interval_ms // self._of
         """The interval between two passes, each of which handles one group of partitions."""
@@ -134,7 +155,7 @@ class Reaper(ReapProof):
 
     def follow(self, changed: Set[Partition]) -> None:
         """Discard what is known about partitions whose owners have changed."""
-        self._forget(changed)
+        self.proof.forget(changed)
         self.forgetting.follow(changed)
         for partition in sorted(changed):
             self._left.pop(partition, None)
@@ -153,7 +174,8 @@ class Reaper(ReapProof):
             self.forgetting.on_nothing_kept(member)
         for answer in tell.answers:
             if answer.verdict not in (RootComparison.NOT_NOW, RootComparison.SAME):
-                self._heard[member, answer.partition] = PeerClocks(answer.report, answer.is_proven)
+                report = PeerClocks(answer.report, answer.is_proven)
+                self.proof.on_report(member, answer.partition, report)
         self._unanswered -= 1
         if self._is_asking and not self._unanswered:
             self._wakes_at = Instant(0)
@@ -244,10 +266,10 @@ class Reaper(ReapProof):
                 self._unanswered += 1
 
     def _plan_pass(self) -> None:
-        self._seen.clear()
+        self.proof.clear_cache()
         for partition, left in [*self._left.items()]:
             if self._is_meant(partition) and any(
-                self._is_met(partition, *need) for need in left.needs.items()
+                self.proof.is_met(partition, *need) for need in left.needs.items()
             ):
                 self._look_anew(partition)
         self._todo.extend((partition, None) for partition in sorted(self._due()))
@@ -263,7 +285,7 @@ class Reaper(ReapProof):
     def _step(self, now: Instant, out: Outbox) -> None:
         """Request scans for the next few partitions."""
         self._began = now
-        self._seen.clear()
+        self.proof.clear_cache()
         entries = _SLICE_BUSY if self._is_yielding(now) else _SLICE
         tombstones = self._replica.tombstones
         some = [self._todo.popleft() for _ in range(min(_AT_ONCE, len(self._todo)))]
@@ -288,7 +310,11 @@ class Reaper(ReapProof):
     def wanted(self, event: Scanned) -> list[StorageKey]:
         """Return the keys whose records a turn must fetch to process this slice."""
         stretch = self._scans.get(event.id)
-        if stretch is None or not stretch.is_queue or not self._is_any_heard(stretch.partition):
+        if (
+            stretch is None
+            or not stretch.is_queue
+            or not self.proof.has_enough_reports(stretch.partition)
+        ):
             return []
         latest = self._wall_ms - self._max_skew_ms
         return [key_at(name) for name, _ in event.pairs or () if due_at(name) <= latest]
@@ -351,7 +377,7 @@ class Reaper(ReapProof):
         """
         key = key_at(name)
         if not self._replica.has_fetched(key):
-            self._leave(partition, name, self._silent_owner(partition), 0, 0)
+            self._leave(partition, name, self.proof.unreported_owner(partition), 0, 0)
             return
         try:
             record = self._replica.peek(key)
@@ -363,10 +389,10 @@ class Reaper(ReapProof):
             batch = self._replica.batch
             batch.delete(Family.TOMBSTONES, name)
             self._replica.tombstones.note(key, None, self._replica.held(key), batch)
-        elif obstacles := self.obstacles(key, record):
+        elif obstacles := self.proof.obstacles(key, record):
             lacks = obstacles[0].lacks or (MissingDots(0, 0, 0),)
             self._leave(partition, name, obstacles[0].node, lacks[0].actor, lacks[0].needed)
-        elif self._is_owner(key):
+        elif self.proof.is_owner(key):
             self._replica.remove(key, record, is_known_everywhere=is_nothing_kept)
             self.reaped += 1
 

@@ -249,7 +249,7 @@ class Replica(FastPath):
             return ReplicaWriteReply(request.id, refusal, _NOTHING)
         mine = held = self._load(key)
         if clashing := clashes(held, theirs):
-            self.alarms.append(f"dot {clashing[0]} has two different payloads")
+            self.alarms.append(f"{clashing[0]} has two different payloads")
             if request.kind is not WriteKind.OVERRULE:
                 self.disputed[key] = None
                 return ReplicaWriteReply(request.id, Status.REFUSED_INVALID, _NOTHING)

@@ -182,7 +182,7 @@ class RepairCalls:
             return
         answer.state = self._state_of(record)
         if answer.state == "ready":
-            obstacles = self._node.background.reaping.obstacles(key, record)
+            obstacles = self._node.background.reaping.proof.obstacles(key, record)
             answer.waits_for.extend(map(self._obstacle, obstacles))
             answer.state = "waits" if obstacles else "ready"
 

@@ -22,7 +22,7 @@ from kvnode.core.messages import (
 )
 from kvnode.core.quorum.put_coordinator import PutCoordinator
 from kvnode.core.quorum.put_op import PutOp
-from kvnode.core.reaping.reaper import ReapBlocker, Reaper
+from kvnode.core.reaping.reaper import ReapBlocker, ReapProof
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.hash_trees import HashTrees
 from kvnode.core.versions.dvvset import Record
@@ -35,13 +35,15 @@ from tests.sim.planted import Place, mutant
 @mutant("reaped without the others' proof", breaks="2-reaped-with-proof", seed=6)
 def _reaped_alone() -> Sequence[Place]:
     """A tombstone goes as soon as its holder has seen what it covers."""
-    obstacle = Reaper._obstacle
+    obstacle = ReapProof._obstacle
 
-    def broken(self: Reaper, node: NodeNumber, partition: Any, held: Record) -> ReapBlocker | None:
+    def broken(
+        self: ReapProof, node: NodeNumber, partition: Any, held: Record
+    ) -> ReapBlocker | None:
         is_own = node == self._replica.number
         return obstacle(self, node, partition, held) if is_own else None
 
-    return [(Reaper, "_obstacle", broken)]
+    return [(ReapProof, "_obstacle", broken)]
 
 
 def _is_deleted(key: StorageKey, data: bytes) -> bool:

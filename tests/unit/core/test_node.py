@@ -265,7 +265,7 @@ def test_alarms_are_told_once() -> None:
     life = Life()
     life.store[KEY] = b"\x01#"
     life.turn(writes("b1"))
-    assert life.node.take_alarms() == ["a record here is damaged: record of 2 bytes is cut short"]
+    assert life.node.take_alarms() == ["a local record is damaged: record of 2 bytes is cut short"]
     assert life.node.take_alarms() == []
 
 

@@ -244,7 +244,7 @@ def test_a_write_that_makes_no_sense_is_refused_and_told(changes: dict[str, Any]
     fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", **changes)
     assert refused(fallback, reply) is Status.REFUSED_INVALID
-    assert fallback.replica.alarms[0].startswith("refused a hint of another node: ")
+    assert fallback.replica.alarms[0].startswith("refused to store a hint from another node: ")
 
 
 @pytest.mark.parametrize("owner", [99, ME])
@@ -271,7 +271,7 @@ def test_one_dot_with_two_payloads_is_refused_and_told() -> None:
     fallback.write(record(a("b1")), "b1")
     reply = fallback.write(record(a("b1", b"other")), "b1")
     assert reply.status is Status.REFUSED_INVALID
-    assert fallback.replica.alarms[0].endswith("one dot, two payloads: Dot(actor=2, counter=1)")
+    assert fallback.replica.alarms[0].endswith("Dot(actor=2, counter=1) has two different payloads")
     assert fallback.kept() == record(a("b1"))
 
 

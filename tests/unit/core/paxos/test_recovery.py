@@ -126,9 +126,9 @@ def test_the_same_member_recovers_time_and_again() -> None:
     ("lost", "words"),
     [
         (("n9",), "n9 is no member"),
-        (("n2", "n3", "n4"), "n2 answers, and is not lost"),
-        (("n5",), "most members are left"),
-        ((), "most members are left"),
+        (("n2", "n3", "n4"), "n2 is reachable, so it is not lost"),
+        (("n5",), "a majority of the members remains"),
+        ((), "a majority of the members remains"),
     ],
 )
 def test_what_is_no_recovery_is_refused(lost: tuple[str, ...], words: str) -> None:

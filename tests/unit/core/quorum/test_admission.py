@@ -74,7 +74,7 @@ def test_what_fits_neither_here_nor_there_is_refused_at_once_with_when_to_come_a
     failure = verdict.refused[0][1]
     assert (failure.code, failure.outcome) == (ErrorCode.OVERLOADED, Outcome.NONE)
     assert failure.retry_after_ms > 0
-    assert failure.message == "0 operations wait at this node"
+    assert failure.message == "node overloaded: 0 operations are queued"
 
 
 def test_a_refused_write_is_not_applied() -> None:
@@ -130,7 +130,7 @@ def test_a_deadline_that_passed_in_the_queue_is_told_and_nothing_begins_for_it()
     assert begun(verdict) == [(1, 3)]
     ((session, failure),) = verdict.refused
     assert (session, failure.id, failure.code) == (1, 2, ErrorCode.TIMEOUT)
-    assert "50 ms in the queue, from place 1" in failure.message
+    assert "50 ms in the queue, from position 1" in failure.message
     gate.check()
 
 
@@ -171,7 +171,7 @@ def test_a_queue_that_stands_lets_in_only_what_can_be_done_within_the_target() -
     gate, now = slow(running=100, waiting=10_000, ended_each_10_ms=10)
     text, retry_ms = gate.refusal(at(now))
     assert 0.5 < gate.waiting / retry_ms < 2, "about a thousand a second, so as many ms"
-    assert f"{gate.waiting:,} operations wait at this node" in text
+    assert f"{gate.waiting:,} operations are queued" in text
     assert gate.room("greedy", at(now)) == 0
     assert gate.room("new", at(now)) == QUANTUM, "who has nothing waiting is not shut out"
     while gate.waiting > 40:

@@ -290,7 +290,7 @@ def test_too_few_reachable_owners_refuse_a_write_before_any_effect() -> None:
     desk.put()
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-    assert failure.message == "1 of 2 owners can be reached"
+    assert failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
@@ -361,7 +361,7 @@ def test_operations_beyond_the_bound_are_refused_at_once_with_when_to_come_again
     desk.put()
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.OVERLOADED, Outcome.NOT_APPLIED)
-    assert failure.message == "16 operations are in progress at this node"
+    assert failure.message == "node overloaded: 16 operations are in progress"
     assert failure.retry_after_ms > 0
     desk.get()
     assert (desk.failure().code, desk.failure().outcome) == (ErrorCode.OVERLOADED, Outcome.NONE)
@@ -394,7 +394,10 @@ def test_a_write_stamped_too_far_ahead_is_refused_with_both_figures() -> None:
     desk.put(ms=60_001)
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-    assert failure.message == "timestamp is 60,001 ms ahead; at most 60,000 are allowed"
+    assert (
+        failure.message
+        == "the write's timestamp is 60,001 ms ahead of this node's clock; max_skew_ms allows 60,000"
+    )
 
 
 def test_one_sibling_too_many_is_refused_with_what_to_do() -> None:
@@ -404,7 +407,7 @@ def test_one_sibling_too_many_is_refused_with_what_to_do() -> None:
     desk.put()
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED)
-    assert failure.message.startswith("read the key and merge first: it would have 129 siblings")
+    assert failure.message.startswith("the write would give the key 129 siblings")
     assert desk.desk.in_flight == 0
 
 
@@ -446,7 +449,7 @@ def test_a_write_is_never_sent_on_twice() -> None:
     [message] = desk.out.peers[3]
     assert isinstance(message, Failure)
     assert (message.id, message.outcome) == (8, Outcome.NOT_APPLIED)
-    assert message.message == "other nodes hold the key, which can be reached"
+    assert message.message == "the key belongs to other nodes, which are reachable"
 
 
 def test_a_write_that_was_sent_here_is_answered_to_the_node_that_sent_it() -> None:
@@ -477,7 +480,7 @@ def test_a_write_that_was_sent_on_is_uncertain_when_the_link_breaks() -> None:
     desk.lose(owner)
     failure = desk.failure()
     assert (failure.id, failure.outcome) == (8, Outcome.UNCERTAIN)
-    assert failure.message.endswith("but the link to it is gone")
+    assert failure.message.endswith("but the connection to it was lost")
 
 
 def test_a_write_that_was_sent_on_is_uncertain_at_its_deadline() -> None:

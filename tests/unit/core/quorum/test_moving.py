@@ -196,7 +196,7 @@ def test_a_write_that_one_row_cannot_take_is_refused_before_any_effect() -> None
     assert isinstance(answer, Failure)
     assert (answer.outcome, answer.message) == (
         Outcome.NOT_APPLIED,
-        "1 of 2 owners can be reached",
+        "write quorum not met: 1 of 2 required replicas are reachable",
     )
 
 

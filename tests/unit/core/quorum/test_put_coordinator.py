@@ -366,7 +366,7 @@ def test_a_strict_keyspace_refuses_at_once_what_owners_alone_cannot_hold() -> No
         ErrorCode.UNAVAILABLE,
         Outcome.NOT_APPLIED,
     )
-    assert desk.failure.message == "1 of 2 owners can be reached"
+    assert desk.failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
     assert desk.out.peers == {}
 
 
@@ -384,7 +384,7 @@ def test_in_a_strict_keyspace_nobody_ever_stands_in(how: str) -> None:
 def test_a_strict_write_of_a_key_whose_owners_are_all_away_is_not_applied() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     desk.put(keyspace=STRICT)
-    assert desk.failure.message == "no owner of the key can be reached"
+    assert desk.failure.message == "no replica of the key is reachable"
     assert not any(desk.kept.values())
 
 
@@ -392,7 +392,7 @@ def test_too_few_stand_ins_refuse_a_write_before_any_effect() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare[1:]])
     desk.put(w=3)
     assert desk.failure.outcome is Outcome.NOT_APPLIED
-    assert desk.failure.message == "2 of 3 owners can be reached"
+    assert desk.failure.message == "write quorum not met: 2 of 3 required replicas are reachable"
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
@@ -571,7 +571,7 @@ def test_a_write_may_be_applied_by_one_whose_link_is_gone() -> None:
     assert desk.answers == []
     desk.forwarded(second, not_applied())
     assert desk.failure.outcome is Outcome.UNCERTAIN
-    assert desk.failure.message.endswith("one that was silent may have applied it")
+    assert desk.failure.message.endswith("stopped responding may have applied it")
 
 
 def test_a_write_is_uncertain_once_the_links_to_all_that_were_asked_are_gone() -> None:
@@ -643,7 +643,10 @@ def test_a_write_that_only_silent_nodes_can_help_ends_soon_for_others_may_reach_
     assert desk.answers == []
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
-    assert desk.failure.message == "1 of 2 owners acknowledged: those that are left are silent"
+    assert (
+        desk.failure.message
+        == "write quorum not met: 1 of 2 required replicas acknowledged; the others are not responding"
+    )
     assert {reply.answer for reply in desk.failure.replies} == {"acknowledged", "pending"}
     assert desk.desk.in_flight == 0
 
@@ -706,7 +709,7 @@ def test_a_write_that_was_sent_on_to_silent_nodes_alone_ends_soon(*, is_known_be
     assert desk.answers == []
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
-    assert desk.failure.message.endswith("it is silent")
+    assert desk.failure.message.endswith("it is not responding")
     assert desk.desk.in_flight == 0
 
 
@@ -759,7 +762,7 @@ def test_a_write_that_is_woken_before_its_deadline_asks_to_be_woken_again() -> N
 def test_a_write_that_too_few_could_hold_is_not_kept_here_in_an_owners_place() -> None:
     desk = Desk(THEIRS, away=range(2, 7))
     desk.put(w=2)
-    assert desk.failure.message == "1 of 2 owners can be reached"
+    assert desk.failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
     assert desk.failure.outcome is Outcome.NOT_APPLIED
     assert not any(desk.kept.values())
 
@@ -772,7 +775,7 @@ def test_one_sibling_too_many_is_refused_by_a_stand_in_with_what_to_do() -> None
     kept = dict(desk.kept)
     desk.put(is_explicit=True)
     assert desk.failure.code is ErrorCode.INVALID_REQUEST
-    assert "read the key and merge first" in desk.failure.message
+    assert "read the key and merge its siblings first" in desk.failure.message
     assert desk.kept == kept
 
 

@@ -610,7 +610,8 @@ def test_abstention_is_not_absence() -> None:
     assert read.fx.failure.code is ErrorCode.CORRUPT_DATA
     assert read.fx.failure.outcome is Outcome.NONE
     assert (
-        read.fx.failure.message == "0 of 2 owners answered: too few owners can read what they hold"
+        read.fx.failure.message
+        == "read quorum not met: 0 of 2 required replicas responded; the record is damaged on too many replicas"
     )
 
 
@@ -646,7 +647,7 @@ def test_unproven_owners_alone_cannot_answer() -> None:
     for node in (1, 2, 3):
         read.hear(node, OLD, status=Status.UNPROVEN)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert read.fx.failure.message.endswith("too few owners can be believed")
+    assert read.fx.failure.message.endswith("the others are unavailable or catching up")
     assert [reply.answer for reply in read.fx.failure.replies] == ["record", "record", "pending"]
 
 
@@ -691,7 +692,10 @@ def test_too_few_reachable_owners_fail_at_once() -> None:
     read = Reading(reachable=(3,))
     assert read.fx.asked == []
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert read.fx.failure.message == "0 of 2 owners answered: too few owners can be reached"
+    assert (
+        read.fx.failure.message
+        == "read quorum not met: 0 of 2 required replicas responded; too few replicas are reachable"
+    )
     answers = {reply.node: reply.answer for reply in read.fx.failure.replies}
     assert answers == {1: "unreached", 2: "unreached", 3: "pending"}
 
@@ -710,7 +714,10 @@ def test_an_owner_that_is_lost_before_it_is_asked_never_is() -> None:
     assert read.fx.asked == [1, 2]
     read.lose(2)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert read.fx.failure.message == "0 of 2 owners answered: too few owners can be believed"
+    assert (
+        read.fx.failure.message
+        == "read quorum not met: 0 of 2 required replicas responded; the others are unavailable or catching up"
+    )
 
 
 def test_losing_an_owner_twice_or_after_its_reply_changes_nothing() -> None:
@@ -795,7 +802,10 @@ def test_the_deadline_fails_a_read_and_tells_who_answered_what() -> None:
     read.wake(DEADLINE_US)
     failure = read.fx.failure
     assert (failure.code, failure.outcome) == (ErrorCode.TIMEOUT, Outcome.NONE)
-    assert failure.message == "1 of 2 owners answered: the deadline passed"
+    assert (
+        failure.message
+        == "read quorum not met: 1 of 2 required replicas responded; the deadline passed"
+    )
     assert [(reply.node, reply.answer, reply.after_us) for reply in failure.replies] == [
         (1, "absent", 30),
         (2, "pending", DEADLINE_US),
@@ -822,7 +832,7 @@ def test_a_session_read_fails_when_no_owner_has_what_was_seen() -> None:
         read.hear(node, OLD)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
     assert read.fx.failure.message == (
-        "no owner that can be reached has all that this session has seen"
+        "no reachable replica has all the writes that this session has seen"
     )
 
 
@@ -926,7 +936,10 @@ def test_stand_ins_are_asked_at_once_where_owners_are_too_few() -> None:
 def test_too_few_owners_and_stand_ins_together_fail_at_once() -> None:
     read = Reading(r=3, reachable=(3,), stand_ins=(4,))
     assert read.fx.asked == []
-    assert read.fx.failure.message == "0 of 3 owners answered: too few owners can be reached"
+    assert (
+        read.fx.failure.message
+        == "read quorum not met: 0 of 3 required replicas responded; too few replicas are reachable"
+    )
 
 
 def test_a_stand_in_that_keeps_nothing_does_not_count_and_another_is_asked() -> None:
@@ -956,7 +969,7 @@ def test_an_answer_that_needed_stand_ins_says_so() -> None:
     read.hear(3, OLD)
     read.hear(4, OLD)
     assert read.fx.decision.confidence is Confidence.STAND_INS
-    assert read.fx.decision.rule.endswith("stand-ins made up the number")
+    assert read.fx.decision.rule.endswith("fallback nodes completed the quorum")
 
 
 def test_an_answer_that_r_owners_gave_does_not_speak_of_stand_ins() -> None:
@@ -975,7 +988,7 @@ def test_a_conflict_among_stand_ins_keeps_its_own_confidence() -> None:
     read.hear(4, OLD)
     read.mend(3)
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
-    assert read.fx.decision.rule.endswith("stand-ins made up the number")
+    assert read.fx.decision.rule.endswith("fallback nodes completed the quorum")
 
 
 def test_an_owner_is_mended_with_what_a_stand_in_keeps_and_never_the_stand_in() -> None:
@@ -1030,7 +1043,7 @@ def test_when_only_the_silent_are_left_the_read_ends_soon_for_others_may_reach_m
     read.wake(1_000 * (SILENT_MS + 100))
     (failure,) = read.fx.failures
     assert failure.code is ErrorCode.UNAVAILABLE
-    assert "1 of 2 owners answered" in failure.message
+    assert "read quorum not met: 1 of 2 required replicas responded" in failure.message
 
 
 def test_a_read_whose_late_owners_did_answer_asks_for_no_instant_that_is_over() -> None:
@@ -1058,7 +1071,7 @@ def test_a_suspect_that_is_asked_in_anothers_place_is_not_relied_on() -> None:
     read.wake(1_000 * (SILENT_MS - 1))
     assert read.fx.is_open
     read.wake(1_000 * (SILENT_MS + 100))
-    assert "1 of 2 owners answered" in read.fx.failure.message
+    assert "read quorum not met: 1 of 2 required replicas responded" in read.fx.failure.message
 
 
 def test_a_suspect_that_answers_after_all_counts() -> None:
@@ -1096,7 +1109,7 @@ def test_a_session_waits_a_moment_for_the_silent_and_then_asks_floors(
         read.hear(node, OLD, after_us=1_000 * (SILENT_MS + 101))
     read.hear(4, None, after_us=1_000 * (SILENT_MS + 101))
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert "has all that this session has seen" in read.fx.failure.message
+    assert "has all the writes that this session has seen" in read.fx.failure.message
 
 
 def test_a_session_is_answered_by_a_silent_node_that_speaks_in_time() -> None:
@@ -1138,7 +1151,7 @@ def test_a_session_fails_when_stand_ins_have_not_what_was_seen_either() -> None:
     for node in (1, 2, 3):
         read.hear(node, OLD)
     read.hear(4, None)
-    assert "has all that this session has seen" in read.fx.failure.message
+    assert "has all the writes that this session has seen" in read.fx.failure.message
 
 
 def test_in_a_strict_keyspace_no_stand_in_is_asked() -> None:

@@ -35,19 +35,19 @@ def test_what_can_succeed_is_taken_on(request_: ClientGet | ClientPut) -> None:
             {"in_flight": 1_600},
             ErrorCode.OVERLOADED,
             ErrorCode.OVERLOADED,
-            "1,600 operations are in progress at this node",
+            "node overloaded: 1,600 operations are in progress",
         ),
         (
             {"now": at(5_000_000)},
             ErrorCode.TIMEOUT,
             ErrorCode.UNAVAILABLE,
-            "the deadline passed before it began",
+            "the deadline passed before the operation started",
         ),
         (
             {"clock_is_off": True},
             ErrorCode.UNAVAILABLE,
             ErrorCode.UNAVAILABLE,
-            "this node's clock differs from most of its peers'; it coordinates nothing",
+            "this node's clock differs from most of its peers' clocks, so it coordinates no requests",
         ),
     ],
     ids=["load", "lateness", "clock"],
@@ -82,5 +82,5 @@ def test_a_refused_stamp_is_told_with_both_figures() -> None:
     assert refusal == refused(
         put(),
         ErrorCode.UNAVAILABLE,
-        "timestamp is 90,000 ms ahead; at most 60,000 are allowed",
+        "the write's timestamp is 90,000 ms ahead of this node's clock; max_skew_ms allows 60,000",
     )

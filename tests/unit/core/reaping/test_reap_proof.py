@@ -32,8 +32,8 @@ def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[
         view = shared(TOPOLOGY, ME, node, partition)
         assert view is not None
         if report is not None:
-            witnesses.on_peer_floors(node, view, PeerClocks(report, is_proven=True))
-    return witnesses.obstacles(KEY, held)
+            witnesses.proof.on_report(node, view.partition, PeerClocks(report, is_proven=True))
+    return witnesses.proof.obstacles(KEY, held)
 
 
 def seen(*names: str) -> bytes:

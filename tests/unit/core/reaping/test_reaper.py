@@ -80,7 +80,9 @@ class Grave:
             told.add(self.partition, dot(name))
         view = shared(TOPOLOGY, ME, node, self.partition)
         assert view is not None
-        self.reaping.on_peer_floors(node, view, PeerClocks(told.report(self.partition), is_proven))
+        self.reaping.proof.on_report(
+            node, view.partition, PeerClocks(told.report(self.partition), is_proven)
+        )
         return self
 
     def walk_again(self) -> bool:
@@ -177,20 +179,20 @@ def test_a_record_with_a_live_version_stays() -> None:
 def test_an_owner_that_has_said_nothing_is_in_the_way() -> None:
     node = Grave().sees(*ALL).hears(B, *ALL)
     assert node.walk()
-    assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(C, False, False, ())]
+    assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, False, False, ())]
 
 
 def test_a_floor_that_does_not_cover_the_dot_or_the_context_is_in_the_way() -> None:
     for names, lack in ((("a1", "b1"), MissingDots(1, 2, 1)), (("a1", "a2"), MissingDots(2, 1, 0))):
         node = Grave().sees(*ALL).hears(B, *ALL).hears(C, *names)
         assert node.walk()
-        assert node.reaping.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
+        assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
 
 
 def test_this_node_s_own_floor_must_cover_it_too() -> None:
     node = Grave().sees("a1", "a2").hears(B, *ALL).hears(C, *ALL)
     assert node.walk()
-    assert node.reaping.obstacles(KEY, DEAD) == [
+    assert node.reaping.proof.obstacles(KEY, DEAD) == [
         ReapBlocker(ME, True, True, (MissingDots(2, 1, 0),))
     ]
 
@@ -454,6 +456,6 @@ def test_a_slice_that_was_cut_is_gone_on_with_behind_its_last_entry() -> None:
 def test_what_a_lost_owner_had_said_counts_no_more() -> None:
     """It may come back without its store."""
     node = ripe()
-    node.reaping.on_down(C)
+    node.reaping.proof.on_down(C)
     assert node.walk()
     assert not node.hears(C, *ALL).walk_again()

@@ -39,7 +39,7 @@ def test_nothing_waits_where_nothing_moves_or_all_is_due() -> None:
 def test_a_newcomer_that_is_away_is_named_with_the_ways_out() -> None:
     text = (
         "n6 does not answer, and 128 partitions wait for it: start it, or kvnode transfers "
-        "--cancel; only if its disk is gone, kvnode remove n6 --lost"
+        "--cancel; only if its disk is permanently lost, run `kvnode remove n6 --lost`"
     )
     assert waiting(JOINING, seen(JOINING, away=[6])) == (text,)
     assert waiting(filling(), seen(filling(), away=[6])) == (text,)
@@ -54,13 +54,13 @@ def test_a_newcomer_without_room_is_named_with_what_it_lacks() -> None:
     (line,) = waiting(JOINING, full)
     first = JOINING.goals[0].partition
     assert line == (
-        f"n6 has no room for partition {first} (1.2 GB): 900.0 MB free, 128 partitions wait"
+        f"n6 has too little disk space for partition {first} (1.2 GB): 900.0 MB free, which blocks 128 partitions"
     )
 
 
 def test_what_is_paused_says_how_it_goes_on() -> None:
     paused = changed(JOINING, [SteerTransfers(TransferAction.PAUSE)], b"")
-    line = "paused: 128 partitions wait for kvnode transfers --resume"
+    line = "paused: 128 partitions will move after `kvnode transfers --resume`"
     assert waiting(paused, seen(paused)) == (line,)
 
 
@@ -71,7 +71,9 @@ def test_copies_that_were_lost_and_are_made_no_more_since_that_was_cancelled_hav
     assert waiting(few, seen(few)) == (), "nobody could hold them"
     joining = changed(few, [AddNode("n4", "a:4")], b"")
     cancelled = changed(joining, [SteerTransfers(TransferAction.CANCEL)], b"")
-    line = "256 partitions with fewer than 3 copies: kvnode transfers --resume has them made"
+    line = (
+        "256 partitions with fewer than 3 replicas: run `kvnode transfers --resume` to create them"
+    )
     assert waiting(cancelled, seen(cancelled)) == (line,)
     resumed = changed(cancelled, [SteerTransfers(TransferAction.RESUME)], b"")
     assert len(resumed.goals) == 256
@@ -92,7 +94,7 @@ def test_old_owners_that_may_still_read_by_the_old_row_are_named() -> None:
     handed = due(filling(), seen(filling()))
     assert handed is not None
     lines = waiting(handed, seen(handed, away=[1, 2]))
-    assert any(line.startswith("n1 and n2 may not know yet who owns ") for line in lines)
+    assert any(line.startswith("n1 and n2 may not know the new replicas of ") for line in lines)
 
 
 def test_who_leaves_and_keeps_something_says_so() -> None:
@@ -100,10 +102,10 @@ def test_who_leaves_and_keeps_something_says_so() -> None:
     view = seen(leaving)
     keeps = {**view.standings, 6: view.standings[6]._replace(keeps=True)}
     (line,) = waiting(leaving, replace(view, standings=keeps))
-    assert line == "n6 leaves once others have what it keeps for them"
+    assert line == "n6 will leave once it has handed its remaining data over"
     (line,) = waiting(leaving, seen(leaving, away=[6]))
     assert line == (
-        "n6 does not answer, and may keep what others need: start it; only if its disk is gone, "
+        "n6 is unreachable and may hold data that other nodes need: start it; only if its disk is gone, "
         "kvnode remove n6 --lost"
     )
 
@@ -111,4 +113,6 @@ def test_who_leaves_and_keeps_something_says_so() -> None:
 def test_who_leaves_and_is_needed_for_a_majority_says_so() -> None:
     leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
     (line,) = waiting(leaving, seen(leaving, away=[1, 2]))
-    assert line.startswith("n5 stays until most of the other members can agree without it: start")
+    assert line.startswith(
+        "n5 cannot leave until a majority of the remaining members is reachable: start"
+    )

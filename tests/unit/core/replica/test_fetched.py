@@ -35,7 +35,7 @@ def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
         with pytest.raises(UnreadableRecord):
             read(one, KEY)  # type: ignore[operator]
     assert list(one.damaged) == [KEY]
-    assert one.alarms[0].startswith("a record here is damaged")
+    assert one.alarms[0].startswith("a local record is damaged")
     assert one.is_damaged(KEY)
 
 

@@ -291,5 +291,5 @@ def test_a_report_of_an_actor_that_cannot_be_is_refused() -> None:
 def test_a_report_of_more_runs_than_are_kept_is_refused() -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = [(each, each) for each in range(3, 6 + 2 * SEEN_INTERVALS_MAX, 2)]
-    with pytest.raises(BadClockReport, match="a report of"):
+    with pytest.raises(BadClockReport, match="node clock"):
         ClockReport.decode(floors.report(P))

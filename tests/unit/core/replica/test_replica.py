@@ -205,7 +205,7 @@ def test_a_damaged_record_is_not_written_through_and_raises_an_alarm() -> None:
     with pytest.raises(UnreadableRecord):
         owner.replica.coordinate(put(), NOW)
     assert not owner.replica.end()
-    assert owner.replica.alarms == ["a record here is damaged: record of 8 bytes is cut short"]
+    assert owner.replica.alarms == ["a local record is damaged: record of 8 bytes is cut short"]
 
 
 def crowd(count: int = SIBLINGS_MAX) -> Record:
@@ -298,7 +298,7 @@ def test_what_comes_for_a_damaged_record_never_replaces_it(written: str | None) 
     owner.store[KEY] = encode(KEY, record(version("c1")))[:-1] + b"#"
     assert owner.write(record(version("b1")), written).status is Status.ABSTAINED
     assert not owner.batch
-    assert owner.replica.alarms[0].startswith("a record here is damaged: ")
+    assert owner.replica.alarms[0].startswith("a local record is damaged: ")
 
 
 def test_a_damaged_record_of_another_node_is_refused_with_an_alarm() -> None:
@@ -307,7 +307,7 @@ def test_a_damaged_record_of_another_node_is_refused_with_an_alarm() -> None:
     assert reply.status is Status.REFUSED_INVALID
     assert not owner.batch
     assert owner.replica.alarms == [
-        "refused a record of another node: record of 2 bytes is cut short"
+        "refused a record from another node: record of 2 bytes is cut short"
     ]
 
 
@@ -333,7 +333,7 @@ def test_one_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     owner = Owner().holding(record(version("b1", b"x")))
     assert owner.write(record(version("b1", b"y")), "b1").status is Status.REFUSED_INVALID
     assert owner.held() == record(version("b1", b"x"))
-    assert owner.replica.alarms == ["one dot, two payloads: Dot(actor=2, counter=1)"]
+    assert owner.replica.alarms == ["Dot(actor=2, counter=1) has two different payloads"]
 
 
 def test_an_owner_that_is_overruled_takes_the_bytes_keeps_its_votes_and_raises_an_alarm() -> None:
@@ -341,14 +341,14 @@ def test_an_owner_that_is_overruled_takes_the_bytes_keeps_its_votes_and_raises_a
     overruling = record(version("b1", b"y"))
     assert owner.write(overruling, None, kind=WriteKind.OVERRULE).status is Status.DONE
     assert owner.held() == record(version("b1", b"y"), votes=((1, "b1"),))
-    assert owner.replica.alarms == ["one dot, two payloads: Dot(actor=2, counter=1)"]
+    assert owner.replica.alarms == ["Dot(actor=2, counter=1) has two different payloads"]
 
 
 def test_a_record_that_would_grow_too_large_is_refused_with_an_alarm() -> None:
     owner = Owner().holding(crowd())
     reply = owner.write(record(version("c1", ms=200, is_explicit=True)), "c1")
     assert reply.status is Status.REFUSED_INVALID
-    assert owner.replica.alarms[0].startswith("refused a record of another node: 129 siblings")
+    assert owner.replica.alarms[0].startswith("refused a record from another node: 129 siblings")
 
 
 def test_what_was_refused_does_not_count_as_seen() -> None:

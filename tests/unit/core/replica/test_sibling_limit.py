@@ -35,7 +35,7 @@ def crowd(count: int = SIBLINGS_KEPT) -> Record:
 
 def logged(owner: Owner) -> list[str]:
     entries = [decode_entry(*pair) for pair in owner.changed(Family.CONFLICT_LOG) if pair[1]]
-    assert all(entry.rule.startswith("newer, of more") for entry in entries)
+    assert all(entry.rule.startswith("newer; the key had more") for entry in entries)
     return [names(entry.loser)[0] for entry in entries]
 
 

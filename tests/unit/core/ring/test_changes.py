@@ -92,9 +92,12 @@ def test_settings_are_altered_and_what_is_not_named_stays() -> None:
         (CreateKeyspace("a\x1f7", {}), "printable text"),
         (CreateKeyspace("x" * 65, {}), "printable text of 1 to 64 bytes"),
         (CreateKeyspace("carts", {"n": 6}), "n must be 1 to the number of nodes, 5, not 6"),
-        (CreateKeyspace("carts", {"w": 4}), "keyspace carts: w must be 1 to its n, 3, not 4"),
+        (CreateKeyspace("carts", {"w": 4}), "keyspace carts: w must be between 1 and n (3), not 4"),
         (AlterKeyspace("default", {"n": 6}), "n must be 1 to the number of nodes, 5, not 6"),
-        (AlterKeyspace("default", {"r": 4}), "keyspace default: r must be 1 to its n, 3, not 4"),
+        (
+            AlterKeyspace("default", {"r": 4}),
+            "keyspace default: r must be between 1 and n (3), not 4",
+        ),
         (DropKeyspace("default"), "keyspace default always exists"),
     ],
 )

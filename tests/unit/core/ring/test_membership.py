@@ -135,14 +135,20 @@ def test_changes_made_together_are_judged_together() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ([RemoveNode("n1")], "keyspace default has n = 3 and 2 nodes would be left: add one first"),
+        (
+            [RemoveNode("n1")],
+            "keyspace default has n = 3 and 2 nodes would be left: add a node first",
+        ),
         ([SetNode("n1", weight=0)], "keyspace default has n = 3 and 2 nodes would be left"),
         ([RemoveNode(f"n{n}") for n in (1, 2)], "n = 3 and 1 node would be left"),
-        ([AddNode("n1", "b:1")], r"n1 is a member already, at a:1: kvnode set n1 --address b:1"),
-        ([AddNode("n6", "a:1")], "a:1 is the address of n1"),
-        ([SetNode("n2", address="A:1")], "A:1 is the address of n1"),
-        ([ReplaceNode("n1", "n2", "a:2")], "n2 is a member already: kvnode remove n1 has the"),
-        ([SIX, RemoveNode("n1"), AddNode("n1", "a:1")], "n1 is about to leave"),
+        (
+            [AddNode("n1", "b:1")],
+            r"n1 is already a member, at a:1: to move it, run `kvnode set n1 --address b:1",
+        ),
+        ([AddNode("n6", "a:1")], "a:1 is already the address of n1"),
+        ([SetNode("n2", address="A:1")], "A:1 is already the address of n1"),
+        ([ReplaceNode("n1", "n2", "a:2")], "n2 is already a member: to move the data of n1"),
+        ([SIX, RemoveNode("n1"), AddNode("n1", "a:1")], "n1 is leaving the cluster"),
     ],
 )
 def test_what_cannot_be_is_refused_in_words(changes: list[Change], words: str) -> None:
@@ -154,7 +160,7 @@ def test_what_cannot_be_is_refused_in_words(changes: list[Change], words: str) -
     "change", [RemoveNode("n9"), SetNode("n9"), ReplaceNode("n9", "n6", "a:6"), Recover(("n9",))]
 )
 def test_who_is_not_there_is_told_apart(change: Change) -> None:
-    with pytest.raises(UnknownName, match="n9 is no member: there are n1, n2, n3"):
+    with pytest.raises(UnknownName, match="n9 is not a member; the members are n1, n2, n3"):
         after(born(3), change)
 
 

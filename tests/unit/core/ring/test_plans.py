@@ -46,7 +46,7 @@ def test_one_for_one_moves_what_the_old_one_held() -> None:
     assert nodes["n4"] == NodePlan("n4", 153, 0, 0, 100 * GB + 153 * ONE)
     assert nodes["n6"] == NodePlan("n6", 0, 153, 153 * ONE, 100 * GB - 153 * ONE)
     assert nodes["n1"] == NodePlan("n1", 154, 154, 0, 100 * GB)
-    assert found.warnings == ("One node may die meanwhile",)
+    assert found.warnings == ("Tolerates 1 node failure during the move",)
 
 
 def test_many_small_records_take_longer_than_their_bytes() -> None:
@@ -55,7 +55,7 @@ def test_many_small_records_take_longer_than_their_bytes() -> None:
 
 
 def test_what_does_not_fit_is_refused_with_figures() -> None:
-    words = "n6 has no room for the 10.4 GB that it would get: 13.0 GB free, 14.0 GB needed"
+    words = "n6 has too little disk space for the 10.4 GB that it would receive: 13.0 GB free, 14.0 GB needed"
     with pytest.raises(InvalidChange, match=words):
         plan(born(), [SIX], view(born(), free=13 * GB))
 
@@ -73,20 +73,20 @@ def test_without_changes_it_is_what_is_left_to_move() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ([ReplaceNode("n2", "n6", "a:6")], ["One node may die meanwhile"]),
+        ([ReplaceNode("n2", "n6", "a:6")], ["Tolerates 1 node failure during the move"]),
         (
             [ReplaceNode("n2", "n6", "a:6", lost=True)],
             [
-                "What n2 had taken for others, and not handed on, is given up",
-                "No other node may die meanwhile",
+                "Undelivered hints on n2 will be lost",
+                "Tolerates no further node failure during the move",
             ],
         ),
         (
             [RemoveNode("n1", lost=True, accepts_loss=True), RemoveNode("n2", lost=True)],
             [
                 "What only n1 and n2 had in 74 partitions is given up",
-                "What n1 and n2 had taken for others, and not handed on, is given up",
-                "No other node may die meanwhile",
+                "Undelivered hints on n1 and n2 will be lost",
+                "Tolerates no further node failure during the move",
             ],
         ),
     ],
@@ -132,19 +132,19 @@ def test_a_recovery_says_which_keyspaces_refuse_then(
 def test_a_rack_of_its_own_makes_a_node_hold_everything_and_the_plan_says_so() -> None:
     found = plan(born(), [SIX._replace(rack="b")], view(born()))
     assert {each.node: each.copies_after for each in found.nodes}["n6"] == 256
-    assert found.warnings[0] == "n6 is alone in rack b, and gets a copy of every partition"
+    assert found.warnings[0] == "n6 is alone in rack b, so it gets a replica of every partition"
 
 
 def test_who_does_not_answer_is_named() -> None:
     joining = changed(born(), [SIX], b"")
     warnings = plan(joining, [], seen(joining, away=[6, 1])).warnings
     assert warnings == (
-        "n6 does not answer: what it is to get waits for it",
-        "No other node may die meanwhile",
+        "n6 is unreachable: its new partitions will wait until it is back",
+        "Tolerates no further node failure during the move",
     )
     strict = born(5, Keyspace(name="default", n=2))
     assert plan(strict, [SIX], view(strict)).warnings == (
-        "No node may die meanwhile, as ever: keyspace default needs every owner",
+        "Tolerates no node failure, as before: keyspace default needs every replica",
     )
 
 
@@ -156,7 +156,7 @@ def test_more_copies_cost_what_they_take_and_fewer_nothing() -> None:
     more = alter(born(), n=4)
     assert (more.copies, more.copies_total, more.bytes) == (256, 1_024, 256 * ONE)
     assert sum(each.copies_after - each.copies_before for each in more.nodes) == 256
-    assert more.warnings == ("One node may die meanwhile",)
+    assert more.warnings == ("Tolerates 1 node failure during the move",)
     fewer = alter(born(), n=2)
     assert (fewer.copies, fewer.copies_total) == (0, 512)
     assert fewer.warnings == ("256 copies of keyspace default go",)
@@ -168,17 +168,20 @@ def test_how_much_one_keyspace_of_several_has_nobody_knows() -> None:
     tight = view(two, free=13 * GB)
     found = plan(two, [AlterKeyspace("one", {"n": 3})], tight)
     assert found.copies == 512
-    assert "Bytes and times are those of all keyspaces: it may be less" in found.warnings
+    assert "Sizes and times are upper bounds, because they include all keyspaces" in found.warnings
 
 
 def test_who_has_to_compare_and_is_away_is_named() -> None:
     known = replace(view(born()), up=[1, 2, 3, 4])
     found = plan(born(), [AlterKeyspace("default", {"n": 2})], known)
-    told = "n5 does not answer: keyspace default keeps its n, r and w until it does"
+    told = "n5 is unreachable: keyspace default keeps its n, r and w until it is back"
     assert told in found.warnings
 
 
 def test_who_is_lost_ends_what_waits_for_all() -> None:
     filling = changed(born(), [AlterKeyspace("default", {"n": 4})], b"")
     found = plan(filling, [RemoveNode("n5", lost=True)], view(filling))
-    assert "Keyspace default keeps its n, r and w: alter it again afterwards" in found.warnings
+    assert (
+        "The change of n, r or w of keyspace default is cancelled: repeat it afterwards"
+        in found.warnings
+    )

@@ -80,12 +80,12 @@ def test_the_administrator_is_there_from_the_start_and_stays():
 
 
 def test_somebody_always_administers_the_cluster():
-    with pytest.raises(InvalidChange, match="nobody would administer"):
+    with pytest.raises(InvalidChange, match="no user would be left to administer"):
         with_user((), AlterUser("admin", None, ()), 2)
     users = with_user((), CreateUser("ada", "", (Right(ADMIN),)), 2)
     users = with_user(users, AlterUser("admin", None, ()), 3)
     assert not everybody(users)["admin"].may(ADMIN)
-    with pytest.raises(InvalidChange, match="nobody would administer"):
+    with pytest.raises(InvalidChange, match="no user would be left to administer"):
         with_user(users, RemoveUser("ada"), 4)
 
 
@@ -94,8 +94,8 @@ def test_somebody_always_administers_the_cluster():
     [
         (CreateUser("", "", ()), "begins with a letter"),
         (CreateUser("a:b", "", ()), "begins with a letter"),
-        (CreateUser("ada", "", (Right(READ, "", b"x"),)), "needs the keyspace"),
-        (CreateUser("ada", "", (Right(ADMIN, "c", b"x"),)), "for no prefix"),
+        (CreateUser("ada", "", (Right(READ, "", b"x"),)), "must also name a keyspace"),
+        (CreateUser("ada", "", (Right(ADMIN, "c", b"x"),)), "not to a prefix"),
         (CreateUser("ada", "", (Right(READ, "c", bytes(4_097)),)), "at most 4,096 bytes"),
         (CreateUser("ada", "", (Right(READ),) * (RIGHTS_MAX + 1)), "at most 64 rights"),
         (AlterUser("bob", None, None), "does not exist"),

@@ -147,7 +147,7 @@ def test_a_counter_that_has_expired_begins_at_nothing() -> None:
 
 def test_a_writer_that_began_days_ago_must_take_another_name() -> None:
     old = born_at((WALL_MS - COUNTER_WRITER_MS) // 60_000) - 1
-    with pytest.raises(NotCountable, match="more than a day ago"):
+    with pytest.raises(NotCountable, match="more than a day old"):
         after(EMPTY, increment(1, 5, writer=old), WALL_MS)
 
 

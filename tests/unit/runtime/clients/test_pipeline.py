@@ -69,7 +69,7 @@ def test_a_frame_for_which_there_is_no_room_at_all_is_refused_by_its_ids() -> No
             outcomes = {failure.id: failure.outcome for failure in answer.failures}
             assert outcomes == {1: kv_pb2.OUTCOME_NONE, 101: kv_pb2.NOT_APPLIED}
             assert {failure.code for failure in answer.failures} == {kv_pb2.OVERLOADED}
-            assert all("wait at this node" in failure.message for failure in answer.failures)
+            assert all("operations are queued" in failure.message for failure in answer.failures)
 
     run(test)
 
@@ -132,7 +132,7 @@ def test_what_a_frame_waited_on_the_way_is_taken_off_its_time_outs() -> None:
             assert list(late.gets.id) == [2], "late, and with time left"
             (failure,) = late.failures
             assert failure.code == kv_pb2.TIMEOUT
-            assert failure.message == "the deadline passed before it began"
+            assert failure.message == "the deadline passed before the operation started"
             assert (await asked(talk, frame(gets=1))).gets.id, "a sender that does not tell"
 
     run(test)

@@ -94,7 +94,7 @@ def test_the_old_numbers_are_forgotten_once_no_read_by_them_can_succeed() -> Non
     behind |= {2: MemberStatus(handed.epoch - 1, EVERYWHERE)}
     assert due(handed, ClusterView(behind, range(1, 6))) is None
     (line,) = waiting(handed, ClusterView(behind, range(1, 6)))
-    assert line.startswith("n1 and n2 may not know yet how keyspace default is read")
+    assert line.startswith("n1 and n2 may not have the new settings of keyspace default yet")
 
 
 @pytest.mark.parametrize(
@@ -158,9 +158,9 @@ def test_one_kind_of_change_at_a_time() -> None:
             changed(filling, [change], b"")
     assert keyspace(alter(filling, n=5)) == keyspace(filling), "asked for again"
     growing = changed(born(), [AddNode("n6", "a:6")], b"")
-    with pytest.raises(InvalidChange, match="copies move to other nodes"):
+    with pytest.raises(InvalidChange, match="during rebalancing"):
         changed(born(), [AddNode("n6", "a:6"), AlterKeyspace("default", {"n": 5})], b"")
-    with pytest.raises(InvalidChange, match="copies move to other nodes"):
+    with pytest.raises(InvalidChange, match="during rebalancing"):
         alter(growing, n=5)
 
 
@@ -186,7 +186,9 @@ def test_who_is_lost_is_not_waited_for() -> None:
 def test_a_majority_stays_one_and_what_would_miss_writes_is_to_be_named() -> None:
     assert keyspace(alter(born(), n=5)).other == (5, 3, 3)
     all_written = born(5, Keyspace(name="default", r=1, w=3))
-    with pytest.raises(InvalidChange, match="reads of 1 would miss writes to 3: name r and w, too"):
+    with pytest.raises(
+        InvalidChange, match="reads with r = 1 could miss writes with w = 3; give r and w"
+    ):
         alter(all_written, n=4)
     assert keyspace(alter(all_written, n=4, r=1, w=4)).other == (4, 1, 4)
 

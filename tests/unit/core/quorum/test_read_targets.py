@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvnode.core.messages import NodeNumber
-from kvnode.core.quorum.asking import Asking
+from kvnode.core.quorum.read import ReadOp
 from kvnode.core.quorum.replies import UNREACHED, ReadReplies
 from tests.unit.core.builders import KEY, get
 
 
-class Asker(Asking):
+class Asker(ReadOp):
     """A read that only asks; its own effects."""
 
     def __init__(
