@@ -71,7 +71,7 @@ def test_of_two_who_make_the_same_one_is_told_that_it_exists(trio: Nodes) -> Non
 
     with ThreadPoolExecutor(3) as threads:
         said = sorted(threads.map(make, trio.ids))
-    assert said == ["keyspace both exists already"] * 2 + ["made"]
+    assert said == ["keyspace both already exists"] * 2 + ["made"]
     until(lambda: is_agreed(trio), what="telling all nodes")
     with trio.client() as db:
         db.drop_keyspace("both")
@@ -193,7 +193,7 @@ def test_without_a_majority_nothing_is_changed(cluster: Callable[..., Nodes]) ->
         nodes.kill("n2", "n3")
         with pytest.raises(kvclient.Unavailable, match="nothing was changed") as refused:
             db.create_keyspace("carts", timeout=3)
-        assert "1 of 3 members reached, 2 are needed" in str(refused.value)
+        assert "1 of 3 members are reachable, 2 are needed" in str(refused.value)
         nodes.start("n2")
         db.create_keyspace("carts")
         db.keyspace("carts").put("k", b"v")

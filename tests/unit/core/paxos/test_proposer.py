@@ -93,7 +93,7 @@ def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
     outcomes = council.wish(1, b"id", CARTS)
     council.settle(6)
     assert [one.fate for one in outcomes] == [ProposalResult.UNAVAILABLE]
-    assert outcomes[0].why == "2 of 5 members reached, 3 are needed"
+    assert outcomes[0].why == "no majority: 2 of 5 members are reachable, 3 are needed"
     assert len(council.decided) == 1
 
 
@@ -168,7 +168,7 @@ def test_a_plan_outlives_the_steps_of_what_moves_and_no_other_change() -> None:
     late = council.wish(1, b"two", DropKeyspace("carts"), epoch=3)
     council.settle(1)
     assert [one.fate for one in late] == [ProposalResult.STALE]
-    assert "(epoch 4, not 3)" in late[0].why
+    assert "(it is at epoch 4, the plan is for 3)" in late[0].why
 
 
 def test_a_store_that_was_lost_votes_again_once_the_others_name_its_new_life() -> None:

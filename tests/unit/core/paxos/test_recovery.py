@@ -58,7 +58,7 @@ def test_all_who_are_not_lost_must_answer() -> None:
     outcomes = council.wish(1, b"recover", LOST)
     council.settle(6)
     assert [each.fate for each in outcomes] == [ProposalResult.UNAVAILABLE]
-    assert outcomes[0].why.startswith("n2 does not answer")
+    assert outcomes[0].why.startswith("n2 did not respond")
 
 
 def test_asked_for_again_by_its_id_it_is_done_once() -> None:
@@ -125,7 +125,7 @@ def test_the_same_member_recovers_time_and_again() -> None:
 @pytest.mark.parametrize(
     ("lost", "words"),
     [
-        (("n9",), "n9 is no member"),
+        (("n9",), "n9 is not a member"),
         (("n2", "n3", "n4"), "n2 is reachable, so it is not lost"),
         (("n5",), "a majority of the members remains"),
         ((), "a majority of the members remains"),

@@ -329,7 +329,9 @@ def test_a_write_is_uncertain_at_its_deadline_and_not_before() -> None:
         desk.wait(second * SECOND_US + 5_000)
         assert desk.answers == []
     desk.wait(DEADLINE_US + 5_000)
-    assert desk.failure().message == "0 of 2 owners acknowledged: the deadline passed"
+    assert desk.failure().message == (
+        "write quorum not met: 0 of 2 required replicas acknowledged; the deadline passed"
+    )
     assert desk.desk.next_wake() is None
 
 

@@ -128,7 +128,9 @@ def test_a_deadline_leaves_a_write_uncertain_and_says_who_is_pending() -> None:
     op.on_ack(1, None, at(10))
     failure = op.on_deadline(at(5_000))
     assert failure.outcome is Outcome.UNCERTAIN
-    assert failure.message == "1 of 2 owners acknowledged: the deadline passed"
+    assert failure.message == (
+        "write quorum not met: 1 of 2 required replicas acknowledged; the deadline passed"
+    )
     assert failure.replies[1:] == (
         ReplyReport(2, "pending", 5_000),
         ReplyReport(3, "pending", 5_000),

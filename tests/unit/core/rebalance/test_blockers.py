@@ -38,15 +38,15 @@ def test_nothing_waits_where_nothing_moves_or_all_is_due() -> None:
 
 def test_a_newcomer_that_is_away_is_named_with_the_ways_out() -> None:
     text = (
-        "n6 does not answer, and 128 partitions wait for it: start it, or kvnode transfers "
-        "--cancel; only if its disk is permanently lost, run `kvnode remove n6 --lost`"
+        "n6 is unreachable, which blocks 128 partitions: start it, or run `kvnode transfers "
+        "--cancel`; only if its disk is permanently lost, run `kvnode remove n6 --lost`"
     )
     assert waiting(JOINING, seen(JOINING, away=[6])) == (text,)
     assert waiting(filling(), seen(filling(), away=[6])) == (text,)
 
 
 def test_a_newcomer_that_is_at_work_says_how_much_is_left() -> None:
-    assert waiting(filling(), unproven(filling())) == ("n6 has 128 partitions to fill",)
+    assert waiting(filling(), unproven(filling())) == ("n6 has 128 partitions left to receive",)
 
 
 def test_a_newcomer_without_room_is_named_with_what_it_lacks() -> None:
@@ -84,7 +84,7 @@ def test_a_lost_ones_place_that_only_a_new_node_takes_has_a_line() -> None:
     few = settled(born(3, Keyspace(name="default"), narrow), RemoveNode("n3", lost=True))
     lacking = sum(len(few.row(each, 2)) == 1 for each in range(few.partitions))
     (line,) = waiting(few, seen(few))
-    assert line.startswith(f"{lacking} partitions of keyspace narrow with fewer than 2 copies: ")
+    assert line.startswith(f"{lacking} partitions of keyspace narrow with fewer than 2 replicas: ")
     more = settled(few, AddNode("n4", "a:4"))
     assert waiting(more, seen(more)) == ()
     assert all(len(more.row(each, 2)) == 2 for each in range(more.partitions))
@@ -105,8 +105,8 @@ def test_who_leaves_and_keeps_something_says_so() -> None:
     assert line == "n6 will leave once it has handed its remaining data over"
     (line,) = waiting(leaving, seen(leaving, away=[6]))
     assert line == (
-        "n6 is unreachable and may hold data that other nodes need: start it; only if its disk is gone, "
-        "kvnode remove n6 --lost"
+        "n6 is unreachable and may hold data that other nodes need: start it; only if its disk is "
+        "permanently lost, run `kvnode remove n6 --lost`"
     )
 
 

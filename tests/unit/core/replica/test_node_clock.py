@@ -284,7 +284,7 @@ def test_a_report_of_an_actor_that_cannot_be_is_refused() -> None:
     """In its place stands since when a node has been an owner."""
     floors = NodeClock()
     floors.add(P, Dot(0, 1))
-    with pytest.raises(BadClockReport, match="cannot be"):
+    with pytest.raises(BadClockReport, match="reserved actor"):
         ClockReport.decode(floors.report(P))
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from kvnode.core.keys import decode_key, encode_key, keyspace_of
@@ -88,21 +90,27 @@ def test_settings_are_altered_and_what_is_not_named_stays() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (CreateKeyspace("default", {}), "keyspace default exists already"),
+        (CreateKeyspace("default", {}), "keyspace default already exists"),
         (CreateKeyspace("a\x1f7", {}), "printable text"),
         (CreateKeyspace("x" * 65, {}), "printable text of 1 to 64 bytes"),
-        (CreateKeyspace("carts", {"n": 6}), "n must be 1 to the number of nodes, 5, not 6"),
+        (
+            CreateKeyspace("carts", {"n": 6}),
+            "n must be between 1 and the number of nodes (5), not 6",
+        ),
         (CreateKeyspace("carts", {"w": 4}), "keyspace carts: w must be between 1 and n (3), not 4"),
-        (AlterKeyspace("default", {"n": 6}), "n must be 1 to the number of nodes, 5, not 6"),
+        (
+            AlterKeyspace("default", {"n": 6}),
+            "n must be between 1 and the number of nodes (5), not 6",
+        ),
         (
             AlterKeyspace("default", {"r": 4}),
             "keyspace default: r must be between 1 and n (3), not 4",
         ),
-        (DropKeyspace("default"), "keyspace default always exists"),
+        (DropKeyspace("default"), "keyspace default cannot be dropped"),
     ],
 )
 def test_what_cannot_be_is_refused_in_words(change: CreateKeyspace, words: str) -> None:
-    with pytest.raises(InvalidChange, match=words):
+    with pytest.raises(InvalidChange, match=re.escape(words)):
         made(born(), change, b"")
 
 

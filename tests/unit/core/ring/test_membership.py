@@ -165,7 +165,7 @@ def test_who_is_not_there_is_told_apart(change: Change) -> None:
 
 
 def test_a_keyspace_has_no_more_copies_than_there_are_nodes_that_own_something() -> None:
-    with pytest.raises(InvalidChange, match="the number of nodes, 3, not 4"):
+    with pytest.raises(InvalidChange, match=r"the number of nodes \(3\), not 4"):
         after(after(born(4), SetNode("n1", weight=0)), CreateKeyspace("carts", {"n": 4}))
 
 

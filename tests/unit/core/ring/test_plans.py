@@ -84,7 +84,7 @@ def test_without_changes_it_is_what_is_left_to_move() -> None:
         (
             [RemoveNode("n1", lost=True, accepts_loss=True), RemoveNode("n2", lost=True)],
             [
-                "What only n1 and n2 had in 74 partitions is given up",
+                "Writes that only n1 and n2 held in 74 partitions will be lost",
                 "Undelivered hints on n1 and n2 will be lost",
                 "Tolerates no further node failure during the move",
             ],
@@ -96,7 +96,7 @@ def test_what_may_fail_meanwhile_is_told(changes: list[Change], words: list[str]
     assert list(plan(born(), changes, view(born())).warnings) == words
 
 
-NEEDS = "Keyspace default refuses {}, which need {} left, until {}`kvnode add` has another one join"
+NEEDS = "Keyspace default will refuse {}, which need {} left: {}add a node with `kvnode add`"
 
 
 @pytest.mark.parametrize(
@@ -105,15 +105,15 @@ NEEDS = "Keyspace default refuses {}, which need {} left, until {}`kvnode add` h
         (
             {"r": 1, "w": 3},
             3,
-            ("writes", "3 nodes, and 2 are", "`kvnode keyspace alter default --w 2`, or "),
+            ("writes", "3 nodes while 2 are", "run `kvnode keyspace alter default --w 2`, or "),
         ),
         (
             {"r": 2, "w": 2},
             4,
             (
                 "reads and writes",
-                "2 nodes, and 1 is",
-                "`kvnode keyspace alter default --r 1 --w 1`, or ",
+                "2 nodes while 1 is",
+                "run `kvnode keyspace alter default --r 1 --w 1`, or ",
             ),
         ),
         ({"r": 2, "w": 2}, 3, ()),
@@ -125,7 +125,7 @@ def test_a_recovery_says_which_keyspaces_refuse_then(
     topology = born(5, Keyspace(name="default", n=3, **numbers))
     change = Recover(tuple(f"n{number}" for number in range(1, lost + 1)))
     found = plan(topology, [change], view(topology)).warnings
-    told = [each for each in found if "refuses" in each]
+    told = [each for each in found if "will refuse" in each]
     assert told == ([NEEDS.format(*words)] if words else [])
 
 
@@ -159,7 +159,7 @@ def test_more_copies_cost_what_they_take_and_fewer_nothing() -> None:
     assert more.warnings == ("Tolerates 1 node failure during the move",)
     fewer = alter(born(), n=2)
     assert (fewer.copies, fewer.copies_total) == (0, 512)
-    assert fewer.warnings == ("256 copies of keyspace default go",)
+    assert fewer.warnings == ("256 partition replicas of keyspace default will be removed",)
     assert alter(born(), r=3, w=1).copies == 0
 
 

@@ -73,7 +73,7 @@ def test_a_name_that_is_given_away_again_is_another_user():
 
 def test_the_administrator_is_there_from_the_start_and_stays():
     assert everybody(())["admin"] is ADMINISTRATOR
-    with pytest.raises(InvalidChange, match="always exists"):
+    with pytest.raises(InvalidChange, match="cannot be removed"):
         with_user((), RemoveUser("admin"), 2)
     with pytest.raises(InvalidChange, match="exists already"):
         with_user((), CreateUser("admin", "", ()), 2)
@@ -92,8 +92,8 @@ def test_somebody_always_administers_the_cluster():
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (CreateUser("", "", ()), "begins with a letter"),
-        (CreateUser("a:b", "", ()), "begins with a letter"),
+        (CreateUser("", "", ()), "must begin with a letter"),
+        (CreateUser("a:b", "", ()), "must begin with a letter"),
         (CreateUser("ada", "", (Right(READ, "", b"x"),)), "must also name a keyspace"),
         (CreateUser("ada", "", (Right(ADMIN, "c", b"x"),)), "not to a prefix"),
         (CreateUser("ada", "", (Right(READ, "c", bytes(4_097)),)), "at most 4,096 bytes"),

@@ -176,6 +176,6 @@ def test_a_full_queue_says_so_before_anything_is_read() -> None:
     refusal = bench.gate.refusal(ME, 5)
     assert refusal is not None
     text, retry_ms = refusal
-    assert text == "2 operations are queued"
+    assert text == "node overloaded: 2 operations are queued"
     assert retry_ms > 0
     assert bench.gate.refused == 6
