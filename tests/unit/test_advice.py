@@ -40,6 +40,9 @@ SAFE = {
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
     "permanently gone; rebuild its data from other replicas": "what the flag means",
     "permanently gone, run the command with --lost": "refused where others lack what it held",
+    "remove the others with `kvnode remove ID --lost`": "refused if other nodes lack its data",
+    "cannot be dropped; delete its keys instead": "the user asked to drop these keys",
+    "remove its rights instead": "the user asked to remove the administrator",
     "Move a node's data to other nodes and remove it": "what the command does",
     "name the members that are permanently lost": "one that answers is refused",
     # who commands a key or a life

@@ -1,4 +1,4 @@
-"""The client works where the node is not installed: with grpcio, protobuf and mmh3 alone."""
+"""The client works where the node is not installed: it needs only its own dependencies."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 NODE_ONLY = ("kvnode", "rocksdict", "uvloop", "rich", "prometheus_client", "sortedcontainers")
-ALLOWED = ("google", "mmh3", "kvclient", "kvproto")
+ALLOWED = ("google", "hpack", "mmh3", "kvclient", "kvproto")
 """typing_extensions comes with grpcio."""
 GRPC_LOADS = ("grpc_health", "grpc_reflection", "grpc_tools")
 """`import grpc` imports these itself where they are installed; the client never names them."""
@@ -69,7 +69,7 @@ def test_every_module_of_the_client_imports_without_the_node() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_the_client_loads_nothing_installed_but_grpcio_protobuf_and_mmh3() -> None:
+def test_the_client_loads_nothing_installed_but_its_own_dependencies() -> None:
     done = isolated(IMPORT_ALL + PRINT_FOREIGN % ((*ALLOWED, *GRPC_LOADS),))
     assert (done.stdout.strip(), done.returncode) == ("", 0), done.stderr
 

@@ -300,10 +300,12 @@ def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
             say: Any = channel.unary_unary("/test.Echo/Say")
             assert await say(b"x") == b"x"
-            house.listener.shut()
             (near,) = house.listener._through
-            late = say(b"late")
-            await until(lambda: unread(near) > 0)
+            # The call must be sent before the client sees GOAWAY, and be read only afterwards.
+            near.pause_reading()
+            late = say(b"late" * 1000)
+            await until(lambda: unread(near) > 4000)
+            house.listener.shut()
             await house.listener.close()
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await late

@@ -396,9 +396,8 @@ def test_a_write_stamped_too_far_ahead_is_refused_with_both_figures() -> None:
     desk.put(ms=60_001)
     failure = desk.failure()
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
-    assert (
-        failure.message
-        == "the write's timestamp is 60,001 ms ahead of this node's clock; max_skew_ms allows 60,000"
+    assert failure.message == (
+        "the write's timestamp is 60,001 ms ahead of this node's clock; max_skew_ms allows 60,000"
     )
 
 

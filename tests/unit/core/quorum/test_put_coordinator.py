@@ -643,9 +643,8 @@ def test_a_write_that_only_silent_nodes_can_help_ends_soon_for_others_may_reach_
     assert desk.answers == []
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
-    assert (
-        desk.failure.message
-        == "write quorum not met: 1 of 2 required replicas acknowledged; the others are not responding"
+    assert desk.failure.message == (
+        "write quorum not met: 1 of 2 required replicas acknowledged; the others are not responding"
     )
     assert {reply.answer for reply in desk.failure.replies} == {"acknowledged", "pending"}
     assert desk.desk.in_flight == 0

@@ -112,9 +112,9 @@ def test_a_write_is_uncertain_as_soon_as_w_is_out_of_reach() -> None:
     assert op.on_failure(2, "unreached", at(20)) is None
     failure = failed(op.on_failure(3, "refused: abstained", at(30)))
     assert (failure.code, failure.outcome) == (ErrorCode.UNCERTAIN, Outcome.UNCERTAIN)
-    assert (
-        failure.message
-        == "write quorum not met: 1 of 2 required replicas acknowledged; too few replicas can still acknowledge"
+    assert failure.message == (
+        "write quorum not met: 1 of 2 required replicas acknowledged; too few "
+        "replicas can still acknowledge"
     )
     assert failure.replies == (
         ReplyReport(1, "acknowledged", 10),

@@ -609,9 +609,9 @@ def test_abstention_is_not_absence() -> None:
     read.hear(3, None)
     assert read.fx.failure.code is ErrorCode.CORRUPT_DATA
     assert read.fx.failure.outcome is Outcome.NONE
-    assert (
-        read.fx.failure.message
-        == "read quorum not met: 0 of 2 required replicas responded; the record is damaged on too many replicas"
+    assert read.fx.failure.message == (
+        "read quorum not met: 0 of 2 required replicas responded; the record is "
+        "damaged on too many replicas"
     )
 
 
@@ -714,9 +714,9 @@ def test_an_owner_that_is_lost_before_it_is_asked_never_is() -> None:
     assert read.fx.asked == [1, 2]
     read.lose(2)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
-    assert (
-        read.fx.failure.message
-        == "read quorum not met: 0 of 2 required replicas responded; the others are unavailable or catching up"
+    assert read.fx.failure.message == (
+        "read quorum not met: 0 of 2 required replicas responded; the others are "
+        "unavailable or catching up"
     )
 
 

@@ -47,7 +47,10 @@ def test_what_can_succeed_is_taken_on(request_: ClientGet | ClientPut) -> None:
             {"clock_is_off": True},
             ErrorCode.UNAVAILABLE,
             ErrorCode.UNAVAILABLE,
-            "this node's clock differs from most of its peers' clocks, so it coordinates no requests",
+            (
+                "this node's clock differs from most of its peers' clocks, so it "
+                "coordinates no requests"
+            ),
         ),
     ],
     ids=["load", "lateness", "clock"],

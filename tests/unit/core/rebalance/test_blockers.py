@@ -54,7 +54,8 @@ def test_a_newcomer_without_room_is_named_with_what_it_lacks() -> None:
     (line,) = waiting(JOINING, full)
     first = JOINING.goals[0].partition
     assert line == (
-        f"n6 has too little disk space for partition {first} (1.2 GB): 900.0 MB free, which blocks 128 partitions"
+        f"n6 has too little disk space for partition {first} (1.2 GB): 900.0 MB "
+        f"free, which blocks 128 partitions"
     )
 
 

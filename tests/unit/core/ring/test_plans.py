@@ -55,7 +55,10 @@ def test_many_small_records_take_longer_than_their_bytes() -> None:
 
 
 def test_what_does_not_fit_is_refused_with_figures() -> None:
-    words = "n6 has too little disk space for the 10.4 GB that it would receive: 13.0 GB free, 14.0 GB needed"
+    words = (
+        "n6 has too little disk space for the 10.4 GB that it would receive: 13.0 "
+        "GB free, 14.0 GB needed"
+    )
     with pytest.raises(InvalidChange, match=words):
         plan(born(), [SIX], view(born(), free=13 * GB))
 

@@ -75,7 +75,7 @@ def test_the_administrator_is_there_from_the_start_and_stays():
     assert everybody(())["admin"] is ADMINISTRATOR
     with pytest.raises(InvalidChange, match="cannot be removed"):
         with_user((), RemoveUser("admin"), 2)
-    with pytest.raises(InvalidChange, match="exists already"):
+    with pytest.raises(InvalidChange, match="already exists"):
         with_user((), CreateUser("admin", "", ()), 2)
 
 
