@@ -129,7 +129,7 @@ class Nodes:
 
     def log(self, name: str) -> str:
         """Return what a node has logged, and said."""
-        files = (self.node(name).log, self.node(name).complaints)
+        files = (self.node(name).log, self.node(name).stderr_file)
         return "".join(file.read_text("utf-8", "replace") for file in files if file.exists())
 
     def logs(self) -> str:
