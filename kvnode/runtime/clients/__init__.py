@@ -1,1 +1,1 @@
-"""Clients: pipelines and single calls, what they may ask, and the bytes of the answers."""
+"""The client-facing service: pipelines, unary calls, input validation and response encoding."""

@@ -1,16 +1,17 @@
-"""The gate before the core: carries out what admission decides for clients' operations.
+"""Admission control: queues client operations and passes them to the core when there is capacity.
 
-Small operations and writes of large values queue apart, each with a running set of its own: a get
-of a hundred bytes never waits for its turn behind a megabyte. Yet a megabyte takes a node, its disk
-and its peers some ten milliseconds in which nothing else moves. So while there are small operations
-large values are written one at a time, with a pause after each three times as long as it took; a
-busy cluster takes longer, and so gets longer pauses. Those that would wait for long that way are
-let in faster, the longer they wait the more at a time: they are refused for nothing but load.
+kvnode.core.quorum.admission makes the decisions, and this module carries them out.
 
-Laws: every operation that enters is handed to the core once or answered with a refusal, unless its
-client left; what was handed over is counted until its answer comes.
-Tests: tests/unit/runtime/clients/test_admission.py.
-Source: kvnode.core.quorum.admission.
+Small operations and writes of large values ("bulk" writes) have separate queues and concurrency
+limits, so a small get never queues behind a 1 MiB write. Such a write still occupies the node, its
+disk and its peers for about 10 ms. While small operations are arriving, bulk writes therefore run
+one at a time, each followed by a pause three times as long as the write took. A busy cluster writes
+more slowly and so gets longer pauses. The longer bulk writes have waited, the more of them run at
+once, so the throttle alone never causes a rejection.
+
+Invariants:
+- Every operation is either submitted to the core once or rejected, unless its client disconnects.
+- A submitted operation counts as running until its result arrives.
 """
 
 from __future__ import annotations
@@ -22,22 +23,25 @@ from kvnode.core.quorum.admission import Admission, AdmissionDecision
 from kvnode.core.settings import Limits
 
 _BULK_WAITING_EACH = 64
-"""Writes of large values that may wait for each that may run."""
+"""Length of the bulk queue, per bulk write that may run concurrently."""
 _PAUSES = 3
-"""So many times as long as a large value took is the pause after it."""
+"""The pause after a bulk write, as a multiple of the time that the write took."""
 _BESIDE_US = 1_000_000
-"""Small operations are taken to go on for so long after the last one came: longer than one may take
-beside large values, or a node would see none because all are held up, and let more of those in."""
+"""Bulk writes stay throttled for this long after the last small operation arrived.
+
+This must exceed the latency of a small operation under bulk load. Otherwise the node would see no
+small operations because all are delayed, and would admit even more bulk writes.
+"""
 
 
 class AdmissionGate:
-    """Admission of all clients at one node.
+    """Admission control for all clients of one node.
 
     Args:
-        limits: how many may run and wait.
-        submit: hands operations to the core, which answers each of them once.
-        refuse: answers a client instead of the core.
-        now_us: the monotonic clock.
+        limits: How many operations may run and how many may wait.
+        submit: Passes operations to the core, which answers each of them once.
+        refuse: Sends a rejection to a client.
+        now_us: The monotonic clock.
     """
 
     def __init__(
@@ -49,7 +53,7 @@ class AdmissionGate:
         now_us: Callable[[], Instant],
     ) -> None:
         target_ms = limits.waiting_target_ms
-        # Half of what may wait for a peer; the rest is for what else is sent there.
+        # Use at most half of a peer's outbox, to leave space for other messages.
         bulk_running = min(limits.bulk_running, limits.outbox_bytes // (2 * limits.value_bytes))
         self._bulk_running = max(1, bulk_running)
         self._small = Admission(
@@ -64,12 +68,14 @@ class AdmissionGate:
         )
         self._bulk_bytes = limits.bulk_bytes
         self._patience_us = 1_000 * target_ms
-        """So long large values wait for the sake of small operations."""
+        """How long bulk writes yield to small operations before the throttle loosens."""
         self._bulk_began = Instant(0)
         self._bulk_rests_until = Instant(0)
         self._small_at = Instant(-_BESIDE_US)
         self._running_bulk: dict[tuple[SessionId, int], int] = {}
-        """How often each id of a session runs as bulk: a client with a bug may use one twice."""
+        """Running bulk writes per (session, id). It is a count because a buggy client may reuse an
+        id.
+        """
         self._submit = submit
         self._refuse = refuse
         self._now_us = now_us
@@ -77,25 +83,25 @@ class AdmissionGate:
 
     @property
     def waiting(self) -> int:
-        """How many operations wait."""
+        """The number of queued operations."""
         return self._small.waiting + self._bulk.waiting
 
     @property
     def refused(self) -> int:
-        """How many operations were refused so far."""
+        """The number of operations rejected so far."""
         return self._small.refused + self._bulk.refused + self._refused_unread
 
     def waiting_of(self, share: Hashable) -> int:
-        """Return how many operations of a share wait."""
+        """Return the number of queued operations of one client."""
         return self._small.waiting_of(share) + self._bulk.waiting_of(share)
 
     def enter(self, share: Hashable, ops: ClientOps, *, size: int) -> None:
-        """Take operations in; each begins, waits, or is refused at once.
+        """Admit operations. Each one is started, queued or rejected immediately.
 
         Args:
-            share: whose turn they take.
-            ops: checked operations.
-            size: bytes of the frame that they came in.
+            share: Identifies the client, for fair queuing.
+            ops: The validated operations.
+            size: The size of their frame in bytes.
         """
         now = self._now_us()
         if size > self._bulk_bytes:
@@ -105,14 +111,14 @@ class AdmissionGate:
             self._carry_out(self._small.arrive(share, ops, now))
 
     def look(self) -> None:
-        """Begin large values whose pause is over. To be called now and then while some wait."""
+        """Start bulk writes whose pause has ended. Call this periodically while any are queued."""
         if self._bulk.waiting:
             self._make_room_for_bulk(self._now_us())
 
     def refusal(self, share: Hashable, count: int) -> tuple[str, int] | None:
-        """Return why nothing more of a share is let in, and for how many ms, if so.
+        """Return the reason and the retry delay in ms if the client's queue is full, else None.
 
-        Spares the reading of `count` operations, which a caller then refuses.
+        This lets the caller reject `count` operations without decoding them.
         """
         now = self._now_us()
         if not self._small.waiting or self._small.room(share, now):
@@ -121,9 +127,10 @@ class AdmissionGate:
         return self._small.refusal(now)
 
     def on_answered(self, session: SessionId, results: Sequence[Result]) -> None:
-        """The core answered operations: others begin in their place."""
+        """Release the slots of completed operations, and start queued operations in their place."""
         now = self._now_us()
-        count = sum([type(result) is not DigestResult for result in results])  # those never enter
+        # digests bypass admission
+        count = sum([type(result) is not DigestResult for result in results])
         if self._running_bulk:
             bulk = sum(1 for result in results if self._ends_bulk((session, result.id)))
             count -= bulk
@@ -134,15 +141,15 @@ class AdmissionGate:
             self.look()
 
     def leave(self, share: Hashable) -> None:
-        """A client is gone: what waits of it is forgotten."""
+        """Drop the queued operations of a client that has disconnected."""
         now = self._now_us()
         self._small.forget(share, now)
         self._bulk.forget(share, now)
 
-    # ---- within --------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------
 
     def _enter_bulk(self, share: Hashable, ops: ClientOps, now: Instant) -> ClientOps:
-        """Take large values in; return the other operations of the frame."""
+        """Queue the frame's bulk writes, and return its other operations."""
         large = [put for put in ops.puts if len(put.value) > self._bulk_bytes]
         if not large:
             return ops
@@ -158,7 +165,7 @@ class AdmissionGate:
             self._refuse(session, [failure])
 
     def _make_room_for_bulk(self, now: Instant) -> None:
-        """Let as many large values run as the small operations allow."""
+        """Set how many bulk writes may run, depending on whether small operations are arriving."""
         most = self._bulk_running
         room = most
         if now - self._small_at < _BESIDE_US or self._small.running:

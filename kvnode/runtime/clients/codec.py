@@ -1,7 +1,4 @@
-"""Results of the core to the columns of a client's frame, and what is answered in its place.
-
-Tests: tests/unit/runtime/clients/test_codec.py.
-"""
+"""Encodes the core's results as the columns of a response frame, and builds rejections."""
 
 from __future__ import annotations
 
@@ -43,7 +40,7 @@ STATUSES = {
     ErrorCode.STALE_EPOCH: grpc.StatusCode.FAILED_PRECONDITION,
     ErrorCode.INTERNAL: grpc.StatusCode.INTERNAL,
 }
-"""How errors are told by gRPC, where a call has but one answer."""
+"""The gRPC status that a unary call returns for each error code."""
 
 
 def encode_results(
@@ -55,7 +52,7 @@ def encode_results(
     explain_bytes: int,
     node: int = 0,
 ) -> kv_pb2.PipelineResponse:
-    """Return one frame with all the results, to be `serialized` with them."""
+    """Return a frame with the results. Pass it to `serialized`, which adds the large values."""
     frame = kv_pb2.PipelineResponse(
         format=FORMAT, epoch=validator.topology.epoch, hlc=hlc, wall_ms=wall_ms, node=node
     )
@@ -82,7 +79,7 @@ def encode_results(
 
 
 def serialized(frame: kv_pb2.PipelineResponse, results: Sequence[Result]) -> bytes:
-    """Return the bytes of a frame of these results."""
+    """Serialize a frame from `encode_results`, appending the large values that it left out."""
     if not _is_large(results):
         return frame.SerializeToString()
     values = [result.value or b"" for result in results if isinstance(result, GetResult)]
@@ -90,14 +87,17 @@ def serialized(frame: kv_pb2.PipelineResponse, results: Sequence[Result]) -> byt
 
 
 def _is_large(results: Sequence[Result]) -> bool:
-    """Say whether values are to be written behind a frame: large ones have frames of their own."""
+    """Return whether the values are large enough to be appended after serialization.
+
+    Checking the first result is enough, because large values get frames of their own.
+    """
     if not results or type(results[0]) is not GetResult:
         return False
     return len(results[0].value or b"") >= LARGE_BYTES
 
 
 def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> None:
-    """Put results into their columns."""
+    """Append put results to the columns of a frame."""
     ids, contexts, acked, newer, latest, numbers = zip(*puts, strict=True)
     columns.id.extend(ids)
     columns.context.extend(contexts)
@@ -113,9 +113,10 @@ def fill_put_results(columns: kv_pb2.PutResults, puts: Sequence[PutResult]) -> N
 def encode_detail(
     detail: Detail, confidence: int, validator: Validator, explain_bytes: int
 ) -> kv_pb2.Detail:
-    """Return the story of a read, with values up to `explain_bytes` together.
+    """Encode the siblings, votes and explanation of a read, with up to `explain_bytes` of values.
 
-    Those that the client is to merge are all there: what it does not get it would replace unseen.
+    Siblings that the client must merge are always included in full. Otherwise its next write would
+    replace values that it never saw.
     """
     message = kv_pb2.Detail(repair_failed=detail.repair_failed, merged=detail.merged)
     room = math.inf if confidence == Confidence.SIBLINGS else explain_bytes
@@ -133,7 +134,7 @@ def encode_detail(
 
 
 def encode_sibling(sibling: SiblingReport, *, with_value: bool = True) -> kv_pb2.Sibling:
-    """Return one survivor."""
+    """Encode one sibling."""
     return kv_pb2.Sibling(
         actor=sibling.actor,
         counter=sibling.counter,
@@ -196,26 +197,26 @@ def _encode_explain(detail: Detail, validator: Validator) -> kv_pb2.Explain:
 
 
 def pack_nodes(numbers: Sequence[int]) -> bytes:
-    """Return member numbers as the wire has them: two bytes each, little-endian."""
+    """Encode member numbers for the wire: two bytes each, little-endian."""
     return struct.pack(f"<{len(numbers)}H", *numbers)
 
 
 def unpack_nodes(data: bytes) -> tuple[int, ...]:
-    """Return what `pack_nodes` was given; an odd last byte is ignored."""
+    """Decode the output of `pack_nodes`. A trailing odd byte is ignored."""
     return struct.unpack_from(f"<{len(data) // _NODE_BYTES}H", data)
 
 
 def never_begun(
     op_id: int, outcome: Outcome, code: ErrorCode, text: str, *, retry_ms: int = 0
 ) -> Failure:
-    """Return the failure of an operation that had no effect."""
+    """Return the failure for an operation that was never started."""
     return Failure(op_id, code, outcome, text, retry_ms, ())
 
 
 def refuse_all(
     gets: Iterable[int], puts: Iterable[int], code: ErrorCode, text: str, retry_ms: int
 ) -> list[Result]:
-    """Return a failure for each operation, none of which was begun."""
+    """Return a failure for each of the gets and puts, none of which was started."""
     failures: list[Result] = [
         never_begun(op_id, Outcome.NONE, code, text, retry_ms=retry_ms) for op_id in gets
     ]

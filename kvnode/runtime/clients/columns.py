@@ -1,7 +1,6 @@
-"""The columns of a client's frame as rows, one for each operation.
+"""Converts the columns of a request frame into rows, one per operation.
 
-Tests: tests/unit/runtime/clients/test_validation.py. Left out: what may be in a row
-(kvnode.runtime.clients.validation).
+kvnode.runtime.clients.validation checks the contents of the rows.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from kvnode.core.constants import FRAME_OPERATIONS_MAX
 
 
 class InvalidOperation(Exception):
-    """One operation's input is wrong."""
+    """A client's request is invalid or not permitted."""
 
     def __init__(self, text: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> None:
         super().__init__(text)
@@ -38,8 +37,11 @@ PUTS: tuple[tuple[str, Any], ...] = (
 def rows_of(
     columns: Any, count: int, wanted: Sequence[tuple[str, Any]]
 ) -> Iterator[tuple[Any, ...]]:
-    """Return the operations of a frame, a row each; an empty column is all defaults. Raises:
-    Refused."""
+    """Return one row per operation of a frame. An empty column stands for its default value.
+
+    Raises:
+        InvalidOperation: A column has the wrong length.
+    """
     found = [columns.id]
     for name, default in wanted:
         column = getattr(columns, name)
@@ -55,7 +57,11 @@ def rows_of(
 
 
 def count_of(ids: Sequence[int]) -> int:
-    """Return how many operations a frame has. Raises: Refused."""
+    """Return the number of operations in a frame.
+
+    Raises:
+        InvalidOperation: The frame has too many operations.
+    """
     if len(ids) > FRAME_OPERATIONS_MAX:
         limit = f"{FRAME_OPERATIONS_MAX:,}"
         raise InvalidOperation(f"a frame must have at most {limit} operations, got {len(ids):,}")
@@ -63,7 +69,11 @@ def count_of(ids: Sequence[int]) -> int:
 
 
 def named(keyspaces: Sequence[str], index: int) -> str:
-    """Return the keyspace that an operation means. Raises: Refused."""
+    """Return the keyspace name at an index of the frame's keyspace table.
+
+    Raises:
+        InvalidOperation: The index is out of range.
+    """
     if not index and not keyspaces:
         return "default"
     if index >= len(keyspaces):

@@ -1,15 +1,14 @@
-"""Cursors of listings, which must not reveal where a scan stopped.
+"""Scan cursors, which must not reveal where a scan stopped.
 
 A scan passes the keys of all keyspaces, so it can stop at a key that its caller may not read. Two
 things keep that key secret. `next_in_range` replaces it by a position that contains only its token,
 so the length of a cursor does not depend on it. `CursorCipher` then encrypts the position.
 
-    sealed   u8 format 2 | 16 random bytes | AES-SIV of (u16 length | position | zero padding)
+    cursor   u8 format 2 | 16 random bytes | AES-SIV of (u16 length | position | zero padding)
 
-The key is derived from the cluster key, so every node opens the cursors of every other node, also
-after a restart. The random bytes keep two cursors for one position from being equal.
-
-Tests: tests/unit/runtime/clients/test_cursors.py. Source: docs/decisions/0028-parts-and-cursors.md.
+The key is derived from the cluster key, so every node can decrypt the cursors of every other node,
+also after a restart. The random bytes keep two cursors for one position from being equal. See
+docs/decisions/0028-parts-and-cursors.md.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from kvnode.runtime.clients.columns import InvalidOperation
 SEALED = b"\x02"
 """The first byte of an encrypted cursor."""
 TOKEN_BYTES = 8
-NO_CURSOR = "this is no cursor of a listing"
+NO_CURSOR = "invalid scan cursor"
 
 _NONCE_BYTES = 16
 _CIPHER_KEY_BYTES = 64
@@ -36,7 +35,7 @@ _LENGTH = struct.Struct(">H")
 
 
 class CursorCipher:
-    """Encrypts and authenticates the positions of listings."""
+    """Encrypts and authenticates scan positions."""
 
     def __init__(self, cluster_key: bytes) -> None:
         derivation = HKDF(SHA256(), _CIPHER_KEY_BYTES, salt=None, info=b"kvnode cursors")
@@ -61,7 +60,7 @@ class CursorCipher:
         """Return the position in a cursor that begins with `SEALED`.
 
         Raises:
-            Refused: This cluster did not issue the cursor for this purpose.
+            InvalidOperation: This cluster did not issue the cursor for this purpose.
         """
         start = len(SEALED) + _NONCE_BYTES
         if len(cursor) < start + _PADDING_BYTES:

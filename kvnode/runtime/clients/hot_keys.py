@@ -1,10 +1,8 @@
-"""Which keys clients ask this node for most: counted by samples.
+"""Estimates the most requested keys on this node by sampling every eighth operation.
 
-Every eighth operation is looked at, so a key that stands out does so here, and one that is asked
-for now and then may not show. Laws: a frame costs a step, and one more for each sample; what is
-kept is bounded, and gone after two spans of time.
-Tests: tests/unit/runtime/clients/test_hot_keys.py. Left out: when a span is over
-(kvnode.runtime.admin.web_ui.activity).
+A hot key shows up reliably, while a rarely used key may not. The cost is constant per frame and per
+sample. Memory is bounded, and counts are discarded after two time windows.
+kvnode.runtime.admin.web_ui.activity decides when a window ends.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ _KEYS_MAX = 4_096
 
 
 class HotKeys:
-    """Samples of what clients asked for lately."""
+    """Sampled request counts per key, for the current and the previous time window."""
 
     def __init__(self) -> None:
         self._now: dict[StorageKey, int] = {}
@@ -28,21 +26,21 @@ class HotKeys:
         self._skip = 0
 
     def note(self, operations: Sequence[ClientGet] | Sequence[ClientPut]) -> None:
-        """Look at some of these."""
+        """Count every eighth of these operations."""
         place, count = self._skip, len(operations)
         while place < count:
             key = operations[place].key
             self._now[key] = self._now.get(key, 0) + 1
             place += STRIDE
         self._skip = place - count
-        if len(self._now) > _KEYS_MAX:  # those seen once will not be among the busiest
+        if len(self._now) > _KEYS_MAX:  # keys sampled only once are not hot
             self._now = {key: times for key, times in self._now.items() if times > 1}
 
     def begin_span(self) -> None:
-        """Forget the span before the one that ends."""
+        """Start a new time window, and discard the counts of the oldest one."""
         self._before, self._now = self._now, {}
 
     def busiest(self, count: int) -> list[tuple[StorageKey, int]]:
-        """Return keys, and about how often they were asked for in this span and the one before."""
+        """Return the `count` hottest keys with their estimated requests in the last two windows."""
         both = Counter(dict(self._before)) + Counter(dict(self._now))
         return [(key, STRIDE * times) for key, times in both.most_common(count) if times > 1]

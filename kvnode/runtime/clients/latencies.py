@@ -1,10 +1,10 @@
-"""How long clients' operations take at this node: a histogram for each operation and outcome.
+"""Latency histograms of client operations, one per operation type and outcome.
 
-From when the request was read here until its answer is known. So waiting for a turn, for the disk
-and for other nodes counts, and the way to the client does not.
-Laws: each operation that is answered counts once, whatever became of it; one costs a step in a
-table and one in a list. Tests: tests/unit/runtime/clients/test_latencies.py. Left out: how they are
-shown (kvnode.runtime.admin.metrics).
+Latency runs from when the node reads a request until the result is known. It includes queueing,
+disk and replication time, but not the network between client and node.
+
+Every answered operation is counted once, whatever its outcome, at the cost of one dict and one list
+update. kvnode.runtime.admin.metrics exports the histograms.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ BOUNDS_US = tuple(
     for first in (1, 1.6, 2.5, 4, 6.3)
     if 250 <= first * 10**power <= 10_000_000
 )
-"""The upper bounds of the buckets, five a decade; what takes longer is in one more."""
+"""Upper bounds of the buckets, five per decade. One more bucket holds all slower operations."""
 OPERATIONS = ("get", "put", "delete", "increment", "touch", "list", "restore")
 OUTCOMES = ("ok", *(code.name.lower() for code in ErrorCode))
-"""By an error's code, and 0 for none."""
+"""Outcome labels, indexed by error code. Index 0 is success."""
 
 
 class LatencyHistogram:
@@ -39,7 +39,7 @@ class LatencyHistogram:
         self.total_us = 0
 
     def note(self, took_us: int) -> None:
-        """Count one."""
+        """Record one latency."""
         self.counts[bisect_left(BOUNDS_US, took_us)] += 1
         self.total_us += took_us
 
@@ -49,7 +49,7 @@ Outcomes = list[LatencyHistogram]
 
 
 class Latencies:
-    """Those of all clients of a node, and who traces them. May be read from any thread."""
+    """The latency histograms and the tracer of one node. Safe to read from any thread."""
 
     def __init__(self, tracing: Tracing | None = None) -> None:
         self.tracing = tracing or Tracing(lambda _: None)
@@ -59,7 +59,9 @@ class Latencies:
         return self._of[operation]
 
     def note(self, operation: str, since: int, code: int = 0) -> None:
-        """Count one that was read at `since` and answered now, with this error."""
+        """Record an operation that arrived at `since` and ends now with error `code` (0 for
+        success).
+        """
         self._of[operation][code].note(now_us() - since)
 
     def __iter__(self) -> Iterator[tuple[str, str, LatencyHistogram]]:
@@ -73,7 +75,7 @@ class Latencies:
 
 
 class PendingOperations:
-    """Since when the operations of one client's stream wait for their answers."""
+    """The arrival times of the unanswered operations on one client stream."""
 
     __slots__ = ("_latencies", "_session", "_since", "_tracing")
 
@@ -83,7 +85,7 @@ class PendingOperations:
         self._since: dict[int, tuple[Outcomes, int]] = {}
 
     def begin(self, frame: kv_pb2.PipelineRequest) -> None:
-        """The operations of a frame were read."""
+        """Record the arrival of a frame's operations."""
         if frame.trace:
             self._tracing.hear_client(self._session, frame)
         now, gets, puts = now_us(), frame.gets.id, frame.puts.id
@@ -91,11 +93,11 @@ class PendingOperations:
             self._since.update(dict.fromkeys(gets, (self._latencies["get"], now)))
         if puts:
             self._since.update(dict.fromkeys(puts, (self._latencies["put"], now)))
-        if frame.puts.flags:  # else, as nearly always, they are nothing but puts
+        if frame.puts.flags:  # without flags, the usual case, all are plain puts
             self._tell_apart(puts, frame.puts.flags, now)
 
     def end(self, answers: Iterable[Result]) -> None:
-        """Operations were answered; one that nobody asked for counts for nothing."""
+        """Record the latencies of answered operations. Results with unknown ids are ignored."""
         if self._tracing.open:
             self._tracing.end(self._session, answers)
         now, since = now_us(), self._since
@@ -104,7 +106,7 @@ class PendingOperations:
             found = since.pop(answer.id, None)
             if found is None:
                 continue
-            if found is not frame:  # what was asked together is mostly answered together
+            if found is not frame:  # operations of one frame are usually answered together
                 frame, took_us = found, now - found[1]
                 place = bisect_left(BOUNDS_US, took_us)
             histogram = found[0][answer.code if type(answer) is Failure else 0]
@@ -112,14 +114,15 @@ class PendingOperations:
             histogram.total_us += took_us
 
     def forget(self) -> None:
-        """Nobody is there to be answered any more."""
+        """Discard the open trace spans of a client that has disconnected."""
         if self._tracing.open:
             self._tracing.forget(self._session)
 
     def _tell_apart(self, ids: Iterable[int], flags: Iterable[int], now: int) -> None:
         deletes, increments = self._latencies["delete"], self._latencies["increment"]
         touches = self._latencies["touch"]
-        for number, flag in zip(ids, flags, strict=False):  # a frame that is wrong ends its stream
+        # a malformed frame ends its stream anyway
+        for number, flag in zip(ids, flags, strict=False):
             if flag & kv_pb2.PUT_DELETE:
                 self._since[number] = (deletes, now)
             elif flag & kv_pb2.PUT_INCREMENT:

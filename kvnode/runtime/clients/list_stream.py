@@ -1,9 +1,9 @@
-"""`Lists`: pages of listings for clients that keep a stream for them, several at a time.
+"""The `Lists` RPC: a stream on which a client requests several scan pages concurrently.
 
-Laws: a page that fails is answered by its failure, and the stream lives on; one that makes no sense
-ends it; no more than `TOGETHER` pages of one stream are under way, and the rest waits unread.
-Tests: tests/unit/runtime/clients/test_list_stream.py.
-Left out: single calls (kvnode.runtime.clients.unary), pages (kvnode.runtime.clients.lists).
+Invariants:
+- A page that fails is answered with its failure, and the stream stays open.
+- A request that cannot be parsed ends the stream.
+- At most `CONCURRENT_PAGES` pages of a stream are in flight. Further requests stay unread.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ TOGETHER = 32
 
 
 class ListStreams:
-    """The streams of pages of one node."""
+    """Serves the `Lists` streams of one node."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class ListStreams:
         why_closed: Callable[[], str],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """Serve while `why_closed` says nothing; `fail` is told of bugs."""
+        """Requests are rejected while `why_closed` returns a reason. `fail` is called on a bug."""
         self._listings = listings
         self._validator = validator
         self._latencies = latencies
@@ -48,12 +48,16 @@ class ListStreams:
         self._hearing: dict[asyncio.Task[None], None] = {}
 
     def end(self) -> None:
-        """End every stream, whatever is under way on it."""
+        """End every stream, including those with pages in flight."""
         for hearing in self._hearing:
             hearing.cancel()
 
     async def serve(self, calls: Stream) -> None:
-        """Answer one client. Raises: StreamEnded."""
+        """Serve one client's stream until it ends.
+
+        Raises:
+            StreamEnded: The stream broke, or a request could not be parsed.
+        """
         hearing = asyncio.create_task(self._hear(calls))
         self._hearing[hearing] = None
         try:
@@ -71,7 +75,7 @@ class ListStreams:
         async def answer(asked: kv_pb2.ListRequest) -> None:
             page = await self._page(asked)
             page.id = asked.id
-            with suppress(StreamEnded):  # whoever reads says why
+            with suppress(StreamEnded):  # the read loop reports why the stream ended
                 async with writing:
                     await calls.write(page.SerializeToString())
 
@@ -104,7 +108,7 @@ class ListStreams:
         return page
 
     async def _page_or_failure(self, asked: kv_pb2.ListRequest) -> tuple[kv_pb2.ListResponse, int]:
-        """Return an answer, and the code of its failure; 0: it is a page."""
+        """Return the response and its error code, which is 0 on success."""
         try:
             if asked.cluster_id not in (b"", self._validator.topology.cluster_id):
                 raise InvalidOperation(OTHER_CLUSTER, ErrorCode.UNAVAILABLE)

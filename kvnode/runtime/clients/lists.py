@@ -1,15 +1,13 @@
-"""Pages of listings, for clients: what a ListRequest means, and what its answer says; and what a
-RestoreRequest brings back of them.
+"""Decodes scan and restore requests (ListRequest, RestoreRequest), and encodes scan pages.
 
-    position   u64 the keyspace's life | the place: see kvnode.core.scan_messages
+    position   u64 keyspace generation | place (see kvnode.core.scan_messages)
     cursor     the position, encrypted (kvnode.runtime.clients.cursors)
-               or u8 format 1 | the position, as version 0.2.0 writes and reads it
+          or   u8 format 1 | the position, as version 0.2.0 writes and reads it
 
-A cursor names a place in the order of tokens, and no node: any node goes on from it, after any
-restart and change of the topology. One of another listing is refused, as far as that shows.
-A cursor only narrows the range that the request names, so a forged one gives access to nothing.
-
-Tests: tests/unit/runtime/clients/test_lists.py. Source: docs/other-languages.md.
+A cursor names a place in token order and no particular node. Any node can therefore continue the
+scan, even after restarts and topology changes. A cursor from a different scan is rejected where
+that can be detected. A cursor only narrows the range of the request, so forging one gives no
+access.
 """
 
 from __future__ import annotations
@@ -39,17 +37,17 @@ from kvproto import kv_pb2
 from kvproto.expiry import requested_expiry
 
 _STEP = 256
-"""Rows that are encoded at a time: a millisecond at most."""
+"""Rows encoded before yielding to the event loop. This many take at most a millisecond."""
 _PLAINTEXT = b"\x01"
 _PURPOSE = b"keys"
 _LIFE = struct.Struct(">Q")
 _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
-"""More than any storage key has: escaping at most doubles a key."""
+"""Longer than any storage key, because escaping at most doubles a key."""
 _WHATS = tuple(ScanDetail)
 
 
 class ListCalls:
-    """Who waits for a page of this node."""
+    """Submits scan requests to the core, and matches the pages to the waiting callers."""
 
     def __init__(self, submit: Callable[[Event], None]) -> None:
         self._submit = submit
@@ -57,7 +55,7 @@ class ListCalls:
         self._waiting: dict[SessionId, asyncio.Future[ListResult | Failure]] = {}
 
     async def page(self, request: ClientList) -> ListResult | Failure:
-        """Have the core make a page."""
+        """Submit a scan request to the core, and return its page or failure."""
         self._last += 1
         session = SessionId(self._last)
         answer: asyncio.Future[ListResult | Failure] = asyncio.get_running_loop().create_future()
@@ -69,25 +67,29 @@ class ListCalls:
             del self._waiting[session]
 
     def answer(self, session: SessionId, result: ListResult | Failure) -> None:
-        """The core has made a page; if its client is gone it is dropped."""
+        """Deliver a page from the core. It is dropped if its caller has gone."""
         waiting = self._waiting.get(session)
         if waiting is not None and not waiting.done():
             waiting.set_result(result)
 
     def turn_away(self, why: str) -> None:
-        """Have whoever waits ask others."""
+        """Fail all pending requests as unavailable, so that their clients try other nodes."""
         for session in self._waiting:
             self.answer(session, Failure(1, ErrorCode.UNAVAILABLE, Outcome.NONE, why, 0, ()))
 
 
 def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) -> ClientList:
-    """Return what a request asks of the core. Raises: Refused."""
-    # Keyspace, quorum and deadline are a get's, and so is the key of a collection.
+    """Convert a ListRequest into the core's scan request.
+
+    Raises:
+        InvalidOperation: The request is invalid.
+    """
+    # Validate the keyspace, quorum, deadline and collection name as for a get.
     key = request.collection or b"any"
     asked = kv_pb2.GetRequest(keyspace=request.keyspace, key=key, r=request.r)
     get = validator.get(1, asked, timeout_ms)
     if not 0 <= request.what < len(_WHATS):
-        raise InvalidOperation(f"what {request.what} is not known here")
+        raise InvalidOperation(f"unknown value {request.what} in the field 'what'")
     what = _WHATS[request.what]
     span = _span(get.keyspace, request, what)
     if request.with_entries:
@@ -105,7 +107,7 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
 def encode_page(
     validator: Validator, request: ClientList, result: ListResult
 ) -> kv_pb2.ListResponse:
-    """Return the answer with a page."""
+    """Encode a scan page as a ListResponse."""
     response, rows = _begun(validator, request, result)
     _tell(response, request, rows)
     return response
@@ -114,7 +116,7 @@ def encode_page(
 async def encode_in_steps(
     validator: Validator, request: ClientList, result: ListResult
 ) -> kv_pb2.ListResponse:
-    """Return the same, and let others have their turns meanwhile: all at once takes some ms."""
+    """Like `encode_page`, but yield to the event loop between steps: a page takes several ms."""
     response, rows = _begun(validator, request, result)
     for at in range(0, len(rows), _STEP):
         _tell(response, request, rows[at : at + _STEP])
@@ -125,7 +127,7 @@ async def encode_in_steps(
 def _begun(
     validator: Validator, request: ClientList, result: ListResult
 ) -> tuple[kv_pb2.ListResponse, Sequence[ListedKey]]:
-    """Return an answer without its rows, and these."""
+    """Return a response that has no rows yet, and the rows to add to it."""
     if request.what is ScanDetail.COLLECTIONS:
         result = _of_collections(result)
     response = kv_pb2.ListResponse(count=result.total)
@@ -135,7 +137,7 @@ def _begun(
 
 
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
-    """Return the cursor from which a listing continues at `place`."""
+    """Return the cursor from which a scan continues at `place`."""
     position = _LIFE.pack(request.keyspace.life) + _within(request.span, place)
     if not validator.peers_open_cursors():
         return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
@@ -154,7 +156,7 @@ def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Lis
     match what:
         case ScanDetail.KEYS:
             for row in rows:
-                add().key = called(row.key)  # half the time of an argument
+                add().key = called(row.key)  # twice as fast as passing a keyword argument
         case ScanDetail.ITEMS:
             for row in rows:
                 entry = add()
@@ -171,7 +173,7 @@ def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Lis
             for row in rows:
                 add().key = decode_key(row.key).partition_part
         case ScanDetail.COUNT:
-            pass  # it has no rows
+            pass  # a count has no rows
         case _:
             assert_never(what)
 
@@ -179,14 +181,19 @@ def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Lis
 def writes_of(
     validator: Validator, request: kv_pb2.RestoreRequest, timeout_ms: int, *, now_ms: int
 ) -> tuple[Sequence[ClientPut], int]:
-    """Return the writes that a RestoreRequest asks for, and how many of its keys have expired.
-    Raises: Refused, if any of them cannot be written."""
+    """Return the writes for a RestoreRequest, and the number of its keys that have expired.
+
+    Raises:
+        InvalidOperation: Any of the entries is invalid or not permitted.
+    """
     puts, expired = kv_pb2.Puts(), 0
     for entry in request.entries:
         try:
             versions = saved_versions(entry.value)
         except DamagedSave as exc:
-            raise InvalidOperation(f"a value must be as LIST_RECORDS has told it: {exc}") from exc
+            raise InvalidOperation(
+                f"a value must be a record returned by LIST_RECORDS: {exc}"
+            ) from exc
         live = [one for one in versions if not 0 < one.expires_ms <= now_ms]
         expired += not live
         for one in live:
@@ -197,7 +204,7 @@ def writes_of(
             puts.write_id.append(one.write_id)
             puts.timestamp.append(one.timestamp)
             puts.expires_ms.append(requested_expiry(one.expires_ms))
-            # Several go with the context of a key that was never there: none replaces the others.
+            # Siblings are written with an explicit empty context, so that none replaces another.
             flags = kv_pb2.PUT_EXPLICIT if len(versions) > 1 or one.is_deleted else 0
             flags |= kv_pb2.PUT_DELETE if one.is_deleted else 0
             puts.flags.append(flags | (kv_pb2.IN_COLLECTION if entry.collection else 0))
@@ -221,7 +228,7 @@ def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: ScanDetail) -> 
         )
     if request.start or request.end or request.reverse:
         raise InvalidOperation(
-            "keys are in no order: start, end and reverse are for entries of a collection"
+            "start, end and reverse require a collection, because plain keys are not ordered"
         )
     if what is ScanDetail.COLLECTIONS:
         return all_entries_of(keyspace, prefix=request.prefix)
@@ -229,8 +236,11 @@ def _span(keyspace: Keyspace, request: kv_pb2.ListRequest, what: ScanDetail) -> 
 
 
 def _of_collections(result: ListResult) -> ListResult:
-    """Return the first entry of each collection in a page, which then ends behind the last one: the
-    next looks at nothing more of it."""
+    """Reduce a page to the first entry of each collection.
+
+    The page's end moves past its last collection, so the next page skips the rest of that
+    collection.
+    """
     firsts: dict[bytes, ListedKey] = {}
     for row in result.listed:
         begin = sort_part_at(row.key)
@@ -244,7 +254,11 @@ def _of_collections(result: ListResult) -> ListResult:
 
 
 def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRange) -> KeyRange:
-    """Return what is left of a span. Raises: Refused."""
+    """Return the part of a key range that remains after a cursor.
+
+    Raises:
+        InvalidOperation: The cursor is invalid, or belongs to another scan or keyspace generation.
+    """
     if cursor.startswith(SEALED):
         position = validator.cursors.open(cursor, purpose=_PURPOSE)
     else:
@@ -253,10 +267,10 @@ def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRa
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
         raise InvalidOperation(NO_CURSOR)
     if _LIFE.unpack_from(position)[0] != keyspace.life:
-        text = f"keyspace {keyspace.name!r} was dropped since this listing began: begin anew"
+        text = f"keyspace {keyspace.name!r} was dropped since this scan began; restart the scan"
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
-        raise InvalidOperation("the cursor is of another listing")
+        raise InvalidOperation("the cursor belongs to a different scan")
     # Otherwise a caller could compare a place of its choice with the keys of other users.
     place = _within(span, place)
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)

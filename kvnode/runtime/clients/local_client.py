@@ -42,7 +42,7 @@ class LocalClient:
         """
         result = await self._read(kv_pb2.GetRequest(keyspace=keyspace, key=key, r=r))
         if r and result.confidence in _UNSURE:
-            raise LocalRequestFailed(f"fewer than {r} owners have said what they hold")
+            raise LocalRequestFailed(f"fewer than {r} replicas responded")
         if result.detail is None or not result.detail.siblings:
             return () if result.value is None else (result.value,)
         return tuple(one.value for one in result.detail.siblings if not one.is_tombstone)

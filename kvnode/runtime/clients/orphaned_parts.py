@@ -1,21 +1,23 @@
-"""Removes the parts of large values that nothing names any more.
+"""Removes the parts of large values that no manifest refers to any more.
 
-Whoever puts or deletes a key does not know that a large value was there. So beside the parts there
-is a card (kvproto.parts) that says whose they are, and each pass of the scrub comes by it:
+A client that overwrites or deletes a key does not know that it held a large value. The parts are
+therefore stored with a *card* (kvproto.parts), a small record that names the value's key. Every
+scrub pass visits each card:
 
-    named by its value's key      -> left alone
-    not named                     -> the card says since when
-    not named for long enough     -> the parts go, then the card
+    the key's manifest refers to the parts   -> nothing happens
+    it does not                              -> the card records since when
+    it has not for long enough               -> the parts are deleted, then the card
 
 Versions up to 0.2.0 stored parts with the keyspace's TTL. That expiry is removed in the background
 when the manifest is touched or the scrub reads it, so that the manifest cannot outlive its parts.
 
-Laws: parts are removed only if every owner of the value's key was asked, and none knew a value that
-names them, at two times with `KEEP_MS` between them and at every pass in between; one node
-acts for a card, as long as it is reached; a manifest of an older version, which made no cards, gets
-one.
-Tests: tests/unit/runtime/clients/test_orphaned_parts.py, tests/cluster/test_leftovers.py.
-Left out: parts without a card of a value that was replaced before any pass came by its manifest.
+Invariants:
+- Parts are deleted only if all replicas of the value's key answered and none referred to them, at
+  two times `KEEP_MS` apart and at every pass in between.
+- One node is responsible for a card, as long as that node is reachable.
+- A manifest written by an older version, which made no cards, is given a card.
+
+Parts without a card are never removed if their value was replaced before a pass saw its manifest.
 """
 
 from __future__ import annotations
@@ -54,17 +56,19 @@ from kvproto.parts import (
 log = logging.getLogger(__name__)
 
 KEEP_MS = 86_400_000
-"""How long parts are kept that nothing names: a day. Longer than it takes to store the largest
-value: until then its parts are not named either."""
+"""How long unreferenced parts are kept: one day.
+
+This must exceed the time to upload the largest value, whose parts are unreferenced until it ends.
+"""
 _WAITING_MAX = 1_024
-"""Cards of one pass that are looked at; the others with the next pass."""
+"""The most cards that can be queued. Others are checked in the next scrub pass."""
 _REST_S = 0.01
 _CARD_END = encode_key("", CARD_KEY_END)[-len(CARD_KEY_END) - 2 :]
-"""How the storage key of a card ends."""
+"""The suffix of a card's storage key."""
 
 
 class PartStore(Protocol):
-    """What is asked of the store; see kvnode.runtime.clients.local_client."""
+    """The operations needed on parts and cards. `LocalClient` implements them."""
 
     async def get(self, keyspace: str, key: bytes, *, r: int = 0) -> tuple[bytes, ...]:
         """Return the values of a key."""
@@ -83,14 +87,14 @@ class PartStore(Protocol):
 
 
 class _Seen(NamedTuple):
-    """A card, or a manifest, that the scrub came by."""
+    """The key of a card or manifest that is queued for checking."""
 
     keyspace: str
     key: bytes
 
 
 class OrphanCollector:
-    """Looks after the cards that the scrub of one node comes by."""
+    """Checks the cards that one node's scrub finds, and deletes orphaned parts."""
 
     def __init__(
         self,
@@ -101,14 +105,14 @@ class OrphanCollector:
         now_ms: Callable[[], int],
         is_paused: Callable[[], bool],
     ) -> None:
-        """Begin with nothing to do.
+        """Create a collector with an empty queue.
 
         Args:
-            store: this one, from within.
-            owners: how many a key of a keyspace has.
-            is_mine: whether this node acts for what is under a storage key.
-            now_ms: the physical time.
-            is_paused: whether the cleanup job, of which this is a part, is paused.
+            store: The node's own client.
+            owners: Returns the number of replicas of a key in a keyspace.
+            is_mine: Returns whether this node is responsible for a storage key.
+            now_ms: The wall clock.
+            is_paused: Returns whether the cleanup job, which includes this work, is paused.
         """
         self._store = store
         self._owners = owners
@@ -117,18 +121,22 @@ class OrphanCollector:
         self._is_paused = is_paused
         self._waiting: asyncio.Queue[_Seen] = asyncio.Queue(_WAITING_MAX)
         self.removed = 0
-        """Parts, in this life."""
+        """The number of parts deleted since the node started."""
 
     def note(self, name: StorageKey, record: bytes) -> None:
-        """The scrub has read a sound record. Costs next to nothing for all but cards."""
-        is_manifest = record.startswith(MANIFEST_MARK, -MANIFEST_BYTES)  # its value ends a record
+        """Queue a valid record from the scrub if it is a card or manifest. Cheap for other
+        records.
+        """
+        # the value is last in a record
+        is_manifest = record.startswith(MANIFEST_MARK, -MANIFEST_BYTES)
         if (is_manifest or name.endswith(_CARD_END)) and self._accepts_work():
             keyspace, key, entry = decode_key(name)
             if not entry and (is_manifest or is_card_key(key)) and self._is_mine(name):
-                self._waiting.put_nowait(_Seen(keyspace, key))  # collections hold nothing in parts
+                # collection entries never have parts
+                self._waiting.put_nowait(_Seen(keyspace, key))
 
     def note_touch(self, name: StorageKey, value: bytes) -> None:
-        """This node coordinates a touch of a value."""
+        """Queue a manifest whose touch this node coordinates."""
         if value.startswith(MANIFEST_MARK) and self._accepts_work():
             keyspace, key, entry = decode_key(name)
             if not entry:
@@ -139,7 +147,7 @@ class OrphanCollector:
 
     @classmethod
     def of(cls, node: Node, host: CallHost, validator: Validator) -> OrphanCollector:
-        """Return what looks after the cards of a node, and have its scrub tell of them."""
+        """Create the collector of a node, and subscribe it to the scrub and to touches."""
         made = cls(
             LocalClient(host, validator, node.clock),
             owners=lambda name: _copies(node, name),
@@ -152,7 +160,11 @@ class OrphanCollector:
         return made
 
     async def run(self) -> None:
-        """Look after what is noted, one after another. Raises JobFailed if that fails."""
+        """Process the queue until cancelled.
+
+        Raises:
+            JobFailed: An unexpected error occurred.
+        """
         while True:
             seen = await self._waiting.get()
             try:
@@ -161,7 +173,7 @@ class OrphanCollector:
                 else:
                     await adopt(self._store, seen.keyspace, seen.key)
             except LocalRequestFailed as exc:
-                log.debug("leftovers_wait why=%s", exc)  # for the next pass
+                log.debug("leftovers_wait why=%s", exc)  # the next pass retries
             except Exception as exc:
                 raise JobFailed(JobName.CLEANUP) from exc
             self._waiting.task_done()
@@ -181,7 +193,7 @@ class OrphanCollector:
             await self._remove(seen, card)
 
     async def _is_named(self, seen: _Seen, card: Card) -> bool:
-        """Say whether any value that any owner has names the parts."""
+        """Return whether any value on any replica of the card's key refers to the parts."""
         everybody = self._owners(seen.keyspace)
         values = await self._store.get(seen.keyspace, card.key, r=everybody)
         return any(one.card(card.key) == seen.key for one in _manifests(values))
@@ -233,7 +245,7 @@ async def _keep_parts(store: PartStore, seen: _Seen, manifest: Manifest, *, last
 
 
 def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:
-    """Return the owners of a key; nobody, if its keyspace is no more."""
+    """Return the replicas of a key, or none if its keyspace has been dropped."""
     topology = node.topology
     keyspace = topology.stored(keyspace_of(key))
     partition = partition_of_key(key, topology.partition_bits)
@@ -241,13 +253,13 @@ def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:
 
 
 def _copies(node: Node, name: str) -> int:
-    """Return how many owners a key of a keyspace has; none, if that is no more."""
+    """Return the number of replicas per key in a keyspace, or 0 if it has been dropped."""
     keyspace = node.topology.keyspace(name)
     return 0 if keyspace is None else min(keyspace.n, len(node.topology.members))
 
 
 def _acts_for(node: Node, key: StorageKey) -> bool:
-    """Say whether a node is the first owner of a key that can be reached."""
+    """Return whether this node is the first reachable replica of a key."""
     others = node.coordinator.reachable
     first = (owner for owner in _owners(node, key) if owner == node.number or owner in others)
     return next(first, None) == node.number

@@ -1,17 +1,14 @@
-"""Applies the rights to the key of a large value to its parts.
+"""Applies the permissions on a large value's key to the value's parts.
 
 The key of a part is a hash, so it does not show which value the part belongs to. The card that is
-stored with the parts does (kvproto.parts). If a user's rights cover only some keys of a keyspace,
-`PartGuard` reads the card before it lets an operation on a part begin.
+stored with the parts does (kvproto.parts). If a user's permissions cover only some keys of a
+keyspace, `PartGuard` reads the card before it lets an operation on a part begin.
 
 The card therefore decides who has access, and such a user cannot reassign it: the user cannot
 delete a card, change its key or its count, or create one for parts that already exist.
 
 Version 0.1.0 wrote no cards. When such a user reads a manifest that has none, the node writes the
-card before it returns the manifest.
-
-Tests: tests/unit/runtime/clients/test_part_guard.py, tests/cluster/test_rights.py.
-Source: docs/decisions/0028-parts-and-cursors.md.
+card before it returns the manifest. See docs/decisions/0028-parts-and-cursors.md.
 """
 
 from __future__ import annotations
@@ -171,7 +168,7 @@ class PartAccess:
         """Check an operation on a part or a card.
 
         Raises:
-            Refused: The user lacks the right, or the card cannot be read now.
+            InvalidOperation: The user lacks the permission, or the card cannot be read now.
         """
         keyspace, key = op.keyspace, decode_key(op.key).partition_part
         role = Role.READ if isinstance(op, ClientGet) else Role.WRITE
@@ -204,7 +201,11 @@ class PartAccess:
         return not await self._values(put.keyspace, first_part_of(key))
 
     async def _values(self, keyspace: Keyspace, key: bytes) -> tuple[bytes, ...]:
-        """Return the values of a key. Raises: Refused."""
+        """Return the values of a key.
+
+        Raises:
+            InvalidOperation: The key cannot be read now.
+        """
         name = keyspace.name, key
         if name not in self._known and not self._failure:
             try:
@@ -213,14 +214,14 @@ class PartAccess:
                     found = await self._store.get(*name, r=keyspace.n)  # The quorums can miss.
                 self._known[name] = found
             except LocalRequestFailed as exc:
-                self._failure = f"the rights to a large value cannot be checked now: {exc}"
+                self._failure = f"cannot check the permissions on a large value right now: {exc}"
         if name not in self._known:
             raise InvalidOperation(self._failure, ErrorCode.UNAVAILABLE)
         return self._known[name]
 
 
 def _needs_card(user: User, op: Operation) -> bool:
-    """Return whether the user's rights to the whole keyspace do not decide an operation."""
+    """Return whether the card is needed because keyspace-wide permissions do not allow `op`."""
     if not is_part(op.key):
         return False
     keyspace = op.keyspace.name

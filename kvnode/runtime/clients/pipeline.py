@@ -38,7 +38,7 @@ _FASTEST_MS = 1_000
 """What was fastest is looked for in so long, and in so long before that something came. What waited
 together is read together, and much sooner; and while the clock of a machine that was paused from
 outside is taken for a delay, its client can do nothing."""
-_NO_ROOM = "too many answers wait for clients to read them"
+_NO_ROOM = "too many responses are waiting to be read by clients"
 
 Encode = Callable[["ClientStream", Sequence[Result]], bytes]
 

@@ -1,10 +1,12 @@
-"""What clients reach: `kvnode.v1.KV`, as a pipeline of frames and as unary calls.
+"""The `kvnode.v1.KV` service, which clients use through a pipeline of frames or unary calls.
 
-Laws: every operation taken is answered once, or its stream ends; what one client may have in
-flight is bounded, so is what all may have, and so are streams; a draining node refuses what is new
-and says so; who means another cluster is told so before anything of his is read; a client that is
-owed an answer hears from the node all the while.
-Tests: tests/unit/runtime/clients/test_service.py, tests/cluster/.
+Invariants:
+- Every accepted operation is answered once, or else its stream ends.
+- The operations and bytes in flight are limited per client and in total, as is the number of
+  streams.
+- A draining node rejects new operations and notifies its clients.
+- A frame meant for another cluster is rejected before its operations are decoded.
+- A client with outstanding operations receives regular heartbeats.
 """
 
 from __future__ import annotations
@@ -54,15 +56,15 @@ SERVICE = "kvnode.v1.KV"
 
 _STOPPING = "this node is stopping"
 _DELAY_MS_LEAST = 20
-"""A frame that was under way for so much longer than usual has less time left than it says."""
+"""If a frame was delayed in transit by more than this, the delay is taken off its timeouts."""
 
 
 class OtherCluster(Exception):
-    """A client means another cluster, which had this address before."""
+    """The client expects a different cluster, which used to have this address."""
 
 
 class ClientService:
-    """`kvnode.v1.KV`."""
+    """Implements `kvnode.v1.KV` for one node."""
 
     def __init__(
         self,
@@ -74,9 +76,11 @@ class ClientService:
         why_apart: Callable[[], str] = str,
         ask_for_news: Callable[[], None] = lambda: None,
     ) -> None:
-        """Serve clients, but while `why_apart` tells why this node is of no living cluster.
+        """Create the service.
 
-        `ask_for_news` has other nodes tell their topology: a client knows of a newer one.
+        Clients are rejected while `why_isolated` returns a reason why this node is not part of a
+        live cluster. `request_topology` asks the peers for their topology, and is called when a
+        client knows a newer one.
         """
         self._why_apart = why_apart
         self._ask_for_news = ask_for_news
@@ -91,9 +95,9 @@ class ClientService:
         self._streams = 0
         self._pairs = StreamPairs()
         self._asked = MemoryBudget(limits.clients_bytes)
-        """Of requests that are not answered yet."""
+        """Memory held by unanswered requests."""
         self._answers = MemoryBudget(limits.clients_bytes)
-        """Of answers that are not read yet."""
+        """Memory held by responses that clients have not read yet."""
         self._beat: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         insider = LocalClient(self, validator, node.clock)
@@ -115,7 +119,7 @@ class ClientService:
             "Pipeline": self._pipeline,
             "Lists": self._lists.serve,
         }
-        """The methods of the service that are streams."""
+        """The service's streaming methods, by name."""
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the gRPC handlers."""
@@ -128,17 +132,17 @@ class ClientService:
 
     @property
     def why_closed(self) -> str:
-        """Why nothing new can be begun here; empty: it can."""
+        """The reason why new operations are rejected, or "" if they are accepted."""
         return _STOPPING if self.is_draining else self._why_shut
 
     @property
     def _why_shut(self) -> str:
-        """Why nobody is let in, nor answered; empty: they are."""
+        """The reason why clients are not served at all, or "" if they are served."""
         return BLOCKED if self._pump.is_blocked else self._why_apart()
 
     @property
     def is_idle(self) -> bool:
-        """Whether every client has its answers, and no call waits for its turn."""
+        """Whether all responses have been sent and no operation is queued."""
         return not self.gate.waiting and not any(
             session.is_owing
             for session in self._sessions.values()
@@ -146,7 +150,7 @@ class ClientService:
         )
 
     def answer(self, session: SessionId, results: list[Result]) -> None:
-        """Send the core's results to a client; if it is gone they are dropped."""
+        """Send the core's results to a client. They are dropped if the client has disconnected."""
         self._parts.deliver(session, results)
         self.gate.on_answered(session, results)
 
@@ -156,7 +160,7 @@ class ClientService:
             found.push(results)
 
     def _encode(self, stream: ClientStream, results: Sequence[Result]) -> bytes:
-        """Return a frame of results."""
+        """Encode results as a response frame."""
         now_ms = wall_ms()
         frame = encode_results(
             self.validator,
@@ -177,21 +181,21 @@ class ClientService:
         return serialized(frame, results)
 
     def drain(self) -> None:
-        """Refuse new operations from here on, and tell every client."""
+        """Reject new operations from now on, and notify every client."""
         self.is_draining = True
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
                 session.outgoing.notice()
 
     def end_streams(self) -> None:
-        """End every stream: what waits in them is of unknown age."""
+        """End every stream, because the requests buffered in them may be arbitrarily old."""
         self._lists.end()
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
                 session.end()
 
     def turn_away(self) -> None:
-        """Have whoever waits ask others: nothing is answered here for now."""
+        """Fail all pending requests, so that clients try other nodes while this one is blocked."""
         self.end_streams()
         self.listings.turn_away(BLOCKED)
         for session in self._sessions.values():
@@ -228,7 +232,8 @@ class ClientService:
             refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
         except InvalidOperation as exc:
             refused = StreamEnded(Code.INVALID_ARGUMENT, str(exc))
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+        # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001
             self._pump.fail(exc)
         finally:
             self._streams -= 1
@@ -236,7 +241,7 @@ class ClientService:
             self._part(stream)
         if stream.is_too_slow:
             limit = f"{self.limits.outbox_bytes:,}"
-            text = f"more than {limit} bytes of answers wait for this client to read them"
+            text = f"this client reads too slowly: more than {limit} bytes of responses are waiting"
             refused = StreamEnded(Code.RESOURCE_EXHAUSTED, text)
         if refused is not None:
             raise refused
@@ -246,24 +251,31 @@ class ClientService:
         while (data := await calls.read()) is not None:
             request = parse(kv_pb2.PipelineRequest, data)
             self._take_frame(stream, request, len(data))
-        # Whoever has said his last word still gets what he is owed.
+        # A client that has closed its side still receives its outstanding responses.
         await stream.outgoing.finish()
 
     def _take_frame(self, stream: ClientStream, request: kv_pb2.PipelineRequest, size: int) -> None:
-        """Check a frame and hand what is sound to the core. Raises: Refused, OtherCluster."""
+        """Validate a frame, and submit its valid operations to the core.
+
+        Raises:
+            InvalidOperation: The frame itself is malformed.
+            OtherCluster: The frame is meant for another cluster.
+        """
         if request.format != FORMAT:
             raise InvalidOperation(
-                f"frame format {request.format} is not known here (this is {FORMAT})"
+                f"unsupported frame format {request.format}; this node supports format {FORMAT}"
             )
         if request.cluster_id not in (b"", self.validator.topology.cluster_id):
-            raise OtherCluster(f"this node is of another cluster ({self.validator.topology.name})")
+            raise OtherCluster(
+                f"this node belongs to another cluster ({self.validator.topology.name})"
+            )
         if request.pair:
             self._pairs.enter(stream, request.pair, is_bulk=request.bulk)
         if request.epoch < self.validator.topology.epoch:
             stream.owes_topology = True
         has_questions = request.gets.id or request.puts.id or request.digests.id
         if not has_questions and not request.bulk:
-            stream.outgoing.notice()  # no answer will bring that, nor tell who speaks
+            stream.outgoing.notice()  # no response would carry the topology and node number
         keyspaces = list(request.keyspaces)
         if request.digests.id:
             asked = self.validator.decode_digests(request.digests, keyspaces, epoch=request.epoch)
@@ -300,21 +312,26 @@ class ClientService:
     def _for_want_of_news(
         self, stream: ClientStream, epoch: int, failures: list[Failure]
     ) -> list[Failure]:
-        """A client goes by a newer topology, which may have what is unknown here: others are to
-        judge that. Nothing waits for the news: a node that is cut off gets none."""
+        """Mark failures as retryable, and request the newer topology that the client uses.
+
+        The newer topology may contain what this node rejected as unknown, so the client should try
+        another node. The operations do not wait for the topology, because a node that is cut off
+        would never get it.
+        """
         if stream.epoch < epoch:
             stream.epoch = epoch
             self._ask_for_news()
-        behind = f"has yet to hear of epoch {epoch}"
+        behind = f"this node has not received epoch {epoch} yet"
         return [
             each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")
             for each in failures
         ]
 
     def _is_refused_unread(self, stream: ClientStream, request: kv_pb2.PipelineRequest) -> bool:
-        """Refuse a frame by its ids alone, if nothing of this client can be let in now.
+        """Reject a frame using only its ids if the client's queue is full. Return whether it was
+        rejected.
 
-        That costs a twentieth of what reading the operations would, when there is no time to lose.
+        This costs a twentieth of decoding the operations, which matters under overload.
         """
         gets, puts = request.gets.id, request.puts.id
         count = len(gets) + len(puts)
@@ -328,7 +345,7 @@ class ClientService:
         return True
 
     def _part(self, stream: ClientStream) -> None:
-        """A stream has ended."""
+        """Release the resources of a stream that has ended."""
         del self._sessions[stream.session]
         stream.forget()
         self._parts.forget(stream.session)
@@ -336,7 +353,7 @@ class ClientService:
         self._pairs.leave(stream)
 
     def _on_beat(self) -> None:
-        """Have every client that waits for an answer hear that this node lives."""
+        """Send a heartbeat to every client that is waiting for a response."""
         self._beat = None
         self.gate.look()
         owing = self.gate.waiting > 0
@@ -355,9 +372,9 @@ class ClientService:
             return ErrorCode.UNAVAILABLE, _STOPPING
         limit = self.limits.operations_per_client
         if stream.owed > limit:
-            return ErrorCode.OVERLOADED, f"more than {limit:,} operations of this client in flight"
+            return ErrorCode.OVERLOADED, f"this client has more than {limit:,} operations in flight"
         if stream.owed_bytes > self.limits.client_bytes:
-            text = f"more than {self.limits.client_bytes:,} bytes of this client in flight"
+            text = f"this client has more than {self.limits.client_bytes:,} bytes in flight"
             return ErrorCode.OVERLOADED, text
         if not self._asked.has_room(size, beside=stream.held_bytes):
             return ErrorCode.OVERLOADED, self._crowded
@@ -370,7 +387,9 @@ class ClientService:
     # ---- unary ---------------------------------------------------------------------------
 
     def begin(self, call: UnaryCall, share: object, ops: ClientOps, size: int) -> SessionId:
-        """Hand the operation of a unary call to the core, in its turn."""
+        """Submit the operations of a unary call through admission control, and return its
+        session.
+        """
         ops.session = self._open_session()
         self._sessions[ops.session] = call
         call.size, call.is_write = size, bool(ops.puts)
@@ -391,14 +410,17 @@ class ClientService:
             self._keep_beating()
 
     def forget(self, session: SessionId) -> None:
-        """A unary call has ended."""
+        """Release the resources of a unary call that has ended."""
         call = self._sessions.pop(session)
         assert isinstance(call, UnaryCall)
         self._asked.give_back(call.size)
         self._parts.forget(session)
 
     def kept(self, result: Result, context: Context) -> Result:
-        """Return what to answer a unary call; its bytes count until the caller has read them."""
+        """Return the result of a unary call, or an overload error if it exceeds the memory budget.
+
+        The result counts against the budget until the call ends.
+        """
         if not self._answers.has_room(size := payload(result)):
             return shortened(result)
         self._answers.take(size)
@@ -406,7 +428,7 @@ class ClientService:
         return result
 
     def fail(self, exc: BaseException) -> None:
-        """A call met a bug: end the node."""
+        """Stop the node because a call hit a bug."""
         self._pump.fail(exc)
 
     def _open_session(self) -> SessionId:
@@ -415,5 +437,5 @@ class ClientService:
 
 
 def _hurried(ops: list[OpT], by_ms: int) -> list[OpT]:
-    """Return operations with earlier deadlines."""
+    """Return the operations with their deadlines moved `by_ms` earlier."""
     return [op._replace(deadline_us=Instant(op.deadline_us - 1_000 * by_ms)) for op in ops]

@@ -1,8 +1,12 @@
-"""Which two streams are one client's: one for small messages, one for bulk.
+"""Pairs up a client's two streams: one for small messages and one for large values.
 
-Laws: a stream is of one pair, and keeps its part in it; of two that name the same part the later
-one has it; what a lost bulk stream was to bring is asked anew, so its partner ends too.
-Tests: tests/unit/runtime/clients/test_service.py. Source: docs/decisions/0019-large-values.md.
+Invariants:
+- A stream belongs to one pair and never changes its role in it.
+- If two streams claim the same role, the later one gets it.
+- If a bulk stream ends with undelivered responses, its partner ends too, so that the client retries
+  those requests.
+
+See docs/decisions/0019-large-values.md.
 """
 
 from __future__ import annotations
@@ -14,21 +18,27 @@ _PAIR_BYTES = 16
 
 
 class StreamPairs:
-    """Those of one node's clients."""
+    """The stream pairs of one node's clients."""
 
     def __init__(self) -> None:
         self.streams: dict[bytes, dict[bool, ClientStream]] = {}
-        """By the pair that they named, and whether they are bulk."""
+        """Streams by pair id, and then by whether they are the bulk stream."""
 
     def enter(self, stream: ClientStream, pair: bytes, *, is_bulk: bool) -> None:
-        """A stream says which pair it is of. Raises: Refused."""
+        """Add a stream to a pair.
+
+        Raises:
+            InvalidOperation: The pair id is malformed, or the stream already has another pair or
+                role.
+        """
         if len(pair) != _PAIR_BYTES:
             raise InvalidOperation(f"pair has {len(pair)} bytes; it must have {_PAIR_BYTES}")
         if stream.pair:
-            # Else it could be its own bulk stream, and hand itself large answers without end.
+            # Otherwise it could become its own bulk stream, and pass large responses to itself
+            # forever.
             if stream.pair == pair and self.streams.get(pair, {}).get(is_bulk) is stream:
                 return
-            raise InvalidOperation("a stream is of one pair, and keeps its part in it")
+            raise InvalidOperation("a stream cannot change its pair or its role in the pair")
         streams = self.streams.setdefault(pair, {})
         streams[is_bulk] = stream
         stream.pair = pair
@@ -36,13 +46,13 @@ class StreamPairs:
             streams[False].bulk = streams.get(True)
 
     def leave(self, stream: ClientStream) -> None:
-        """A stream has ended."""
+        """Remove a stream that has ended from its pair."""
         streams = self.streams.get(stream.pair, {})
         kept = {is_bulk: other for is_bulk, other in streams.items() if other is not stream}
         if False in kept:
             kept[False].bulk = kept.get(True)
             if stream.outgoing.has_lost:
-                kept[False].end()  # some of that was asked there
+                kept[False].end()  # some of the lost responses were requested on this stream
         if kept:
             self.streams[stream.pair] = kept
         else:

@@ -1,8 +1,9 @@
-"""Unary calls of `kvnode.v1.KV`: for any language, and for grpcurl. One task a call.
+"""The unary calls of `kvnode.v1.KV`, for any language and for grpcurl. Each call is one task.
 
-Laws: a call takes its turn with the other calls of its connection; a call whose deadline has passed
-is never begun; every failure is a status with the encoded `Failure` beside it.
-Tests: tests/unit/runtime/clients/test_unary.py, tests/cluster/.
+Invariants:
+- All calls on one connection count as one client for fair queuing.
+- A call whose deadline has passed is never started.
+- Every failure is returned as a gRPC status, with the encoded `Failure` in the trailing metadata.
 """
 
 from __future__ import annotations
@@ -41,15 +42,15 @@ from kvproto import kv_pb2
 from kvproto.counter_writers import TOTAL_MAX, is_total
 from kvproto.traces import Trace
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 _UNNAMED = bytes(16)
-"""The name of a write that never leaves as it is."""
+"""A placeholder write id, which is replaced before the write is submitted."""
 _INT64_END = 1 << 63
 
 
 class CallFailed(Exception):
-    """A call has no answer but this."""
+    """Ends a unary call with a failure."""
 
     def __init__(self, why: Failure) -> None:
         super().__init__(why.message)
@@ -57,19 +58,21 @@ class CallFailed(Exception):
 
 
 class UnaryCall:
-    """One unary call, waiting for its only result; or for several, of which it is told one: the
-    first failure, if there is any."""
+    """Collects the results of one unary call.
+
+    If the call has several operations, its result is the first failure, or else the last result.
+    """
 
     def __init__(self, owed: int = 1) -> None:
         self._owed = owed
         self._failure: Failure | None = None
         self.size = 0
-        """Of its request, in bytes."""
+        """The size of the request in bytes."""
         self.is_write = False
         self.result: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
 
     def push(self, results: list[Result]) -> None:
-        """Take results."""
+        """Add results, and complete the call once all have arrived."""
         self._owed -= len(results)
         failures = (result for result in results if isinstance(result, Failure))
         self._failure = self._failure or next(failures, None)
@@ -77,7 +80,7 @@ class UnaryCall:
             self.result.set_result(self._failure or results[-1])
 
     def turn_away(self, why: str) -> None:
-        """Answer in the core's place, which may yet do what was asked."""
+        """Fail the call without waiting for the core, which may still apply a write."""
         code, outcome = ErrorCode.UNAVAILABLE, Outcome.NONE
         if self.is_write:
             code, outcome = ErrorCode.UNCERTAIN, Outcome.UNCERTAIN
@@ -90,23 +93,23 @@ class CallHost(Protocol):
 
     @property
     def why_closed(self) -> str:
-        """Why nothing new can be begun; empty: it can."""
+        """The reason why new operations are rejected, or "" if they are accepted."""
 
     def begin(self, call: UnaryCall, share: object, ops: ClientOps, size: int) -> SessionId:
-        """Hand operations of a new session to the core."""
+        """Submit operations to the core in a new session, and return the session."""
 
     def forget(self, session: SessionId) -> None:
         """End a session."""
 
     def kept(self, result: Result, context: Context) -> Result:
-        """Return what to answer; its bytes count until the caller has read them."""
+        """Return the result to send. It counts against the memory budget until the call ends."""
 
     def fail(self, exc: BaseException) -> None:
-        """End the node: it has a bug."""
+        """Stop the node because of a bug."""
 
 
 class UnaryCalls:
-    """Get, Put, Delete, Increment, Touch, List and Restore."""
+    """Implements the Get, Put, Delete, Increment, Touch, List and Restore calls."""
 
     def __init__(
         self,
@@ -139,8 +142,9 @@ class UnaryCalls:
         return {name: self._guarded(name.lower(), method) for name, method in methods.items()}
 
     def _guarded(self, operation: str, method: UnaryMethod) -> UnaryMethod:
-        """Return the method such that its failure is told as a status, how long it took is counted,
-        and a bug in it ends the node, not just the call."""
+        """Wrap a method to record its latency, return failures as a status, and stop the node on a
+        bug.
+        """
 
         async def call(data: bytes, context: Context) -> bytes:
             began = now_us()
@@ -150,7 +154,7 @@ class UnaryCalls:
                 self._latencies.note(operation, began, failed.why.code)
                 return await self._abort(failed.why, context)
             except grpc.aio.BaseError:
-                raise  # refused, or the client is gone
+                raise  # the call was aborted, or the client has disconnected
             except Exception as exc:
                 self._host.fail(exc)
                 raise
@@ -200,7 +204,7 @@ class UnaryCalls:
         if isinstance(result, Failure):
             raise CallFailed(result)
         page = (await encode_in_steps(self._validator, asked, result)).SerializeToString()
-        # Until it is read it takes the room that a value of its size would.
+        # The page counts against the memory budget like a value of the same size.
         kept = self._host.kept(GetResult(1, page, b"", 0, 0, None), context)
         if isinstance(kept, Failure):
             raise CallFailed(kept)
@@ -215,7 +219,7 @@ class UnaryCalls:
     async def _increment(self, data: bytes, context: Context) -> bytes:
         asked = await parsed(kv_pb2.IncrementRequest, data, context)
         by = asked.by if asked.HasField("by") else 1
-        # It leaves as a write of this node's own total, perhaps with others.
+        # The increment is written as this node's running total, possibly combined with others.
         entry = asked.entry if asked.HasField("entry") else None
         request = kv_pb2.PutRequest(
             keyspace=asked.keyspace,
@@ -231,7 +235,9 @@ class UnaryCalls:
             if why := self._host.why_closed:
                 raise InvalidOperation(why, ErrorCode.UNAVAILABLE)
             if not is_total(request.value):
-                raise InvalidOperation(f"by must be at most {TOTAL_MAX:,} either way, got {by:,}")
+                raise InvalidOperation(
+                    f"the absolute value of 'by' must be at most {TOTAL_MAX:,}, got {by:,}"
+                )
             timeout_ms = _timeout_ms(context, self._limits)
             put = self._validator.put(
                 1, request, timeout_ms, write_id=_UNNAMED, timestamp=now_ms << 16, begun_ms=now_ms,
@@ -254,7 +260,8 @@ class UnaryCalls:
         call, tracing = UnaryCall(), self._latencies.tracing
         size = len(put.key) + len(put.value)
         session = self._host.begin(call, share, ClientOps(SessionId(0), (), (put,)), size)
-        for number, trace in enumerate(traces, put.id):  # other nodes hear of the first
+        # only the first trace is propagated to peers
+        for number, trace in enumerate(traces, put.id):
             tracing.begin(session, number, "put", trace)
 
         def done(answered: asyncio.Future[Result]) -> None:
@@ -306,16 +313,17 @@ class UnaryCalls:
         *,
         flags: int = 0,
     ) -> tuple[PutResult, int]:
-        """Write for a caller that may not know of stamps: here this node is the client. Return the
-        result, and the stamp.
+        """Run a write, and return its result and timestamp.
 
-        A plain put that meets a newer rival is done anew, once: above all that was acknowledged
-        before it began (docs/internals/write-path.md, restamping). Then it is no more without
-        effect.
+        The caller may not supply a timestamp, so this node does the client library's job. If a
+        plain put meets a concurrent version with a newer timestamp, it is repeated once with a
+        timestamp above every write acknowledged before it began (restamping, in
+        docs/internals/write-path.md). A failure of the repeat is uncertain, because the first
+        attempt was applied.
         """
         stamp, write_id = request.timestamp, request.write_id or os.urandom(16)
-        # A ttl counts from now, and stamps of ours may be ahead of that. A caller's stamp is the
-        # same for all of its attempts, so that they expire at once.
+        # A TTL starts at wall time, because this node's hybrid clock may be ahead. If the caller
+        # gives a timestamp, the TTL starts there, so that all its attempts expire together.
         begun_ms = stamp >> 16 or wall_ms()
         size = request.ByteSize()
         try:
@@ -348,7 +356,7 @@ class UnaryCalls:
         if why := self._host.why_closed:
             return never_begun(1, outcome, ErrorCode.UNAVAILABLE, why)
         call = UnaryCall(len(ops.gets) + len(ops.puts))
-        # All calls of one connection share one turn, or each would outweigh a whole stream.
+        # Queue per connection. Otherwise each call would get as large a share as a whole stream.
         session = self._host.begin(call, ("unary", context.peer()), ops, size)
         tracing = self._latencies.tracing
         tracing.hear_call(session, context.invocation_metadata(), ops)
@@ -368,14 +376,14 @@ class UnaryCalls:
 
 
 def refused(exc: InvalidOperation, outcome: Outcome) -> CallFailed:
-    """Return how a call ends whose input is wrong."""
+    """Return the exception that ends a call with invalid input."""
     return CallFailed(never_begun(1, outcome, exc.code, str(exc)))
 
 
 def _refuse_late(context: Context) -> None:
-    """A request whose deadline has passed is never begun. Raises: Refused."""
+    """Raise InvalidOperation if the call's deadline has already passed."""
     remaining = context.time_remaining()
-    # In whole milliseconds, as deadlines travel: gRPC sends one that has passed as 1 ms.
+    # Compare in whole milliseconds, because gRPC sends an expired deadline as 1 ms.
     if remaining is not None and remaining < 0.001:
         raise InvalidOperation("the deadline has passed", ErrorCode.TIMEOUT)
 
@@ -386,7 +394,11 @@ def _timeout_ms(context: Context, limits: Limits) -> int:
 
 
 def parse(kind: Any, data: bytes) -> Any:
-    """Return a message. Raises: Refused."""
+    """Parse a protobuf message of type `kind`.
+
+    Raises:
+        InvalidOperation: The bytes are not such a message.
+    """
     try:
         return kind.FromString(data)
     except DecodeError as exc:

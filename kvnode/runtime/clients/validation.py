@@ -273,10 +273,10 @@ class Validator:
             )
         if flags & _INCREMENT and (flags & _NO_INCREMENT or not is_total(value)):
             raise InvalidOperation(
-                "an increment must have a total in digits, and no context of its own"
+                "an increment requires a decimal total as its value, and no explicit context"
             )
         if flags & _TOUCH and (flags & (_NO_INCREMENT ^ _TOUCH) or value):
-            raise InvalidOperation("a touch must have no value, and no context of its own")
+            raise InvalidOperation("a touch must have no value and no explicit context")
         is_delete = flags & _DELETE != 0
         seen = self._seen(space, storage_key, context) if context else NOTHING_SEEN
         if expires_ms == NEVER:
@@ -388,7 +388,7 @@ def _unknown(keyspace: str) -> str:
     # Each operation of a frame gets these words: thousands of times what was said once.
     if len(keyspace) > KEYSPACE_NAME_BYTES_MAX:
         limit = f"{KEYSPACE_NAME_BYTES_MAX} characters"
-        return f"a keyspace's name must be at most {limit}, got {len(keyspace):,}"
+        return f"a keyspace name must be at most {limit}, got {len(keyspace):,}"
     return f"keyspace {keyspace!r} does not exist"
 
 
@@ -409,12 +409,12 @@ def _storage_key(space: Keyspace, key: bytes, collection: bytes, flags: int) -> 
         return encode_key(space.name, key, life=space.life)
     if not (flags & _IN_COLLECTION and collection):  # older nodes see nothing but the flag
         raise InvalidOperation(
-            "a key in a collection must name that, and have the flag IN_COLLECTION"
+            "a collection entry requires both a collection name and the flag IN_COLLECTION"
         )
     if (size := len(collection) + len(key)) > KEY_BYTES_MAX:
         limit = f"{KEY_BYTES_MAX:,} bytes"
         raise InvalidOperation(
-            f"a collection and the key in it must be at most {limit}, got {size:,}"
+            f"a collection name and its entry key together must be at most {limit}, got {size:,}"
         )
     return encode_key(space.name, collection, key, life=space.life)
 

@@ -1,1 +1,1 @@
-"""cluster.toml: what it may say, and what a wrong line is told."""
+"""Reads, validates and writes cluster.toml."""

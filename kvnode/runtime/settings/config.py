@@ -1,11 +1,12 @@
-"""cluster.toml: what a cluster is at its birth, and the limits of its nodes.
+"""Validates and writes cluster.toml, which holds a cluster's initial topology and its limits.
 
-Decides whether a configuration can be a cluster, and writes one out. Laws: what `render` writes
-`load` reads back as the same value; the keyspace `default` always exists; quorums fit their n, and
-every n the number of nodes; limits can work together. Tests:
-tests/unit/runtime/settings/test_config.py. Leaves out: reading and locating values
-(kvnode.runtime.settings.toml), the keys (kvnode.runtime.settings.keys), the identity that a cluster
-gets at birth.
+Invariants:
+- `load` reads the output of `render` back as an equal configuration.
+- The keyspace `default` always exists.
+- r and w never exceed n, and n never exceeds the number of nodes.
+- The limits are consistent with each other.
+
+kvnode.runtime.settings.keys defines the settings, and kvnode.runtime.settings.toml parses them.
 """
 
 from __future__ import annotations
@@ -60,31 +61,31 @@ DEFAULT_NODES: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """One [[node]]."""
+    """The settings of one [[node]] table."""
 
     id: str
     address: str
     rack: str = "default"
     weight: float = 1.0
     data: str | None = None
-    """The node's folder; a relative one begins at the cluster's. None: the node's id."""
+    """The data directory, relative to the cluster directory. None means the node's id."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
-    """A cluster.toml that can be used."""
+    """A validated cluster.toml."""
 
     name: str
     partitions: int
     nodes: tuple[NodeConfig, ...]
-    """In the order of the file, which numbers them."""
+    """In file order, which determines the node numbers."""
     keyspaces: tuple[Keyspace, ...]
-    """`default` first, then in the order of the file."""
+    """`default` first, then the others in file order."""
     limits: Limits
     certs: str | None = None
-    """The folder of certificates, from the cluster's on. None: all is said in clear."""
+    """The certificate directory, relative to the cluster directory. None disables TLS."""
     warnings: tuple[str, ...] = field(default=(), compare=False)
-    """What is allowed but perhaps not meant, one line each."""
+    """One line for each setting that is valid but may be unintended."""
     epoch: int = field(default=0, compare=False)
     """For a file that a command generated from a running cluster, the epoch that it describes.
 
@@ -94,12 +95,16 @@ class ClusterConfig:
 
 
 def load(path: Path) -> ClusterConfig:
-    """Return the configuration in a file. Raises: ConfigError, with file, line and reason."""
+    """Read and validate a configuration file.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid. The message gives the file, line and reason.
+    """
     return _checked(Source.read(path))
 
 
 class Members(NamedTuple):
-    """What of a cluster.toml is needed to find what runs."""
+    """The part of cluster.toml that is needed to find the running nodes."""
 
     name: str
     nodes: tuple[NodeConfig, ...]
@@ -107,22 +112,33 @@ class Members(NamedTuple):
 
 
 def load_members(path: Path) -> Members:
-    """Return the cluster's name and nodes, whatever is wrong with the rest of its file. Raises:
-    ConfigError."""
+    """Return the cluster's name and nodes, ignoring errors in the keyspaces and limits.
+
+    Raises:
+        ConfigError: The file is unreadable, or its [cluster] or [[node]] tables are invalid.
+    """
     source = Source.read(path)
     cluster = _cluster(source)
     return Members(cluster["name"], _nodes(source), cluster["certs"])
 
 
 def parse(text: str, file: str = "cluster.toml") -> ClusterConfig:
-    """Return the configuration that a file's text holds. Raises: ConfigError."""
+    """Parse and validate the text of a configuration file.
+
+    Raises:
+        ConfigError: The text is invalid.
+    """
     return _checked(Source.parse(text, file))
 
 
 def default_config(
     nodes: int = DEFAULT_NODES, base_port: int = DEFAULT_PORT, name: str = "kvnode"
 ) -> ClusterConfig:
-    """Return a cluster of `nodes` on this machine, at consecutive ports. Raises: ConfigError."""
+    """Return the configuration of a local cluster with `nodes` nodes on consecutive ports.
+
+    Raises:
+        ConfigError: The number of nodes, the port or the name is invalid.
+    """
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigError(f"the number of nodes must be from 1 to {NODES_MAX}, not {nodes}")
     highest = toml.PORT_MAX - nodes + 1
@@ -137,7 +153,7 @@ def default_config(
 
 
 def topology_at_birth(config: ClusterConfig, cluster_id: bytes) -> Topology:
-    """Return the first topology: nodes get their numbers in the order of the file, from 1."""
+    """Return the initial topology. Nodes are numbered from 1 in file order."""
     members = [
         Member(
             id=NodeId(node.id),
@@ -158,9 +174,9 @@ def topology_at_birth(config: ClusterConfig, cluster_id: bytes) -> Topology:
 
 
 def settings_now(topology: Topology, before: ClusterConfig | None = None) -> ClusterConfig:
-    """Return what a cluster.toml would say of a cluster as it is now.
+    """Return a configuration that describes the cluster's current topology.
 
-    `before`: what one says, for what no topology knows: the limits, and where the nodes' data are.
+    The limits, certificates and data directories are not in a topology, and come from `before`.
     """
     folders = {node.id: node.data for node in before.nodes} if before else {}
     owning = sum(member.owns for member in topology.members)
@@ -185,8 +201,7 @@ def settings_now(topology: Topology, before: ClusterConfig | None = None) -> Clu
 
 
 def _fitting(keyspace: Keyspace, owning: int) -> Keyspace:
-    """Return a keyspace as a file may say it: after a recovery fewer nodes may be left than it has
-    copies."""
+    """Cap n, r and w at the number of nodes, which may be below n after a disaster recovery."""
     n = min(keyspace.n, owning)
     r, w = min(keyspace.r, n), min(keyspace.w, n)
     return dataclasses.replace(keyspace, n=n, r=r, w=w, life=0)
@@ -202,7 +217,9 @@ def _checked(source: Source) -> ClusterConfig:
     nodes = _nodes(source)
     owning = sum(node.weight > 0 for node in nodes)
     if not owning:
-        raise source.error("every node has the weight 0: nobody would own anything", ("node", 0))
+        raise source.error(
+            "every node has weight 0; at least one node must store data", ("node", 0)
+        )
     keyspaces = _keyspaces(source, owning)
     limits = _limits(source)
     _refuse_large_values(source, limits, max(keyspace.n for keyspace in keyspaces))
@@ -227,11 +244,11 @@ def _cluster(source: Source) -> dict[str, Any]:
 def _nodes(source: Source) -> tuple[NodeConfig, ...]:
     tables = source.data.get("node", [])
     if not isinstance(tables, list):
-        raise source.error("node is a list: write [[node]], once for each node", ("node",))
-    if not 1 <= len(tables) <= NODES_MAX:
         raise source.error(
-            f"a cluster has 1 to {NODES_MAX} nodes, each a [[node]], not {len(tables)}"
+            "node must be an array of tables: write [[node]] once for each node", ("node",)
         )
+    if not 1 <= len(tables) <= NODES_MAX:
+        raise source.error(f"a cluster needs 1 to {NODES_MAX} [[node]] tables, not {len(tables)}")
     nodes = tuple(_node(source, table, at) for at, table in enumerate(tables))
     _refuse_duplicates(source, "id", [node.id for node in nodes])
     _refuse_duplicates(source, "address", [node.address.lower() for node in nodes])
@@ -245,7 +262,7 @@ def _node(source: Source, table: object, at: int) -> NodeConfig:
 
 
 def _node_label(table: object, at: int) -> str:
-    """Return how errors call a node: by its id if it has one, else by its place."""
+    """Return the label of a node in error messages: its id if valid, or else its position."""
     given = table.get("id") if isinstance(table, dict) else None
     return f"node {given}" if toml.NODE_ID.allows(given) else f"node {at + 1} of the list"
 
@@ -256,14 +273,17 @@ def _refuse_duplicates(source: Source, key: str, values: Iterable[str]) -> None:
         earlier = first.setdefault(value, at)
         if earlier != at:
             line = source.line(("node", earlier), key)
-            where = f"in line {line}" if line else f"at node {earlier + 1} of the list"
-            text = f'two nodes have the {key} "{value}": it stands here and {where}'
+            where = f"on line {line}" if line else f"at node {earlier + 1} of the list"
+            text = f'two nodes have the {key} "{value}": here and {where}'
             raise source.error(text, ("node", at), key)
 
 
 def _refuse_taken_ports(source: Source, nodes: Sequence[NodeConfig]) -> None:
-    """A node answers HTTP at a port above that of its address: nobody else may have it. Elsewhere
-    than on this machine alone, nodes may listen behind a name that they share."""
+    """Raise ConfigError if one node's HTTP port is another node's main port.
+
+    Only loopback addresses are checked, because other nodes may share a host name but not a
+    machine.
+    """
     taken = {node.address.lower(): node.id for node in nodes}
     for at, node in enumerate(nodes):
         host, _, port = node.address.lower().rpartition(":")
@@ -272,8 +292,8 @@ def _refuse_taken_ports(source: Source, nodes: Sequence[NodeConfig]) -> None:
         other = taken.get(f"{host}:{int(port) + HTTP_PORT_OFFSET}")
         if other is not None:
             text = (
-                f"node {node.id} has its metrics at port {int(port) + HTTP_PORT_OFFSET} (its own "
-                f"and {HTTP_PORT_OFFSET:,}), which is that of node {other}"
+                f"node {node.id} serves metrics on port {int(port) + HTTP_PORT_OFFSET} (its "
+                f"port plus {HTTP_PORT_OFFSET:,}), which node {other} already uses"
             )
             raise source.error(text, ("node", at), "address")
 
@@ -282,7 +302,7 @@ def _keyspaces(source: Source, nodes: int) -> tuple[Keyspace, ...]:
     tables = source.data.get("keyspace", {})
     named = isinstance(tables, dict) and all(isinstance(t, dict) for t in tables.values())
     if not named:
-        raise source.error("keyspaces have names: write [keyspace.NAME]", ("keyspace",))
+        raise source.error("a keyspace table needs a name: write [keyspace.NAME]", ("keyspace",))
     tables = {DEFAULT_KEYSPACE: {}} | tables
     return tuple(_keyspace(source, name, table, nodes) for name, table in tables.items())
 
@@ -290,12 +310,12 @@ def _keyspaces(source: Source, nodes: int) -> tuple[Keyspace, ...]:
 def _keyspace(source: Source, name: str, table: Mapping[str, Any], nodes: int) -> Keyspace:
     path, label = ("keyspace", name), f"keyspace {name}"
     if not KEYSPACE_NAME.allows(name):
-        text = f"a keyspace's name must be {KEYSPACE_NAME.words}, not {toml.shown(name)}"
+        text = f"a keyspace name must be {KEYSPACE_NAME.words}, not {toml.shown(name)}"
         raise source.error(text, path)
     found = source.settings(table, KEYSPACE, path=path, label=label)
     n = found["n"] = table.get("n", min(3, nodes))
     if n > nodes:
-        idle = " (without those of weight 0)" if nodes < len(source.data["node"]) else ""
+        idle = " (not counting nodes of weight 0)" if nodes < len(source.data["node"]) else ""
         text = f"{label}: n is {n}, more than the number of nodes, {nodes}{idle}"
         raise source.error(text, path, "n")
     for key in ("r", "w"):
@@ -323,12 +343,15 @@ def _limits(source: Source) -> Limits:
 
 
 def _refuse_large_values(source: Source, limits: Limits, n: int) -> None:
-    """A put that is tried again may be held once for each owner that coordinated it."""
+    """Raise ConfigError if a record could not hold every attempt of a put of the largest value.
+
+    A retried put may be stored once for each replica that coordinated it.
+    """
     most = RECORD_BYTES_MAX // (n + 1)
     if limits.value_bytes > most:
         text = (
-            f"[limits]: value_bytes is {limits.value_bytes}, and may be at most {most} where n is "
-            f"{n}: a record could not hold all attempts at a put"
+            f"[limits]: value_bytes is {limits.value_bytes}, but must be at most {most} when "
+            f"n is {n}, so that a record can hold every retry of a put"
         )
         raise source.error(text, ("limits",), "value_bytes")
 
@@ -346,7 +369,7 @@ def _warnings(keyspaces: Iterable[Keyspace]) -> Iterator[str]:
 
 
 def render(config: ClusterConfig) -> str:
-    """Return the text of a cluster.toml for this configuration; defaults of limits left out."""
+    """Return a configuration as cluster.toml text. Limits at their defaults are omitted."""
     blocks = [
         _block("[cluster]", {setting.key: getattr(config, setting.key) for setting in CLUSTER}),
         *[_block("[[node]]", dataclasses.asdict(node)) for node in config.nodes],
@@ -369,7 +392,7 @@ def _block(header: str, values: Mapping[str, object]) -> str:
 
 
 def _quoted(value: object) -> str:
-    # The strings of JSON are strings of TOML, and so are its numbers and truths.
+    # JSON strings, numbers and booleans are also valid TOML.
     return json.dumps(value, ensure_ascii=False)
 
 
@@ -378,13 +401,13 @@ def _bare(name: str) -> str:
 
 
 def render_defaults() -> str:
-    """Return a cluster.toml that sets what it must, with every other key as a comment.
+    """Return a valid cluster.toml with the required keys set and all others commented out.
 
-    Each key has its doc, unit, range and default above it. The text can be used as it is.
+    Each key is preceded by its description, range, unit and default.
     """
     config = default_config()
     lines = [
-        "# Every setting of cluster.toml. A line that begins with #key shows the default.",
+        "# All settings of cluster.toml. A line of the form #key = value shows the default.",
         *_described("[cluster]", CLUSTER),
         *_described("[[node]]", NODE, dataclasses.asdict(config.nodes[0])),
     ]
@@ -402,7 +425,7 @@ def _described(
     for each in allowed:
         yield from (f"# {line}" for line in wrap(each.doc, 98, break_on_hyphens=False))
         unit = f" Unit: {each.unit}." if each.unit else ""
-        fact = f"It is {each.kind.words}.{unit} Default: {_default(each)}."
+        fact = f"Must be {each.kind.words}.{unit} Default: {_default(each)}."
         yield from (f"# {line}" for line in wrap(fact, 98, break_on_hyphens=False))
         if each.default is toml.REQUIRED:
             yield f"{each.key} = {_quoted((values or {})[each.key])}"
@@ -412,5 +435,5 @@ def _described(
 
 def _default(setting: Setting) -> str:
     if setting.default in (toml.REQUIRED, None):
-        return "none, it must be given" if setting.default else "none"
+        return "none (required)" if setting.default else "none"
     return _quoted(setting.default)

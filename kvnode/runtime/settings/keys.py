@@ -1,8 +1,7 @@
-"""The keys of cluster.toml: what each may be, its unit, its default, and what it does.
+"""Defines the keys of cluster.toml, each with its allowed values, unit, default and description.
 
-Laws: every key is here or a field of `Limits`, and nowhere else; every default is allowed.
-Tests: tests/unit/runtime/settings/test_config.py. Leaves out: rules between keys other than limits
-(kvnode.runtime.settings.config).
+Every key is defined either here or as a field of `Limits`, and every default is a valid value.
+kvnode.runtime.settings.config checks the rules between keys, except the ratios between limits.
 """
 
 from __future__ import annotations
@@ -23,53 +22,56 @@ TTL_S_MAX: Final = 10 * 365 * 86_400
 KEYSPACE_NAME: Final = toml.name(KEYSPACE_NAME_BYTES_MAX)
 
 CLUSTER: Final = (
-    Setting(key="name", kind=KEYSPACE_NAME, default="kvnode", doc="What the cluster is called."),
+    Setting(key="name", kind=KEYSPACE_NAME, default="kvnode", doc="The name of the cluster."),
     Setting(
         key="partitions",
         kind=toml.power_of_two(PARTITIONS_MAX),
         default=256,
         unit="partitions",
-        doc="Equal slices of the hash space, fixed at birth. At least 20 for each node keep the "
-        "load even; more make membership changes finer and every node's bookkeeping larger.",
+        doc="The number of equal slices of the hash space. It cannot change after bootstrap. "
+        "Use at least 20 per node for an even load. More partitions make rebalancing "
+        "finer but add overhead on every node.",
     ),
     Setting(
         key="certs",
         kind=toml.name(toml.TEXT_BYTES_MAX),
         default=None,
-        doc="The folder of certificates that `kvnode certs` makes, from this file's on. With it "
-        "every port speaks TLS, and whoever comes must be known.",
+        doc="The certificate directory created by `kvnode certs`, relative to this file. If "
+        "set, every port uses TLS and every caller must authenticate.",
     ),
 )
 NODE: Final = (
     Setting(
         key="id",
         kind=toml.NODE_ID,
-        doc="The node's name for ever, whatever its address.",
+        doc="The node's permanent name, which stays the same if its address changes.",
     ),
     Setting(
         key="address",
         kind=toml.ADDRESS,
-        doc="host:port for clients and peers; an IPv6 host in brackets. Metrics and health are "
-        f"served {toml.HTTP_PORT_OFFSET} ports above.",
+        doc="The host:port for clients and peers. Put an IPv6 host in brackets. Metrics and "
+        f"health checks are served on this port plus {toml.HTTP_PORT_OFFSET}.",
     ),
     Setting(
         key="rack",
         kind=KEYSPACE_NAME,
         default="default",
-        doc="What fails together. Replicas lie in as many racks as there are.",
+        doc="The node's failure domain. The replicas of a key are spread over as many racks "
+        "as possible.",
     ),
     Setting(
         key="weight",
         kind=toml.number(0, 1000),
         default=1.0,
-        doc="The node's share of partitions beside the others'. Twice the weight, twice the data. "
-        "0: it owns nothing, and stands in for others.",
+        doc="The node's relative share of the partitions: twice the weight means twice the "
+        "data. A node of weight 0 owns no partitions, but serves as a fallback node.",
     ),
     Setting(
         key="data",
         kind=toml.name(toml.TEXT_BYTES_MAX),
         default=None,
-        doc="The node's folder, from the cluster's folder on; without it, the node's id.",
+        doc="The node's data directory, relative to the cluster directory. Defaults to the "
+        "node's id.",
     ),
 )
 KEYSPACE: Final = (
@@ -78,53 +80,55 @@ KEYSPACE: Final = (
         kind=toml.whole(1, REPLICAS_MAX),
         default=3,
         unit="replicas",
-        doc="Copies of each key. More survive more failures and cost more. Without it, 3, or the "
-        "number of nodes if that is less.",
+        doc="The replication factor. More replicas tolerate more failures and use more "
+        "resources. Defaults to 3, or to the number of nodes if that is less.",
     ),
     Setting(
         key="r",
         kind=toml.whole(1, REPLICAS_MAX),
         default=2,
         unit="replicas",
-        doc="Replicas that must answer a read. With r + w > n and sloppy = false "
-        "reads see every acknowledged write. Without it, the majority of n.",
+        doc="Replicas that must answer a read. With r + w > n and sloppy = false, reads see "
+        "every acknowledged write. Defaults to a majority of n.",
     ),
     Setting(
         key="w",
         kind=toml.whole(1, REPLICAS_MAX),
         default=2,
         unit="replicas",
-        doc="Replicas that must hold a write durably before it is acknowledged. Without it, the "
-        "majority of n.",
+        doc="Replicas that must store a write durably before it is acknowledged. Defaults to "
+        "a majority of n.",
     ),
     Setting(
         key="sloppy",
         kind=toml.TRUE_OR_FALSE,
         default=True,
-        doc="Whether another node may stand in for an unreachable replica. false: writes and reads "
-        "for which too few replicas can be reached fail as unavailable.",
+        doc="Whether a fallback node may take the place of an unreachable replica (sloppy "
+        "quorum). If false, reads and writes fail as unavailable when too few replicas "
+        "are reachable.",
     ),
     Setting(
         key="resolve",
         kind=toml.one_of(Resolve),
         default="majority",
-        doc='Which concurrent version wins: that of most replicas, the "newest", or none: '
-        '"siblings" returns all to the client.',
+        doc='How concurrent versions are resolved. "majority" picks the version that most '
+        'replicas hold, "newest" picks the latest timestamp, and "siblings" returns all '
+        "versions to the client.",
     ),
     Setting(
         key="ttl",
         kind=toml.whole(1, TTL_S_MAX),
         default=None,
         unit="seconds",
-        doc="How long values live that are written without a ttl of their own. Without it, for "
-        "ever.",
+        doc="The default TTL for values written without one. If unset, such values never expire.",
     ),
     Setting(
         key="durability",
         kind=toml.one_of(Durability),
         default="fsync",
-        doc='"fsync": an acknowledged write is on disk at w replicas. "periodic": it is in their '
-        "logs and on disk a moment later; faster, and a power cut may take it back.",
+        doc='With "fsync", an acknowledged write is on disk at w replicas. With "periodic", '
+        "it is in their logs and is synced shortly afterwards, which is faster but can "
+        "lose the write in a power failure.",
     ),
 )
 
@@ -145,7 +149,7 @@ LIMITS: Final = tuple(_limit_setting(each) for each in dataclasses.fields(Limits
 
 
 class Ratio(NamedTuple):
-    """Two limits that cannot work together unless one is so many times the other."""
+    """A rule that the limit `larger` must be at least `times` times the limit `smaller`."""
 
     larger: str
     times: int
@@ -154,9 +158,23 @@ class Ratio(NamedTuple):
 
 
 RATIOS: Final = (
-    Ratio("outbox_bytes", 4, "value_bytes", "writes of large values would end the links"),
-    Ratio("outbox_bytes", 2, "frame_bytes", "full frames would end the links"),
-    Ratio("client_bytes", 2, "value_bytes", "the largest values would always be refused"),
-    Ratio("silence_ms", 2, "heartbeat_ms", "idle peers would count as unreachable"),
-    Ratio("failover_ms", 2, "flush_after_ms", "peers that wait for company would count as silent"),
+    Ratio(
+        "outbox_bytes",
+        4,
+        "value_bytes",
+        "otherwise writes of large values would overflow peer connections",
+    ),
+    Ratio(
+        "outbox_bytes", 2, "frame_bytes", "otherwise full frames would overflow peer connections"
+    ),
+    Ratio(
+        "client_bytes", 2, "value_bytes", "otherwise the largest values would always be rejected"
+    ),
+    Ratio("silence_ms", 2, "heartbeat_ms", "otherwise idle peers would be considered unreachable"),
+    Ratio(
+        "failover_ms",
+        2,
+        "flush_after_ms",
+        "otherwise peers that are batching messages would be suspected of failure",
+    ),
 )

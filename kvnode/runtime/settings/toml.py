@@ -1,11 +1,11 @@
-"""Settings read from TOML: what a value may be, and where in the file a wrong one stands.
+"""Reads typed settings from TOML, and reports invalid ones with their file and line.
 
-Decides whether a table holds what its settings allow, and how a refusal reads: file, line, what is
-wrong, what would be right. Laws: nothing that was not read is ignored (an unknown key is refused,
-with the nearest known one); a value of the wrong type is never converted. Tests:
-tests/unit/runtime/settings/test_toml.py. Leaves out: which settings there are
-(kvnode.runtime.settings.config); columns, but for errors of TOML itself, since tomllib keeps no
-positions: lines are found by a scan for headers and keys, and left out where that finds none.
+Invariants:
+- An unknown key is an error, and the message suggests the closest known key.
+- A value of the wrong type is never converted.
+
+tomllib keeps no positions, so line numbers come from a scan for headers and keys, and are omitted
+where the scan finds none. Only TOML syntax errors have a column.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any, Final
 from kvproto.address import read_address
 
 REQUIRED: Final = object()
-"""The default of a setting that has none."""
+"""Marks a setting that has no default."""
 HTTP_PORT_OFFSET: Final = 1_000
 """Metrics and health are served at a node's port plus this."""
 PORT_MAX: Final = 65_535 - HTTP_PORT_OFFSET
@@ -36,15 +36,15 @@ _KEY: Final = re.compile(r"""\s*([A-Za-z0-9_-]+|"[^"]*"|'[^']*')\s*=""")
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 
 TablePath = tuple[str | int, ...]
-"""Keys, and places in lists from 0: ("node", 1) is the second [[node]]."""
+"""The path to a table, as keys and list indexes. ("node", 1) is the second [[node]]."""
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used; nothing was done. The text says where and why."""
+    """The configuration is invalid. The message gives the location and the reason."""
 
 
 def is_loopback(host: str) -> bool:
-    """Say whether an address, in brackets or not, is this machine's alone."""
+    """Return whether a host, with or without brackets, is a loopback address."""
     if host.lower() == "localhost":
         return True
     with suppress(ValueError):
@@ -53,18 +53,18 @@ def is_loopback(host: str) -> bool:
 
 
 def http_address(address: str) -> str:
-    """Return where a node at this address serves metrics and health."""
+    """Return the address at which the node at `address` serves metrics and health checks."""
     host, _, port = address.rpartition(":")
     return f"{host}:{int(port) + HTTP_PORT_OFFSET}"
 
 
 class ServeError(Exception):
-    """A node cannot serve as it was told to; the text is one line for people."""
+    """A node cannot start with the given options. The message is one line for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a value may be: the words for it, and the check."""
+    """The allowed values of a setting, as a description and a predicate."""
 
     words: str
     allows: Callable[[object], bool]
@@ -72,7 +72,7 @@ class Kind:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
-    """One key: what it may be, its default, and what it does."""
+    """The definition of one key: its allowed values, default, unit and description."""
 
     key: str
     kind: Kind
@@ -81,19 +81,19 @@ class Setting:
     doc: str
 
     def refusal(self, value: object) -> str:
-        """Return why `value` is not allowed."""
+        """Return the error message for an invalid value."""
         return f"{self.key} must be {self.kind.words}, not {shown(value)}"
 
 
 def shown(value: object) -> str:
-    """Return a value as the file might have written it, shortened."""
+    """Format a value for an error message, in TOML syntax and at most 80 characters."""
     match value:
         case bool():
             text = str(value).lower()
         case str():
             text = '"' + value.encode("unicode_escape").decode().replace('"', '\\"') + '"'
         case int() if value.bit_length() > 1_000:
-            text = "huge"  # and str() may refuse it
+            text = "huge"  # str() may raise for such an integer
         case Mapping():
             text = "a table"
         case list():
@@ -107,7 +107,7 @@ def shown(value: object) -> str:
 
 
 def whole(low: int, high: int) -> Kind:
-    """A whole number from `low` to `high`."""
+    """Return the kind for integers from `low` to `high`."""
 
     def allows(value: object) -> bool:
         return isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
@@ -116,7 +116,7 @@ def whole(low: int, high: int) -> Kind:
 
 
 def number(low: float, high: float) -> Kind:
-    """A finite number from `low` to `high`."""
+    """Return the kind for finite numbers from `low` to `high`."""
 
     def allows(value: object) -> bool:
         if isinstance(value, bool) or not isinstance(value, int | float):
@@ -127,7 +127,7 @@ def number(low: float, high: float) -> Kind:
 
 
 def power_of_two(high: int) -> Kind:
-    """1, 2, 4, … to `high`."""
+    """Return the kind for powers of two up to `high`."""
     small = whole(1, high)
     return Kind(
         f"a power of two from 1 to {high}",
@@ -136,13 +136,13 @@ def power_of_two(high: int) -> Kind:
 
 
 def one_of(choices: Iterable[str]) -> Kind:
-    """One of some words."""
+    """Return the kind for a fixed set of strings."""
     listed = tuple(choices)
     return Kind("one of " + ", ".join(f'"{choice}"' for choice in listed), listed.__contains__)
 
 
 def text(bytes_max: int = TEXT_BYTES_MAX) -> Kind:
-    """Printable text, perhaps none."""
+    """Return the kind for printable text, which may be empty."""
 
     def allows(value: object) -> bool:
         return isinstance(value, str) and value.isprintable() and len(value.encode()) <= bytes_max
@@ -151,7 +151,7 @@ def text(bytes_max: int = TEXT_BYTES_MAX) -> Kind:
 
 
 def name(bytes_max: int) -> Kind:
-    """Printable text, at least one character."""
+    """Return the kind for non-empty printable text."""
     printable = text(bytes_max)
     return Kind(
         f"printable text of 1 to {bytes_max} bytes",
@@ -171,9 +171,9 @@ ADDRESS: Final = Kind(
 
 
 def address_fault(address: str) -> str | None:
-    """Return what is wrong with host:port, or None.
+    """Return why a host:port address is invalid, or None if it is valid.
 
-    The highest ports are left to metrics and health, which are `HTTP_PORT_OFFSET` above.
+    The highest ports are excluded, because the HTTP port is `HTTP_PORT_OFFSET` above the node's.
     """
     try:
         read_address(address, PORT_MAX)
@@ -186,7 +186,11 @@ def address_fault(address: str) -> str | None:
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a configuration file. Raises: ConfigError."""
+    """Return the text of a configuration file.
+
+    Raises:
+        ConfigError: The file is missing, unreadable or not UTF-8.
+    """
     try:
         raw = path.read_bytes()
     except FileNotFoundError:
@@ -194,7 +198,7 @@ def read_text(path: Path) -> str:
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     if raw[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in raw[:2]:
-        raise ConfigError(f"{path}: is UTF-16 text: save it as UTF-8")
+        raise ConfigError(f"{path}: the file is UTF-16; save it as UTF-8")
     try:
         return raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -205,7 +209,7 @@ def read_text(path: Path) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A parsed file, and the lines of its tables and keys."""
+    """A parsed TOML file, with the line numbers of its tables and keys."""
 
     file: str
     data: dict[str, Any]
@@ -214,35 +218,47 @@ class Source:
 
     @classmethod
     def read(cls, path: Path) -> Source:
-        """Read and parse a file. Raises: ConfigError."""
+        """Read and parse a file.
+
+        Raises:
+            ConfigError: The file is unreadable or not valid TOML.
+        """
         return cls.parse(read_text(path), str(path))
 
     @classmethod
     def parse(cls, content: str, file: str) -> Source:
-        """Parse the text of a file. Raises: ConfigError."""
+        """Parse the text of a file.
+
+        Raises:
+            ConfigError: The text is not valid TOML.
+        """
         try:
             data = tomllib.loads(content)
         except tomllib.TOMLDecodeError as error:
             raise ConfigError(f"{file}:{_toml_fault(str(error), content)}") from error
-        except ValueError as error:  # from int(), which refuses thousands of digits
+        except ValueError as error:  # int() rejects numbers with thousands of digits
             raise ConfigError(f"{file}: cannot be read: a number is too long") from error
         except RecursionError:
             raise ConfigError(f"{file}: cannot be read: too deeply nested") from None
         return cls(file, data, _scan(content), content)
 
     def line(self, path: TablePath, key: str = "") -> int | None:
-        """Return the line of a key, or else of its table, from 1; None where it was not found."""
+        """Return the 1-based line of a key, or else of its table, or None if neither was found."""
         return self.lines.get((path, key)) or self.lines.get((path, ""))
 
     def error(self, what: str, path: TablePath = (), key: str = "") -> ConfigError:
-        """Return the error that says `what`, with its place."""
+        """Return a ConfigError with the message `what`, prefixed by the file and line."""
         line = self.line(path, key)
         return ConfigError(f"{self.file}:{line}: {what}" if line else f"{self.file}: {what}")
 
     def settings(
         self, table: object, allowed: Sequence[Setting], *, path: TablePath, label: str
     ) -> dict[str, Any]:
-        """Return every allowed setting of a table, defaults filled in. Raises: ConfigError."""
+        """Return the value of every allowed setting in a table, with defaults filled in.
+
+        Raises:
+            ConfigError: A key is unknown, missing or invalid.
+        """
         if not isinstance(table, dict):
             raise self.error(f"{label} must be a table, not {shown(table)}", path)
         self.refuse_unknown(table, [setting.key for setting in allowed], path=path, label=label)
@@ -258,7 +274,9 @@ class Source:
         for key in table:
             if key not in known:
                 near = get_close_matches(key, known, n=1, cutoff=0.5)
-                hint = f'did you mean "{near[0]}"?' if near else "known are " + ", ".join(known)
+                hint = (
+                    f'did you mean "{near[0]}"?' if near else ("valid keys are ") + ", ".join(known)
+                )
                 where = path if self.line(path, key) or path else (key,)
                 raise self.error(f"{label}: unknown key {shown(key)}: {hint}", where, key)
 
@@ -274,7 +292,7 @@ class Source:
 
 
 def _toml_fault(message: str, content: str) -> str:
-    """Return "line:column: what" for an error of tomllib."""
+    """Format a tomllib error as "line:column: message"."""
     found = _AT.fullmatch(message)
     what, line, column = found.groups() if found else (message, None, None)
     ends = content.split("\n")
@@ -283,7 +301,7 @@ def _toml_fault(message: str, content: str) -> str:
 
 
 def _scan(content: str) -> dict[tuple[TablePath, str], int]:
-    """Return the first line of each table, under the key "", and of each of its keys."""
+    """Return the first line of each key and of each table. A table is listed under the key ""."""
     lines: dict[tuple[TablePath, str], int] = {}
     table: TablePath = ()
     places: dict[TablePath, int] = {}
@@ -297,7 +315,7 @@ def _scan(content: str) -> dict[tuple[TablePath, str], int]:
 
 
 def _header(line: str, places: dict[TablePath, int]) -> TablePath | None:
-    """Return the path that a header opens; None for a line that only looks like one."""
+    """Return the table path of a header line, or None if the line is not a valid header."""
     try:
         inside: object = tomllib.loads(line)
     except tomllib.TOMLDecodeError:

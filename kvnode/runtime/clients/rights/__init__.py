@@ -1,1 +1,1 @@
-"""What a caller may do with which keys."""
+"""Authorization of client operations on keys."""

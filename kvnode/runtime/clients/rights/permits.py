@@ -1,8 +1,8 @@
-"""Which keys a caller may read and write: judged where clients' input is checked.
+"""Checks which keys a caller may read and write, as part of input validation.
 
-Laws: nothing begins that its caller may not do; who is no user any more is told so, and hung up on,
-to say anew who they are. Tests: tests/unit/runtime/clients/test_permits.py,
-tests/cluster/test_users.py. Source: docs/security.md.
+Invariants:
+- No operation starts unless its caller is permitted to run it.
+- A deleted user gets an error and is then disconnected, and must authenticate again.
 
 An operation on a part of a large value passes here if the user has the role for any key of the
 keyspace. kvnode.runtime.clients.part_guard completes the check before the operation begins.
@@ -40,14 +40,14 @@ _LAST_WORDS_S = 0.5
 
 
 class AuthorizingValidator(Validator):
-    """Checks input, and whether its sender may ask that."""
+    """Validates input, and checks that the caller is permitted to send it."""
 
     _told: tuple[Topology, Topology] | None = None
-    """The one in force, and what clients may know of it."""
+    """Caches the current topology together with its copy for clients."""
 
     @property
     def topology(self) -> Topology:
-        """The topology in force, as clients are told it: without the users."""
+        """The current topology as clients see it, without the users."""
         known = self._topology()
         if self._told is None or self._told[0] is not known:
             self._told = known, replace(known, users=())
@@ -56,15 +56,17 @@ class AuthorizingValidator(Validator):
     def decode_gets(
         self, columns: kv_pb2.Gets, keyspaces: Sequence[str], *, epoch: int = 0
     ) -> tuple[list[ClientGet], list[Failure]]:
-        """Return the reads of a frame that may be, and a failure for each other one."""
+        """Return the valid and permitted gets of a frame, and a failure for each of the others."""
         gets, failures = super().decode_gets(columns, keyspaces, epoch=epoch)
         return _judged(gets, failures, Outcome.NONE)
 
     def decode_digests(
         self, columns: kv_pb2.Digests, keyspaces: Sequence[str], *, epoch: int
     ) -> tuple[list[ClientDigest], list[DigestResult]]:
-        """Return the questions for digests that may be, and answers to all others: nothing is told.
-        Who is asked for the value says why."""
+        """Return the permitted digest requests, and an empty digest for each of the others.
+
+        The node that receives the matching get reports the error.
+        """
         asks, answers = super().decode_digests(columns, keyspaces, epoch=epoch)
         visitor = HERE.get()
         if visitor.is_free or visitor.node:
@@ -81,12 +83,16 @@ class AuthorizingValidator(Validator):
     def decode_puts(
         self, columns: kv_pb2.Puts, keyspaces: Sequence[str], *, is_forwarded: bool = False
     ) -> tuple[list[ClientPut], list[Failure]]:
-        """Return the writes of a frame that may be, and a failure for each other one."""
+        """Return the valid and permitted puts of a frame, and a failure for each of the others."""
         puts, failures = super().decode_puts(columns, keyspaces, is_forwarded=is_forwarded)
         return _judged(puts, failures, Outcome.NOT_APPLIED)
 
     def get(self, op_id: int, request: kv_pb2.GetRequest, timeout_ms: int) -> ClientGet:
-        """Return the read of a unary call. Raises: Refused."""
+        """Return the get of a unary call.
+
+        Raises:
+            InvalidOperation: The request is invalid or not permitted.
+        """
         return _required(super().get(op_id, request, timeout_ms))
 
     def put(
@@ -100,7 +106,11 @@ class AuthorizingValidator(Validator):
         begun_ms: int,
         flags: int = 0,
     ) -> ClientPut:
-        """Return the write of a unary call. Raises: Refused."""
+        """Return the put of a unary call.
+
+        Raises:
+            InvalidOperation: The request is invalid or not permitted.
+        """
         put = super().put(
             op_id, request, timeout_ms, write_id=write_id, timestamp=timestamp, begun_ms=begun_ms,
             flags=flags,
@@ -112,7 +122,7 @@ def _judged(
     ops: list[Op], failures: list[Failure], outcome: Outcome
 ) -> tuple[list[Op], list[Failure]]:
     visitor = HERE.get()
-    if visitor.is_free or visitor.node:  # a node hands on what its own callers may
+    if visitor.is_free or visitor.node:  # a forwarding node has already checked its own callers
         return ops, failures
     user = visitor.find()
     if user is None:
@@ -130,7 +140,7 @@ def _judged(
 
 
 def _required(op: Op) -> Op:
-    """Raises: Refused."""
+    """Return `op` if the caller may run it, and raise InvalidOperation otherwise."""
     visitor = HERE.get()
     if visitor.is_free or visitor.node:
         return op
@@ -142,18 +152,18 @@ def _required(op: Op) -> Op:
 
 
 def _part(visitor: Principal) -> None:
-    """Hang up on who is no user any more, once they have heard so."""
+    """Disconnect a deleted user, after a delay that lets the error reach the client."""
     asyncio.get_running_loop().call_later(_LAST_WORDS_S, visitor.hang_up)
 
 
 def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation | None:
-    """Return why an operation is not for its caller; None: it is."""
+    """Return the error if the user may not run the operation, else None."""
     if user is None:
         return _user_removed()
     keyspace, key = op.keyspace.name, decode_key(op.key).partition_part
     roles = [Role.READ] if isinstance(op, ClientGet) else [Role.WRITE]
     if isinstance(op, ClientPut) and op.is_increment:
-        roles.append(Role.READ)  # its answer tells the number
+        roles.append(Role.READ)  # the response reveals the counter's value
     for role in roles:
         if not is_part(op.key):
             is_allowed = user.may(role, keyspace, key)
@@ -177,9 +187,12 @@ def limited_user() -> User | None:
 def list_for_caller(
     validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int
 ) -> ClientList:
-    """Return what a request asks of the core, if its caller may read all that it could tell.
-    Raises: Refused."""
-    whole = request.what == kv_pb2.LIST_RECORDS  # No other listing includes parts.
+    """Return the core's scan request, if the caller may read every key that it could return.
+
+    Raises:
+        InvalidOperation: The request is invalid or not permitted.
+    """
+    whole = request.what == kv_pb2.LIST_RECORDS  # No other kind of scan includes parts.
     prefix = request.collection or (b"" if whole else request.prefix)
     require(Role.READ, request.keyspace or DEFAULT_KEYSPACE, prefix)
     judged = HERE.set(ANYBODY)
@@ -190,7 +203,7 @@ def list_for_caller(
 
 
 def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:
-    """Return the refusal of what a user may not do in a keyspace, or without one in all."""
+    """Return the permission error for a role in a keyspace, or in all if `keyspace` is empty."""
     if role is Role.ADMIN:
         action = f"administer keyspace {keyspace}" if keyspace else "administer the cluster"
     else:
@@ -199,8 +212,13 @@ def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:
 
 
 def require(role: Role, keyspace: str = "", prefix: bytes = b"") -> None:
-    """See that whoever calls may do this with all keys that begin so; without a keyspace, in all.
-    Raises: Refused."""
+    """Check that the caller has a role for all keys with a prefix.
+
+    An empty `keyspace` means all keyspaces.
+
+    Raises:
+        InvalidOperation: The caller lacks the role.
+    """
     if not (user := _caller()).may(role, keyspace, prefix):
         raise denied(user, role, keyspace)
 
@@ -213,7 +231,7 @@ def require_somewhere(roles: Sequence[Role], action: str) -> None:
         action: What the caller wants to do, for the error message.
 
     Raises:
-        Refused: The caller has none of the roles.
+        InvalidOperation: The caller has none of the roles.
     """
     user = _caller()
     if not any(map(user.may_somewhere, roles)):
@@ -222,7 +240,11 @@ def require_somewhere(roles: Sequence[Role], action: str) -> None:
 
 
 def _caller() -> User:
-    """Return the calling user. Raises: Refused."""
+    """Return the calling user.
+
+    Raises:
+        InvalidOperation: The caller is a node or a deleted user.
+    """
     visitor = HERE.get()
     if (user := visitor.find()) is not None:
         return user
