@@ -1,1 +1,3 @@
-"""What operators ask: status, health, metrics, hints, repairs, conflicts."""
+"""The administrative API: status, health, metrics, hints, repairs, conflicts and topology
+changes.
+"""

@@ -1,8 +1,7 @@
-"""Changes of the topology, from the wire.
+"""Decodes the topology changes in a ChangeTopologyRequest.
 
-Laws: what makes no sense is refused in words before anybody is asked. Tests:
-tests/unit/runtime/admin/test_changes.py. Left out: what the topology says to it
-(kvnode.core.ring.changes).
+A malformed change is rejected here, before anything is proposed to other nodes.
+kvnode.core.ring.changes then checks whether a change is valid for the current topology.
 """
 
 from __future__ import annotations
@@ -43,17 +42,18 @@ _ORDERS = {
 def decode_changes(
     request: kv_pb2.ChangeTopologyRequest, *, value_bytes: int
 ) -> tuple[Change, ...]:
-    """Return what is asked for; `value_bytes` is the largest value that a client may put here.
+    """Return the changes of a request. `value_bytes` is this node's limit on the size of a value.
 
-    Raises: ValueError.
+    Raises:
+        ValueError: The request is empty, or a change is malformed.
     """
     if not request.changes:
-        raise ValueError("no change is named")
+        raise ValueError("the request contains no changes")
     return tuple(_decoded(request.changes, value_bytes))
 
 
 def newcomers_of(changes: Sequence[Change]) -> dict[str, str]:
-    """Return the nodes that are to join, in order: their ids by address."""
+    """Return the ids of the joining nodes by address, added nodes first and then replacements."""
     joining = {each.address: each.node for each in changes if isinstance(each, AddNode)}
     return joining | {each.address: each.by for each in changes if isinstance(each, ReplaceNode)}
 
@@ -111,19 +111,26 @@ def _of_members(change: kv_pb2.Change) -> Change:
         case "recover":
             return Recover(tuple(change.recover.node))
         case what:
-            raise ValueError(f"this node knows of no such change: {what}")
+            raise ValueError(f"this node does not support the topology change {what}")
 
 
 def _refuse_copies(n: int, value_bytes: int) -> None:
-    """A put that is tried again may be held once for each owner that coordinated it."""
+    """Raise ValueError if a record could not hold every attempt of a put of the largest value.
+
+    A retried put may be stored once for each of the n replicas that coordinated it.
+    """
     if value_bytes > (most := RECORD_BYTES_MAX // (n + 1)):
         raise ValueError(
-            f"value_bytes is {value_bytes} at this node, and may be at most {most} where n is {n}"
+            f"value_bytes is {value_bytes} on this node, but must be at most {most} when n is {n}"
         )
 
 
 def _settings(message: kv_pb2.KeyspaceSettings) -> dict[str, Any]:
-    """Return the settings that are named, by fields of Keyspace. Raises: ValueError."""
+    """Return the settings that the message sets, keyed by the field names of `Keyspace`.
+
+    Raises:
+        ValueError: A setting is invalid.
+    """
     found: dict[str, Any] = {
         name: getattr(message, name) for name in ("n", "r", "w", "sloppy") if message.HasField(name)
     }
@@ -133,7 +140,7 @@ def _settings(message: kv_pb2.KeyspaceSettings) -> dict[str, Any]:
         found["durability"] = _one_of(Durability, message.durability, "durability")
     if message.HasField("ttl_ms"):
         if message.ttl_ms % 1_000:
-            raise ValueError("a keyspace's ttl is in whole seconds")
+            raise ValueError("a keyspace's TTL must be in whole seconds")
         found["ttl_s"] = message.ttl_ms // 1_000 or None
     return found
 

@@ -1,8 +1,10 @@
-"""The part of `kvnode.v1.Cluster` that changes the topology, by agreement of the members.
+"""The calls of `kvnode.v1.Cluster` that plan and make topology changes.
 
-Laws: whoever asks is told what became of it, by its deadline at the latest; nothing is done that he
-was told is not possible. Tests: tests/unit/runtime/admin/test_changes.py. Left out: how members
-agree (kvnode.core.paxos), which changes there are (kvnode.core.ring.changes).
+Invariants:
+- The caller learns the result of a change by its deadline at the latest.
+- A change that was reported as impossible is never applied.
+
+kvnode.core.ring.changes defines the changes, and the members agree on them in kvnode.core.paxos.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.storage.tuning import Tuning
 from kvproto import kv_pb2
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 _ID_BYTES = 16
 _USUAL_S = 10.0
 _SPARE_S = 0.2
-"""Of the caller's time, for the answer to reach him."""
+"""The part of the caller's timeout that is reserved for sending the response."""
 _CODES = {
     ProposalResult.IMPOSSIBLE: grpc.StatusCode.INVALID_ARGUMENT,
     ProposalResult.UNKNOWN: grpc.StatusCode.NOT_FOUND,
@@ -51,7 +53,7 @@ _CODES = {
 
 
 class ChangeCalls:
-    """Changes of the topology that are asked of one node."""
+    """Handles the topology change requests that one node receives."""
 
     def __init__(
         self,
@@ -61,25 +63,32 @@ class ChangeCalls:
         wake: Callable[[], None],
         gate: Gate | None = None,
     ) -> None:
-        """Args: `why_apart` tells why this node is of no living cluster; `wake` has a turn run;
-        `gate` knows what newcomers are shown."""
+        """Create the handlers.
+
+        Args:
+            node: The core.
+            why_isolated: Returns why this node is not part of a live cluster, or "".
+            wake: Schedules a turn of the core.
+            gate: Provides the certificate for connecting to joining nodes. None without TLS.
+        """
         self._users = UserCalls(node, gate)
         self._tls = None if gate is None else gate.certificates.as_client
         self._node = node
         self._why_apart = why_apart
         self._wake = wake
         self._newcomers: dict[str, MemberStatus] = {}
-        """Nodes that were to join, by address: how they stood."""
+        """The latest status of each node that was proposed to join, by address."""
 
     def unary(self) -> dict[str, UnaryMethod]:
-        """Return the calls that are answered here, by name."""
+        """Return the handlers by method name."""
         own: dict[str, UnaryMethod] = {"ChangeTopology": self._change, "PlanTopology": self._plan}
         return own | self._users.unary()
 
     async def _change(self, data: bytes, context: Context) -> bytes:
         request = await self._asked(data, context)
         for made in self._node.topology.made:
-            if made.id == request.id:  # A retry. The change may have removed its caller's right.
+            # This is a retry, and the change may have removed the caller's permission.
+            if made.id == request.id:
                 return kv_pb2.ChangeTopologyResponse(epoch=made.epoch).SerializeToString()
         if not is_own_password(request.changes):
             await self._require_right("change", request, context)
@@ -103,7 +112,7 @@ class ChangeCalls:
         told: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
 
         def done(outcome: ProposalOutcome) -> None:
-            if not told.done():  # else the caller has gone
+            if not told.done():  # otherwise the call was cancelled
                 told.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
@@ -127,7 +136,7 @@ class ChangeCalls:
     # ---- plans ---------------------------------------------------------------------------
 
     async def _plan(self, data: bytes, context: Context) -> bytes:
-        """Say what changes would move; without any, what is left to move, and what it waits for."""
+        """Return what the changes would move, or without changes what is left to move and why."""
         request = await self._asked(data, context)
         await self._require_right("plan", request, context)
         changes = await self._read(request, context) if request.changes else ()
@@ -154,7 +163,7 @@ class ChangeCalls:
         return answer.SerializeToString()
 
     def _view(self, changes: Sequence[Change]) -> ClusterView:
-        """Return how members stand, newcomers among them: by the numbers that they will get."""
+        """Return the cluster view, with each joining node under the number that it will get."""
         view, number = self._node.moving.view, self._node.topology.next_number
         told = {
             number + at: self._newcomers[address]
@@ -169,28 +178,30 @@ class ChangeCalls:
         )
 
     def _copy_s(self) -> float:
-        """Return how long the records of one copy take that this node has, however small."""
+        """Estimate the seconds of per-record work to transfer one of this node's partition
+        replicas.
+        """
         node = self._node
         copies = sum(node.replica.number in row for row in node.topology.owner_numbers)
         records = node.replica.trees.census.records
         return RECORD_S * records / max(1, copies)
 
-    # ---- what is asked for -----------------------------------------------------------------
+    # ---- request parsing -----------------------------------------------------------------
 
     async def _asked(self, data: bytes, context: Context) -> kv_pb2.ChangeTopologyRequest:
-        """Return a request that is meant for this cluster: another may have had these ports."""
+        """Parse a request, and abort the call if it is meant for another cluster."""
         request: kv_pb2.ChangeTopologyRequest = await parsed(
             kv_pb2.ChangeTopologyRequest, data, context
         )
         if request.cluster_id not in (b"", self._node.topology.cluster_id):
-            text = f"this is a node of another cluster, {self._node.topology.name}"
+            text = f"this node belongs to another cluster, {self._node.topology.name}"
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, text)
         return request
 
     async def _read(
         self, request: kv_pb2.ChangeTopologyRequest, context: Context
     ) -> tuple[Change, ...]:
-        """Return changes that make sense, whose newcomers wait where they are said to be."""
+        """Decode the changes and check that each joining node is reachable, or abort the call."""
         try:
             await self._users.hide_passwords(request)
             changes = decode_changes(request, value_bytes=self._node.limits.value_bytes)

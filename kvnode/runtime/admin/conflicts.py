@@ -1,16 +1,22 @@
-"""Listing conflicts: those of this node's records that are open, then those in its conflict log;
-and putting the latter back, out of a backup.
+"""Lists a node's conflicts, and restores its conflict log from a backup.
 
-    page token   empty: from the start | 'o' and a storage key: open ones behind it
-                 's' and an entry's name: settled ones behind it, in the order of their times
+A listing returns the open conflicts first, then the settled ones from the conflict log.
+
+    page token   empty: start at the beginning
+                 'o' and a storage key: the open conflicts after that key
+                 's' and a log entry's name: the settled conflicts after it, in time order
 
 Tokens are encrypted (kvnode.runtime.clients.cursors), because a page can end at a key of another
 keyspace. The plaintext tokens of earlier versions are accepted too.
 
-Laws: a page looks at a bounded number of records, and at `explain_bytes` of values unless its first
-record has more; `next` is the last that it looked at; an entry whose version still lives is listed
-as open alone (a crash came between the log and the prune).
-Tests: tests/unit/runtime/admin/test_conflicts.py. Source: docs/internals/conflicts.md.
+Invariants:
+- A page reads a bounded number of records, and at most `explain_bytes` of values unless its first
+  record is larger.
+- `next` names the last record that the page examined.
+- A log entry whose version is still in the record is listed only as open. This happens after a
+  crash between logging the version and removing it.
+
+See docs/internals/conflicts.md.
 """
 
 from __future__ import annotations
@@ -58,43 +64,49 @@ from kvnode.runtime.grpc_wire import parsed
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 _PAGE = 100
 _PAGE_MAX = 1_000
 _ENTRIES_MAX = 64
-"""Of the log, looked at for one page: each may hold a value."""
+"""The most log entries examined for one page. It is small because each may hold a value."""
 _OPEN, _SETTLED = b"o", b"s"
 _FAMILIES = {_OPEN: Family.CONFLICTS, _SETTLED: Family.CONFLICT_LOG}
 _KEY_AT = {_OPEN: 0, _SETTLED: 8}
-"""Where the storage key begins in a name: the name of a log entry begins with its time."""
+"""The offset of the storage key in an entry's name. A log entry's name starts with its time."""
 _PURPOSE = b"conflicts"
 _STATES = ("", "open", "settled")
 _INVALID = grpc.StatusCode.INVALID_ARGUMENT
 _RULE_MAX = 1_000
-"""Characters of what decided a conflict: each of its losers has them in the log."""
+"""The maximum length of a resolution rule's text, which the log stores with every losing
+version.
+"""
 
 
 class Conflicts:
-    """What a node tells of conflicts."""
+    """Serves the ListConflicts and RestoreConflicts calls of one node."""
 
     def __init__(
         self, node: Node, validator: Validator, engine: Engine, submit: Callable[[Event], None]
     ) -> None:
-        """Args: `submit` has the core hear an event; `on_restored` is to hear what comes of it."""
+        """`submit` sends an event to the core. The caller must route the result to
+        `on_restored`.
+        """
         self._node = node
         self._validator = validator
         self._engine = engine
         self._submit = submit
         self._ids = count(1)
         self._waiting: dict[int, asyncio.Future[bool]] = {}
-        """Who puts conflicts back, by id."""
+        """Pending restore requests, by id."""
 
     async def answer(self, data: bytes, context: Context) -> bytes:
         """Serve ListConflicts."""
         request = await parsed(kv_pb2.ListConflictsRequest, data, context)
         if request.state not in _STATES or request.after[:1] not in (b"", SEALED, *_FAMILIES):
-            text = 'state must be "open", "settled" or empty, after the `next` of a page'
+            text = (
+                'state must be "open", "settled" or empty, and after must be the `next` of a page'
+            )
             await context.abort(_INVALID, text)
         try:
             require(Role.READ, request.keyspace)
@@ -110,7 +122,7 @@ class Conflicts:
         return response.SerializeToString()
 
     def _sealed(self, request: kv_pb2.ListConflictsRequest, token: bytes) -> bytes:
-        """Return a page token encrypted, with a length that depends on no other keyspace."""
+        """Encrypt a page token so that its length reveals nothing about other keyspaces."""
         head = self._head(request)
         head_at = 1 + _KEY_AT[token[:1]] + TOKEN_BYTES
         if len(token) > 1:
@@ -124,7 +136,7 @@ class Conflicts:
         show how the token compares with the keys of other keyspaces.
 
         Raises:
-            Refused: The token does not belong to the requested state.
+            InvalidOperation: The token does not belong to the requested state.
         """
         kind, after, head = request.after[:1], request.after[1:], self._head(request)
         if kind == _OPEN and request.state == "settled":
@@ -157,7 +169,9 @@ class Conflicts:
             is_unknown = refused.code is ErrorCode.UNKNOWN_KEYSPACE
             await context.abort(_INVALID if is_unknown else STATUSES[refused.code], str(refused))
         if not await self._keep(entries):
-            text = "the disk is full, or the conflict log is: raise conflict_log_bytes"
+            text = (
+                "the disk or the conflict log is full; free disk space or raise conflict_log_bytes"
+            )
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
         return kv_pb2.RestoreConflictsResponse().SerializeToString()
 
@@ -173,13 +187,33 @@ class Conflicts:
         return response
 
     def figures(self) -> Iterable[Figure]:
-        """Yield the metrics of conflicts; called by another thread than the node's."""
+        """Yield the conflict metrics. This runs outside the node's thread."""
         log, settling = self._node.replica.conflicts, self._node.background.settling
-        yield "gauge", "conflicts_open", "Keys here with open conflicts.", float(log.open)
-        yield "gauge", "conflict_log_entries", "Versions in the conflict log.", float(log.entries)
-        yield "gauge", "conflict_log_bytes", "Their bytes.", float(log.bytes)
-        yield "counter", "conflicts_settled", "Settled by this node.", float(settling.settled)
-        yield "counter", "conflict_walks", "Looks through open conflicts.", float(settling.walks)
+        yield (
+            "gauge",
+            "conflicts_open",
+            ("Keys on this node with unresolved concurrent versions."),
+            float(log.open),
+        )
+        yield (
+            "gauge",
+            "conflict_log_entries",
+            ("Losing versions stored in the conflict log."),
+            float(log.entries),
+        )
+        yield "gauge", "conflict_log_bytes", "Size of the conflict log in bytes.", float(log.bytes)
+        yield (
+            "counter",
+            "conflicts_settled",
+            ("Conflicts settled by this node."),
+            float(settling.settled),
+        )
+        yield (
+            "counter",
+            "conflict_walks",
+            ("Background passes over the open conflicts."),
+            float(settling.walks),
+        )
 
     # ---- open ----------------------------------------------------------------------------
 
@@ -210,7 +244,7 @@ class Conflicts:
         if keyspace is None:
             return
         partition, now_ms = partition_of_key(key, topology.partition_bits), wall_ms()
-        # As far as this node knows: a read asks all owners for their votes.
+        # This uses only the votes known locally. A read would ask every replica.
         decision = decide(
             record,
             owners=topology.owner_numbers[partition][: keyspace.n],
@@ -271,7 +305,11 @@ class Conflicts:
         response.conflicts.append(conflict)
 
     def _entries_of(self, conflict: kv_pb2.Conflict) -> Iterator[ConflictLogEntry]:
-        """Yield what the log has of a settled conflict. Raises: Refused."""
+        """Yield the log entries for a settled conflict, one per losing version.
+
+        Raises:
+            InvalidOperation: The conflict is invalid, or the caller lacks permission.
+        """
         asked = kv_pb2.GetRequest(keyspace=conflict.keyspace, key=conflict.key)
         if conflict.collection:
             entry = kv_pb2.Entry(collection=conflict.collection, key=conflict.key)
@@ -289,7 +327,7 @@ class Conflicts:
         for lost in conflict.siblings:
             if len(lost.write_id) not in (0, WRITE_ID_BYTES):
                 raise InvalidOperation(
-                    f"a write id has {WRITE_ID_BYTES} bytes, got {len(lost.write_id)}"
+                    f"a write id must have {WRITE_ID_BYTES} bytes, got {len(lost.write_id)}"
                 )
             version = seal(
                 get.key,
@@ -306,7 +344,7 @@ class Conflicts:
             )
 
     async def _keep(self, entries: Iterable[ConflictLogEntry]) -> bool:
-        """Have the log hold entries, durably; say whether there was room."""
+        """Append entries to the conflict log durably. Return False if there is no space."""
         restored = ConflictsRestored([*map(encode_entry, entries)], next(self._ids))
         told: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[restored.id] = told
@@ -317,15 +355,15 @@ class Conflicts:
             del self._waiting[restored.id]
 
     def on_restored(self, number: int, has_room: bool) -> None:
-        """What was to be put back is durable, or found no room."""
+        """Complete a restore request, whose entries are now durable or did not fit."""
         told = self._waiting.get(number)
-        if told is not None and not told.done():  # else the caller has gone
+        if told is not None and not told.done():  # otherwise the call was cancelled
             told.set_result(has_room)
 
     # ---- both ----------------------------------------------------------------------------
 
     def _is_asked(self, request: kv_pb2.ListConflictsRequest, key: StorageKey) -> bool:
-        """Say whether a key is of the keyspace that is asked for, or of any; none that is over."""
+        """Return whether a key is in a keyspace that still exists and that the request covers."""
         keyspace = self._node.topology.stored(keyspace_of(key))
         return keyspace is not None and request.keyspace in ("", keyspace.name)
 
@@ -344,9 +382,11 @@ class Conflicts:
         )
 
     def _record(self, key: StorageKey) -> Record:
-        """Return what is held; nothing in the place of damage: reads of that raise the alarm.
+        """Read a record. A damaged record counts as empty here; client reads raise the alarm for
+        it.
 
-        One at a time: a record may hold many megabytes, and the event loop stands meanwhile.
+        Records are read one at a time, because one may hold many megabytes and blocks the event
+        loop.
         """
         (data,) = self._engine.multi_get(Family.RECORDS, [key])
         try:
@@ -356,7 +396,9 @@ class Conflicts:
 
 
 def _written_at(record: Record, timestamp: int) -> Version | None:
-    """Return the version with this stamp: after a restore it has another dot."""
+    """Return the version with this timestamp. Its dot is of no use, because a restore changes
+    it.
+    """
     return next((one for one in record.versions if one.timestamp == timestamp), None)
 
 
@@ -368,4 +410,4 @@ def _entry(name: bytes, value: bytes) -> ConflictLogEntry | None:
     try:
         return decode_entry(name, value)
     except DamagedEntry:
-        return None  # the scrub tells of it
+        return None  # the scrub reports it

@@ -1,10 +1,7 @@
-"""The part of `kvnode.v1.Cluster` about hints, convergence and repair, and the figures of these.
+"""The GetHints call of `kvnode.v1.Cluster`, and the metrics of hinted handoff.
 
-Laws: what is told is this node's own view at one instant, and reading it costs no turn; what an
-operator asks for begins in the next turn.
-Tests: tests/unit/runtime/admin/test_convergence.py, tests/cluster/test_hints.py.
-Source: docs/internals/hinted-handoff.md to 2.8. Left out: what is done about it, which is the
-core's.
+Both report this node's own view at one instant, and need no turn of the core. See
+docs/internals/hinted-handoff.md.
 """
 
 from __future__ import annotations
@@ -19,13 +16,13 @@ from kvnode.runtime.clients.validation import Validator, name_node
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvproto import kv_pb2
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 Figure = tuple[str, str, str, float]
-"""(gauge or counter, name, help, value)."""
+"""One metric: its type ("gauge" or "counter"), name, help text and value."""
 
 
 class ConvergenceCalls:
-    """What a node tells of its upkeep."""
+    """Reports the hints that a node stores for other nodes."""
 
     def __init__(self, node: Node, validator: Validator, *, node_id: str) -> None:
         self._node = node
@@ -33,13 +30,13 @@ class ConvergenceCalls:
         self._id = node_id
 
     def unary(self) -> dict[str, UnaryMethod]:
-        """Return the calls that are answered here, by name."""
+        """Return the handlers by method name."""
         return {"GetHints": self._get_hints}
 
     # ---- hints ---------------------------------------------------------------------------
 
     def hints(self) -> kv_pb2.Hints:
-        """Return what is kept for others."""
+        """Return the hint statistics for each target node."""
         node = self._node
         return kv_pb2.Hints(
             node=self._id,
@@ -65,25 +62,40 @@ class ConvergenceCalls:
         await parsed(kv_pb2.GetHintsRequest, data, context)
         return self.hints().SerializeToString()
 
-    # ---- figures -------------------------------------------------------------------------
+    # ---- metrics -------------------------------------------------------------------------
 
     def figures(self) -> Iterable[Figure]:
-        """Yield the metrics of upkeep; called by another thread than the node's."""
+        """Yield the hint metrics. This runs outside the node's thread."""
         node = self._node
-        # A list at once: the node's thread may add an owner meanwhile.
+        # Copy in one step, because the node's thread may add a ledger concurrently.
         ledgers = [*node.hints.ledgers.values()]
         total = {
             name: float(sum(getattr(ledger, name) for ledger in ledgers))
             for name in ("pending", "bytes", "delivered", "aged", "damaged", "refused")
         }
-        yield "gauge", "hints_pending", "Hints kept for other nodes.", total["pending"]
-        yield "gauge", "hints_bytes", "Their bytes.", total["bytes"]
-        yield "gauge", "hints_under_way", "Deliveries unanswered.", float(node.handoff.under_way)
-        yield "counter", "hints_delivered", "Hints their owners have.", total["delivered"]
+        yield "gauge", "hints_pending", "Hints stored for other nodes.", total["pending"]
+        yield "gauge", "hints_bytes", "Size of the stored hints in bytes.", total["bytes"]
+        yield (
+            "gauge",
+            "hints_under_way",
+            ("Hint deliveries in flight."),
+            float(node.handoff.under_way),
+        )
+        yield (
+            "counter",
+            "hints_delivered",
+            ("Hints delivered to their target replica."),
+            total["delivered"],
+        )
         yield (
             "counter",
             "hints_dropped",
-            "Given up: old, and with w owners; or damaged.",
+            "Hints dropped because they were damaged, or were old and w replicas had the write.",
             total["aged"] + total["damaged"],
         )
-        yield "counter", "hints_refused", "Writes that did not fit.", total["refused"]
+        yield (
+            "counter",
+            "hints_refused",
+            ("Hinted writes rejected because the hint store was full."),
+            total["refused"],
+        )

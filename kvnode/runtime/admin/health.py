@@ -1,7 +1,6 @@
-"""gRPC's health service (`grpc.health.v1`), which says what kvnode.runtime.admin.readiness knows.
+"""The gRPC health service (`grpc.health.v1`), backed by kvnode.runtime.admin.readiness.
 
-Laws: a check is answered by what is so at that moment; who watches hears of a change within
-`_LOOK_S`. Tests: tests/unit/runtime/lifecycle/test_server.py, tests/cluster/test_services.py.
+`Check` returns the state at the moment of the call. `Watch` reports a change within `_POLL_S`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ _LOOK_S = 0.2
 
 
 class Health(aio.HealthServicer):
-    """The service, for the node as a whole ("") and for each service of it."""
+    """Reports one status for the whole node ("") and for each of its services."""
 
     def __init__(self, readiness: Readiness, services: Iterable[str]) -> None:
         super().__init__()
@@ -27,13 +26,14 @@ class Health(aio.HealthServicer):
         self._names = ("", *services)
         self._told: int | None = None
 
-    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802 (the base's name)
-        """Answer a probe."""
+    # noqa: N802 (overrides the base class)
+    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802
+        """Return the current status."""
         await self.look()
         return await super().Check(request, context)
 
     async def look(self) -> None:
-        """Take note of what is so, and tell whoever watches."""
+        """Update the status from the node's readiness, and notify watchers if it changed."""
         told = health_pb2.HealthCheckResponse
         status = told.NOT_SERVING if self._readiness.why_not else told.SERVING
         if status != self._told:
@@ -42,7 +42,7 @@ class Health(aio.HealthServicer):
                 await self.set(name, status)
 
     async def follow(self) -> None:
-        """Look again and again."""
+        """Poll the node's readiness until cancelled."""
         while True:
             await self.look()
             await asyncio.sleep(_LOOK_S)

@@ -2,9 +2,8 @@
 
 The port opens before the store does, so that a supervisor does not kill a node that is rebuilding
 its store. Handlers run in the port's own thread (kvnode.runtime.admin.http_port) and never block
-it: a probe is answered whatever a scrape or the node's loop is waiting for. Every route accepts GET
-and HEAD only.
-Tests: tests/unit/runtime/admin/test_http.py, tests/cluster/test_services.py.
+it, so a probe is answered even while a scrape or the node's event loop is waiting. Every route
+accepts only GET and HEAD.
 """
 
 from __future__ import annotations
@@ -32,17 +31,22 @@ from kvnode.runtime.settings.toml import ServeError, http_address, is_loopback
 from kvproto.status import StreamEnded
 
 _SCRAPES_MAX = 4
-"""At a time, each in a worker thread. They ask the store, which may have to wait for its disk."""
+"""Concurrent scrapes. Each uses a worker thread, because querying the store may wait for the
+disk.
+"""
 _METHODS = ("GET", "HEAD")
 _LIVE, _READY = ("/live", "/livez", "/healthz"), ("/ready", "/readyz")
-"""With the names that Kubernetes gives its own. `/healthz` asks what costs least if it is wrong: a
-node that is not ready refuses by itself, and one that is taken for dead is killed."""
+"""The probe paths, including Kubernetes' names for them.
+
+`/healthz` is a liveness probe because that is the safer guess: a node that is not ready rejects
+requests by itself, but a node that is considered dead gets killed.
+"""
 _FILES = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
 }
-"""The page that shows the cluster, and what it is made of."""
+"""The static files of the web UI, by path."""
 _FOLDER = Path(__file__).parent / "web_ui/files"
 _SOURCES = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
@@ -54,38 +58,43 @@ _GUARDS = [
     ("Referrer-Policy", "no-referrer"),
     ("Cache-Control", "no-cache"),
 ]
-_UNKNOWN = """not found: there are
-  /         the cluster, for people
-  /metrics  figures, for Prometheus
-  /live     200 while the process is at work, also while it starts (/livez, /healthz)
-  /ready    200 while the node takes requests, else 503 and why it does not (/readyz)
-"""
+_UNKNOWN = (
+    "not found; the available paths are:\n/         the web UI\n/metrics  Prometheus "
+    "metrics\n/live     200 while the process is responsive, also during startup (/livez, "
+    "/healthz)\n/ready    200 while the node accepts requests, else 503 with the reason "
+    "(/readyz)\n"
+)
 
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
-_ELSEWHERE = "a node on loopback is asked by that name: http://localhost, or its address"
+_ELSEWHERE = "this node listens on loopback: open it as http://localhost or by its IP address"
 
 Figures = Callable[[], Iterable[tuple[str, str, str, float]]]
-"""Yields (kind: counter or gauge, name, help, value)."""
+"""Yields each metric as its type ("counter" or "gauge"), name, help text and value."""
 
 
 class HttpServer(Collector):
-    """The HTTP side of a node."""
+    """A node's HTTP server."""
 
     def __init__(self, address: str, readiness: Readiness, *, gate: Gate | None = None) -> None:
-        """Listen and serve, above the port of the node at `address`; with a gate by TLS, and whom
-        it lets in. Raises: ServeError."""
+        """Start serving on the HTTP port of the node at `address`.
+
+        With a gate, the port requires TLS and authenticates callers.
+
+        Raises:
+            ServeError: The port cannot be opened.
+        """
         self.gate = gate
         self.unauthenticated = Unauthenticated()
-        """The node's one account of unauthenticated connections. Its other port uses it too."""
+        """Tracks the node's unauthenticated connections, on this port and on the main port."""
         self.figures: Figures = tuple
-        """What the node tells of itself, once there is one."""
+        """Yields the node's metrics. It yields nothing until the node has started."""
         self.readiness = readiness
         self.tell_cluster: Callable[[int], Awaitable[bytes]] | None = None
-        """Returns the cluster as JSON, without the ring for who knows that of this epoch."""
+        """Returns the web UI's JSON. The ring is omitted if the given epoch is the current one."""
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
         self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
         self.registry = CollectorRegistry()
-        """Who tells figures of a kind that `figures` does not know."""
+        """Collectors register here for metric types that `metrics` cannot express."""
         self.registry.register(self)
         add_process(self.registry)
         self._metrics = make_wsgi_app(self.registry)
@@ -96,18 +105,18 @@ class HttpServer(Collector):
             "/cluster.json": self._tell_cluster,
             **{path: partial(_send_file, *file) for path, file in _FILES.items()},
         }
-        """Who may have which: kvnode.runtime.access.route_permissions."""
+        """The handlers by path. kvnode.runtime.access.route_permissions has their permissions."""
         place = http_address(address)
         try:
             self._port = HttpPort(place, Site(self._answer, gate, self.unauthenticated))
         except OSError as exc:
-            what = f"{place} (metrics and health) cannot be listened on"
+            what = f"cannot listen on {place} (metrics and health)"
             raise ServeError(f"{what}: {exc.strerror}") from exc
 
     def collect(self) -> Iterator[Any]:
-        """Yield the figures, for a scrape."""
+        """Yield the metrics for one scrape."""
         up = float(not self.readiness.why_not)
-        yield GaugeMetricFamily("kvnode_up", "1 while the node takes requests.", value=up)
+        yield GaugeMetricFamily("kvnode_up", "1 while the node accepts requests.", value=up)
         for kind, name, text, value in self.figures():
             family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
             yield family(f"kvnode_{name}", text, value=value)
@@ -136,7 +145,7 @@ class HttpServer(Collector):
         return await route(request)
 
     async def _tell_live(self, _: Request) -> Response:
-        return _probe("" if self.readiness.is_live() else "it stands still")
+        return _probe("" if self.readiness.is_live() else "the event loop is stalled")
 
     async def _tell_ready(self, _: Request) -> Response:
         return _probe(self.readiness.why_not)
@@ -149,7 +158,7 @@ class HttpServer(Collector):
         try:
             return _content("application/json", await self.tell_cluster(_known_epoch(request)))
         except TimeoutError:
-            return _text(_UNAVAILABLE, "the node is too busy to tell\n")
+            return _text(_UNAVAILABLE, "the node is too busy to respond\n")
 
     async def _scrape(self, request: Request) -> Response:
         if not self._scrapes.acquire(blocking=False):
@@ -183,8 +192,10 @@ def _known_epoch(request: Request) -> int:
 
 
 def _is_lured(request: Request) -> bool:
-    """Say whether a browser was led here by a name that somebody else gave to loopback: his page
-    would read along."""
+    """Detect DNS rebinding: a request to a loopback port under a host name that is not loopback.
+
+    A web page served from that host name could otherwise read the response.
+    """
     host = request.headers.get("host", "localhost")
     name = host if host.endswith("]") else host.rpartition(":")[0] or host
     return is_loopback(request.local_host) and not is_loopback(name)

@@ -34,13 +34,13 @@ from kvnode.runtime.sockets import listen
 from kvproto.tls_transport import HANDSHAKE, TlsTransport
 
 _REQUEST_BYTES_MAX = 1 << 16
-"""What one connection may send in all, including the TLS handshake and a request body."""
+"""The most that one connection may send, including the TLS handshake and a request body."""
 _REQUEST_LINES_MAX = 128
-"""A parsed header takes some hundred bytes of memory, however short it was."""
+"""Limited because a parsed header takes a few hundred bytes of memory, however short it is."""
 _COPIES = 4
 """A request is held in about this many forms: buffered, parsed, and decoded."""
 _RESPONSE_S = 30.0
-"""From authentication until the client has taken the response."""
+"""The time allowed from authentication until the client has read the response."""
 _BACKLOG = 1_024
 """Connections that may wait to be accepted."""
 _BAD_REQUEST = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n"
@@ -162,7 +162,7 @@ class _Connection(asyncio.Protocol):
         self._site = site
         self._local_host = local_host
         self._above: asyncio.Protocol | None = None
-        """None until the first byte has shown what the client speaks."""
+        """None until the first byte has shown whether the client uses TLS."""
         self._received = 0
         self._response_deadline: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport
@@ -206,7 +206,7 @@ class _Connection(asyncio.Protocol):
             return self._exchange
         if first_byte == HANDSHAKE:
             return TlsTransport(self._exchange, gate.certificates.for_pages(), host=None)
-        gate.refuse(self._host, "they speak no TLS")
+        gate.refuse(self._host, "the client does not use TLS")
         self._transport.write(_BAD_REQUEST + b"this port speaks HTTPS\n")
         self._transport.close()
         return asyncio.Protocol()

@@ -1,7 +1,7 @@
-"""Whether a node that is to join waits where it is said to be, and is the one that is meant.
+"""Checks a joining node before the topology change that adds it is proposed.
 
-Laws: nothing is changed for a node that does not answer, is of another cluster, or keeps data.
-Tests: tests/unit/runtime/admin/test_joining_nodes.py.
+The change is rejected if the node does not respond, has another id, belongs to another cluster or
+already has data.
 """
 
 from __future__ import annotations
@@ -17,13 +17,17 @@ from kvproto.tls import TLS
 
 _ANSWER_S = 2.0
 _UNPROVEN = (Code.UNAUTHENTICATED, Code.FAILED_PRECONDITION)
-"""How it ends where two nodes do not believe each other's certificates."""
+"""The status codes of a call when one node does not accept the other's certificate."""
 
 
 async def meet(
     address: str, node: str, topology: Topology, *, tls: TLS | None = None
 ) -> MemberStatus:
-    """Return how a newcomer stands. Raises: ValueError, in words for who wants it to join."""
+    """Fetch and check the status of a joining node.
+
+    Raises:
+        ValueError: The node cannot join. The message is for the operator.
+    """
     shown = None if tls is None else tls.of_node(node)
     try:
         data = await ask(
@@ -35,17 +39,21 @@ async def meet(
         if known is not None and known.address == address:
             return MemberStatus(
                 0
-            )  # a member that is down: whether it may join again is not asked here
+            )  # A member that is down. The topology change decides whether it may rejoin.
         if isinstance(exc, StreamEnded) and exc.status.code in _UNPROVEN:
             raise ValueError(f"{node} at {address}: {exc}") from exc
         way = f"start it there with kvnode serve --node {node} --join HOST:PORT"
         raise ValueError(f"{node} does not answer at {address}: {way}") from exc
     if status.node != node:
-        raise ValueError(f"{status.node} answers at {address}, not {node}")
+        raise ValueError(f"the node at {address} is {status.node}, not {node}")
     if status.cluster_id != topology.cluster_id:
         cluster = f"another cluster, {status.cluster}" if status.cluster else "another cluster"
-        raise ValueError(f"{node} at {address} is of {cluster}: it needs this one's cluster.key")
+        raise ValueError(
+            f"{node} at {address} belongs to {cluster}: it needs this cluster's cluster.key"
+        )
     if status.records and topology.member(node) is None:
         kept = f"{status.records:,} records"
-        raise ValueError(f"{node} at {address} keeps {kept}: a node joins with an empty folder")
+        raise ValueError(
+            f"{node} at {address} already has {kept}: a joining node needs an empty data directory"
+        )
     return MemberStatus(status.epoch, bytes=status.bytes, free_bytes=status.free_bytes)

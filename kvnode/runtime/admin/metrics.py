@@ -1,8 +1,7 @@
-"""Figures of a node's work, for its metrics, named as Prometheus has it.
+"""The Prometheus metrics for a node's requests, peers and store.
 
-Laws: reading them costs no turn; a thread of its own reads them; what was released keeps its name.
-Tests: tests/unit/runtime/admin/test_metrics.py, tests/unit/runtime/lifecycle/test_server.py. Left
-out: those of upkeep (kvnode.runtime.admin.service), and who asks (kvnode.runtime.admin.http).
+The metrics are read outside the node's thread and need no turn of the core. Released metrics keep
+their names. kvnode.runtime.admin.service adds the metrics of background work.
 """
 
 from __future__ import annotations
@@ -26,34 +25,92 @@ from kvnode.storage.engine import RocksEngine
 def figures_of(
     node: Node, pump: Pump, links: Links, clients: ClientService, engine: RocksEngine
 ) -> Iterable[Figure]:
-    """Yield what the parts of a node tell."""
-    yield "gauge", "proven", "1 if this node's reads count.", float(node.replica.is_proven)
-    yield "gauge", "epoch", "Epoch of the topology in force.", node.topology.epoch
-    yield "gauge", "peers_up", "Peers that are linked.", len(node.coordinator.reachable)
+    """Yield the metrics of the node's components."""
+    yield (
+        "gauge",
+        "proven",
+        (
+            "1 if this node is up to date in all its partitions, so that its reads count towards "
+            "quorums."
+        ),
+        float(node.replica.is_proven),
+    )
+    yield (
+        "gauge",
+        "epoch",
+        ("Epoch (version) of the topology that this node uses."),
+        node.topology.epoch,
+    )
+    yield (
+        "gauge",
+        "peers_up",
+        ("Peers that this node is connected to."),
+        len(node.coordinator.reachable),
+    )
     silent = len(node.coordinator.suspects)
-    yield "gauge", "peers_silent", "Linked peers that are gone around.", silent
+    yield (
+        "gauge",
+        "peers_silent",
+        ("Connected peers that are suspected of failure and are bypassed."),
+        silent,
+    )
     unanswered = sum(peer.in_flight.unanswered for peer in [*links.peers.values()])
-    yield "gauge", "requests_unanswered", "Sent to peers, and not answered yet.", unanswered
-    yield "gauge", "operations_in_flight", "Coordinated here.", node.coordinator.in_flight
-    yield "counter", "operations", "Clients' operations taken.", clients.operations
+    yield "gauge", "requests_unanswered", "Requests sent to peers and not yet answered.", unanswered
+    yield (
+        "gauge",
+        "operations_in_flight",
+        ("Client operations that this node is coordinating."),
+        node.coordinator.in_flight,
+    )
+    yield "counter", "operations", "Client operations received.", clients.operations
     gate = clients.gate
-    yield "gauge", "operations_waiting", "Clients' operations that wait.", gate.waiting
-    yield "counter", "operations_refused", "Clients' operations refused by load.", gate.refused
-    yield "counter", "hedges", "Extra requests for late owners.", node.coordinator.hedges
-    yield "counter", "turns", "Turns of the core.", pump.turns
-    yield "counter", "events", "Events that turns took.", pump.events
-    yield "counter", "writes", "Write batches given to the store.", engine.written
+    yield (
+        "gauge",
+        "operations_waiting",
+        ("Client operations queued by admission control."),
+        gate.waiting,
+    )
+    yield (
+        "counter",
+        "operations_refused",
+        ("Client operations rejected because of overload."),
+        gate.refused,
+    )
+    yield (
+        "counter",
+        "hedges",
+        ("Extra (hedged) requests sent because a replica was slow."),
+        node.coordinator.hedges,
+    )
+    yield "counter", "turns", "Iterations (turns) of the node's event processing loop.", pump.turns
+    yield "counter", "events", "Events handled by the node's event processing loop.", pump.events
+    yield "counter", "writes", "Write batches submitted to the store.", engine.written
     readers = pump.cold_reads.readers
-    yield "gauge", "records_awaited", "Records that the disk is asked for.", readers.waiting
-    yield "counter", "records_from_disk", "Records that operations waited for.", readers.read
-    yield "gauge", "records", "Records held.", node.replica.trees.census.records
-    yield "gauge", "store_bytes", "Bytes on disk.", engine.size_bytes()
-    yield "gauge", "disk_free_bytes", "Free on that disk.", engine.free_bytes
-    yield "counter", "busy_seconds", "In which the node's thread had work.", busy_seconds()
+    yield (
+        "gauge",
+        "records_awaited",
+        ("Records that operations are waiting to read from disk."),
+        readers.waiting,
+    )
+    yield (
+        "counter",
+        "records_from_disk",
+        ("Records that had to be read from disk for an operation."),
+        readers.read,
+    )
+    yield "gauge", "records", "Records stored on this node.", node.replica.trees.census.records
+    yield "gauge", "store_bytes", "Size of the store on disk in bytes.", engine.size_bytes()
+    yield (
+        "gauge",
+        "disk_free_bytes",
+        ("Free bytes on the disk that holds the store."),
+        engine.free_bytes,
+    )
+    yield "counter", "busy_seconds", "Seconds that the node's main thread was busy.", busy_seconds()
 
 
 class Timings(Collector):
-    """How long clients' operations take."""
+    """Exports the latency histograms of client operations."""
 
     _BOUNDS = (*(f"{us / 1_000_000:g}" for us in BOUNDS_US), "+Inf")
 
@@ -61,10 +118,10 @@ class Timings(Collector):
         self._latencies = latencies
 
     def collect(self) -> Iterator[HistogramMetricFamily]:
-        """Yield the histograms, for a scrape."""
+        """Yield the histograms for one scrape."""
         family = HistogramMetricFamily(
             "kvnode_operation_duration_seconds",
-            "From when a client's request was read until its answer was known.",
+            "Latency of client operations, from reading the request to having the result.",
             labels=("operation", "outcome"),
         )
         for operation, outcome, histogram in self._latencies:

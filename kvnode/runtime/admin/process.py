@@ -1,7 +1,6 @@
-"""Figures of this process and of what it runs, named as by all of Prometheus' own clients.
+"""The standard Prometheus process metrics, and kvnode's build information.
 
-Law: they are told from the start on, before there is a node. Tests:
-tests/unit/runtime/admin/test_http.py. Left out: those of the node (kvnode.runtime.admin.metrics).
+These are available from the start of the process, before the store is open.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from kvnode.core.versions.record import HAS_EXTENSION
 
 
 class Build(Collector):
-    """Which kvnode this is."""
+    """Exports the `kvnode_build` info metric."""
 
     def collect(self) -> Iterator[InfoMetricFamily]:
         """Yield the versions of kvnode and Python, and whether the C extension is loaded."""
@@ -27,11 +26,15 @@ class Build(Collector):
             "python": platform.python_version(),
             "with_c_extension": "true" if HAS_EXTENSION else "false",
         }
-        yield InfoMetricFamily("kvnode_build", "Which kvnode this is.", value=labels)
+        yield InfoMetricFamily(
+            "kvnode_build",
+            "Versions of kvnode and Python, and whether the C extension is loaded.",
+            value=labels,
+        )
 
 
 def add_process(registry: CollectorRegistry) -> None:
-    """Have a registry tell of this process."""
+    """Register the build, process, platform and garbage collector metrics."""
     registry.register(Build())
     for each in (ProcessCollector, PlatformCollector, GCCollector):
         each(registry=registry)

@@ -1,12 +1,12 @@
-"""Whether a node takes requests, and if not, why: the one place that knows.
+"""Tracks whether a node accepts requests, and if not, why.
 
-    starting --open--> up <--a reason comes, or is gone--> refusing
-        any of them --stop--> stopping
+    starting --open--> up <--a reason appears or clears--> refusing
+         any of them --stop--> stopping
 
-The probes over HTTP, gRPC's health service, the metrics and the node's status all ask here, so that
-they never contradict one another. Whoever can keep a node from serving adds a reason with `heed`.
-Laws: a node that refuses every request is not ready, and says why; who asks changes nothing.
-Tests: tests/unit/runtime/admin/test_readiness.py, tests/cluster/test_services.py.
+The HTTP probes, the gRPC health service, the metrics and the node's status all read this state, so
+they never contradict each other. A component that can keep the node from serving registers a check
+with `add_check`. A node that rejects every request is never reported as ready, and reading the
+state has no side effects.
 """
 
 from __future__ import annotations
@@ -14,47 +14,52 @@ from __future__ import annotations
 from collections.abc import Callable
 
 Reason = Callable[[], str]
-"""Returns why the node can take no requests now, in a few words; empty: it can. Asked often, and by
-other threads than the node's: it only reads."""
+"""Returns a short reason why the node cannot accept requests, or "" if it can.
+
+It is called often and from other threads, so it must only read.
+"""
 
 
 class Readiness:
-    """What a node tells of itself to whoever wants to send it requests, or to start it anew."""
+    """A node's readiness and liveness, for load balancers and supervisors."""
 
     def __init__(self) -> None:
         self._phase = "starting"
         self._doing = "the node is starting"
         self._reasons: list[Reason] = []
         self.is_live: Callable[[], bool] = lambda: True
-        """Whether the process is at work: if not, only a new start helps. A start counts as work,
-        however long it takes: it would begin anew."""
+        """Returns False if the process is stuck and only a restart helps.
+
+        A starting node is live however long it takes, because a restart would only repeat the
+        startup.
+        """
 
     def begin(self, doing: str) -> None:
-        """Say what the start is at."""
+        """Record the current startup step, which is reported as the reason for not being ready."""
         self._doing = doing
 
     def open(self) -> None:
-        """The start is over."""
+        """Mark the startup as complete."""
         self._phase = "up"
 
     def stop(self) -> None:
-        """The node takes nothing new, and will end."""
+        """Mark the node as stopping. It accepts no new requests."""
         self._phase, self._doing = "stopping", "the node is stopping"
 
     def heed(self, reason: Reason) -> None:
-        """Have the node count as not ready while this returns why."""
+        """Add a check. The node is not ready while the check returns a reason."""
         self._reasons.append(reason)
 
     @property
     def why_not(self) -> str:
-        """Why the node takes no requests; empty: it does."""
+        """The reason why the node does not accept requests, or "" if it does."""
         if self._phase != "up":
             return self._doing
         if not self.is_live():
-            return "the node has stood still for seconds"
+            return "the node's event loop has been stalled for several seconds"
         return next(filter(None, (reason() for reason in self._reasons)), "")
 
     @property
     def state(self) -> str:
-        """One of starting, up, refusing, stopping."""
+        """One of "starting", "up", "refusing" and "stopping"."""
         return "refusing" if self._phase == "up" and self.why_not else self._phase

@@ -1,11 +1,7 @@
-"""The part of `kvnode.v1.Cluster` about being equal to the other owners: how this node stands,
-repairs, and why a deleted key's marker is kept.
+"""The calls of `kvnode.v1.Cluster` for convergence, repair and tombstone diagnostics.
 
-Laws: what is told is this node's own view at one instant, and reading it changes nothing; what is
-asked for begins in the next turn, and is no faster than the limits on upkeep allow.
-Tests: tests/unit/runtime/admin/test_repairs.py, tests/cluster/test_hints.py.
-Source: docs/internals/anti-entropy.md. Left out: what is done, which is the core's (sweeps,
-reaping).
+Responses show this node's own view at one instant. Requested work starts in the next turn of the
+core, and obeys the rate limits on background work. See docs/internals/anti-entropy.md.
 """
 
 from __future__ import annotations
@@ -34,7 +30,7 @@ from kvproto import kv_pb2
 
 
 class RepairCalls:
-    """What a node tells of itself beside the other owners."""
+    """Reports and controls a node's anti-entropy."""
 
     def __init__(
         self,
@@ -46,7 +42,7 @@ class RepairCalls:
         node_id: str,
         wake: Callable[[], None],
     ) -> None:
-        """Args: `wake` has a turn run soon."""
+        """`wake` schedules a turn of the core."""
         self._node = node
         self._validator = validator
         self._engine = engine
@@ -56,7 +52,7 @@ class RepairCalls:
         self._repair = Repair(node.background.schedule, node.background.holdings)
 
     def unary(self) -> dict[str, UnaryMethod]:
-        """Return the calls that are answered here, by name."""
+        """Return the handlers by method name."""
         return {
             "GetConvergence": self._get_convergence,
             "StartRepair": self._start_repair,
@@ -68,7 +64,7 @@ class RepairCalls:
     # ---- convergence ---------------------------------------------------------------------
 
     def convergence(self) -> kv_pb2.Convergence:
-        """Return how far this node is from rest. Costs O(partitions)."""
+        """Return this node's pending background work and Merkle roots. Costs O(partitions)."""
         upkeep, topology = self._node.background, self._node.topology
         standing = upkeep.standing()
         answer = kv_pb2.Convergence(
@@ -85,7 +81,8 @@ class RepairCalls:
                 if number in row[:n] and trees.is_known(Partition(partition)):
                     answer.partition.append(partition)
                     answer.n.append(n)
-                    # Of all keyspaces with at least this n: whoever owns by this n owns by those.
+                    # Covers all keyspaces with at least this n, since a replica for n also has
+                    # those.
                     answer.root.append(trees.root(Partition(partition), n))
         return answer
 
@@ -104,7 +101,7 @@ class RepairCalls:
     # ---- repair --------------------------------------------------------------------------
 
     def repair(self) -> kv_pb2.Repair:
-        """Return how far the latest repair is; what is left of a running one is hurried."""
+        """Return the progress of the latest repair, and expedite its remaining exchanges."""
         parts = self._repair.look(now_us(), wall_ms())
         self._wake()
         return kv_pb2.Repair(
@@ -199,33 +196,90 @@ class RepairCalls:
             lacks=[f"{lack.actor:016x}:{lack.needed} (at {lack.floor})" for lack in obstacle.lacks],
         )
 
-    # ---- figures -------------------------------------------------------------------------
+    # ---- metrics -------------------------------------------------------------------------
 
     def figures(self) -> Iterable[Figure]:
-        """Yield the metrics of upkeep; called by another thread than the node's."""
+        """Yield the anti-entropy and cleanup metrics. This runs outside the node's thread."""
         upkeep = self._node.background
         progress, proving = upkeep.schedule.progress, upkeep.holdings.proving
         under_way = upkeep.schedule.exchanges.under_way
-        yield "gauge", "exchanges_under_way", "Comparisons of partitions.", float(under_way)
-        yield "counter", "exchanges", "Begun, since roots differed.", float(progress.exchanges)
-        yield "counter", "exchange_keys_differing", "Found by them.", float(progress.differing)
-        yield "counter", "exchange_keys_mended", "Made equal by them.", float(progress.mended)
+        yield (
+            "gauge",
+            "exchanges_under_way",
+            ("Anti-entropy exchanges in progress."),
+            float(under_way),
+        )
+        yield (
+            "counter",
+            "exchanges",
+            ("Anti-entropy exchanges started because Merkle roots differed."),
+            float(progress.exchanges),
+        )
+        yield (
+            "counter",
+            "exchange_keys_differing",
+            ("Keys that anti-entropy found to differ between replicas."),
+            float(progress.differing),
+        )
+        yield (
+            "counter",
+            "exchange_keys_mended",
+            ("Keys repaired by anti-entropy."),
+            float(progress.mended),
+        )
         narrowed = float(progress.narrowed)
-        yield "counter", "exchange_digest_comparisons", "Large collections compared.", narrowed
+        yield (
+            "counter",
+            "exchange_digest_comparisons",
+            ("Digest comparisons of large collections during anti-entropy."),
+            narrowed,
+        )
         unproven = float(len(proving.unproven))
-        yield "gauge", "partitions_unproven", "Owned; reads of them do not count.", unproven
+        yield (
+            "gauge",
+            "partitions_unproven",
+            (
+                "Partitions in which this node may be missing writes, so that its reads do not count "
+                "towards quorums."
+            ),
+            unproven,
+        )
         tombstones = float(upkeep.reaping.tombstones)
-        yield "gauge", "tombstones", "Markers due that an owner still needs.", tombstones
-        yield "counter", "reaped", "Records of deleted keys dropped.", float(upkeep.reaping.reaped)
+        yield (
+            "gauge",
+            "tombstones",
+            ("Tombstones that are due for removal, but that a replica still needs."),
+            tombstones,
+        )
+        yield (
+            "counter",
+            "reaped",
+            ("Records of deleted keys that were removed (reaped)."),
+            float(upkeep.reaping.reaped),
+        )
         known = float(upkeep.reaping.forgetting.remembered)
-        yield "gauge", "reaped_remembered", "Of these, known until no hint can come.", known
+        yield (
+            "gauge",
+            "reaped_remembered",
+            ("Reaped keys that are remembered until no hint for them can arrive."),
+            known,
+        )
         cleaned = float(upkeep.cleanup.cleaned)
-        yield "counter", "cleaned", "Records of dropped keyspaces removed.", cleaned
+        yield "counter", "cleaned", "Records of dropped keyspaces that were removed.", cleaned
         given_up = float(upkeep.cleanup.given_up)
-        yield "counter", "copies_given_up", "Of partitions that others have now.", given_up
+        yield (
+            "counter",
+            "copies_given_up",
+            ("Partition replicas dropped after rebalancing."),
+            given_up,
+        )
 
 
 def _why(obstacle: ReapBlocker) -> str:
     if not obstacle.is_heard:
-        return "not compared with in this epoch"
-    return "its floor was too low when last compared" if obstacle.is_proven else "unproven"
+        return "no anti-entropy exchange with it in this epoch"
+    return (
+        ("it was missing writes at the last anti-entropy exchange")
+        if obstacle.is_proven
+        else "unproven"
+    )

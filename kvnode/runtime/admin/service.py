@@ -1,6 +1,5 @@
-"""`kvnode.v1.Cluster`: the topology and this node's state; the rest is in the modules it names.
-
-Tests: tests/cluster/test_services.py.
+"""The `kvnode.v1.Cluster` service. It serves the topology and node status, and delegates the
+rest.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ from kvnode.runtime.topology_codec import encode_for_clients
 from kvnode.storage.port import Engine
 from kvproto import kv_pb2
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 
 class ClusterService:
-    """What a node tells of itself."""
+    """Implements `kvnode.v1.Cluster` for one node."""
 
     def __init__(
         self,
@@ -77,17 +76,17 @@ class ClusterService:
         )
 
     def figures(self) -> Iterable[Figure]:
-        """Yield the metrics of upkeep; called by another thread than the node's."""
+        """Yield the metrics of background work. This runs outside the node's thread."""
         yield from self._care.figures()
         yield from self._standing.figures()
         yield from self._conflicts.figures()
 
     def hints(self) -> kv_pb2.Hints:
-        """Return what this node keeps for others."""
+        """Return the statistics of the hints that this node stores for other nodes."""
         return self._care.hints()
 
     def status(self) -> kv_pb2.Status:
-        """Return this node's state."""
+        """Return this node's status."""
         topology = self._node.topology
         member = topology.by_number(self._node.number)
         return kv_pb2.Status(
@@ -108,7 +107,7 @@ class ClusterService:
             peers=[
                 kv_pb2.PeerStatus(node=peer.id, state=self._state_of(peer.number))
                 for peer in topology.members
-                # Who is no member would say of all that they are down.
+                # A non-member has no peer connections, and would report all as down.
                 if peer.number != self._node.number and not self._identity.is_outside
             ],
             hlc=self._node.time_for_clients(wall_ms()),
@@ -133,7 +132,8 @@ class ClusterService:
 
     async def _get_topology(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.GetTopologyRequest, data, context)
-        if why := self._identity.why_apart:  # it would send clients to where nobody serves them
+        # its topology could send clients to addresses that nobody serves
+        if why := self._identity.why_apart:
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         return encode_for_clients(self._node.topology).SerializeToString()
 

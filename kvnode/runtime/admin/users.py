@@ -1,7 +1,8 @@
-"""The part of `kvnode.v1.Cluster` about users: who there is, and what becomes of passwords.
+"""The calls of `kvnode.v1.Cluster` for users, and the permission checks for topology changes.
 
-Laws: a password leaves this node as its slow hash alone; users are told to administrators alone,
-without that. Tests: tests/cluster/test_users.py.
+Invariants:
+- A password leaves this node only as a slow hash.
+- Only administrators can list users, and the list never includes password hashes.
 """
 
 from __future__ import annotations
@@ -20,21 +21,21 @@ from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.topology_codec import encode_user
 from kvproto import kv_pb2
 
-Context = Any  # grpc.aio.ServicerContext; its stubs know no raw bytes
+Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
 
 _OF_USERS = ("create_user", "alter_user", "remove_user")
-_NO_TLS = "users are known by TLS, which this cluster does not speak yet: see `kvnode certs`"
+_NO_TLS = "authentication requires TLS, which this cluster does not use: run `kvnode certs`"
 
 
 class UserCalls:
-    """What is asked about users."""
+    """Lists users, and hashes the passwords in topology changes."""
 
     def __init__(self, node: Node, gate: Gate | None) -> None:
         self._node = node
         self._gate = gate
 
     def unary(self) -> dict[str, UnaryMethod]:
-        """Return the calls that are answered here, by name."""
+        """Return the handlers by method name."""
         return {"ListUsers": self._list}
 
     async def _list(self, data: bytes, context: Context) -> bytes:
@@ -49,7 +50,11 @@ class UserCalls:
         return answer.SerializeToString()
 
     async def hide_passwords(self, request: kv_pb2.ChangeTopologyRequest) -> None:
-        """Put hashes in the place of passwords. Raises: ValueError, in words for who asked."""
+        """Replace the passwords in a request by their hashes.
+
+        Raises:
+            ValueError: The cluster has no TLS, or a password is too long.
+        """
         for change in request.changes:
             what = change.WhichOneof("what")
             if what not in _OF_USERS:
@@ -59,7 +64,7 @@ class UserCalls:
             if what == "remove_user" or not (its := getattr(change, what)).password:
                 continue
             if len(its.password) > PASSWORD_CHARS_MAX:
-                raise ValueError(f"a password has at most {PASSWORD_CHARS_MAX:,} characters")
+                raise ValueError(f"a password must have at most {PASSWORD_CHARS_MAX:,} characters")
             its.password = await self._gate.passwords.hash(its.password)
 
 
@@ -70,7 +75,7 @@ def require_right(changes: Sequence[kv_pb2.Change]) -> None:
     version does not know, needs an administrator of the cluster.
 
     Raises:
-        Refused: The caller lacks a right.
+        InvalidOperation: The caller lacks a permission.
     """
     if not changes:
         require_somewhere((Role.READ, Role.WRITE), "see the state of transfers")

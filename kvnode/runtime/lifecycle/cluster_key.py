@@ -1,9 +1,9 @@
-"""What a cluster is born with: its id, its key and its nodes, in one file beside cluster.toml.
+"""The cluster.key file, which holds a cluster's id, secret key and initial nodes.
 
-The key seals the contexts that clients hold. Whoever has it can forge them, so the file is
-readable by its owner alone. Every node of a cluster needs the same file. By its nodes those that
-were added to cluster.toml later are told from those of a new cluster (kvnode.core.ring.bootstrap).
-Tests: tests/unit/runtime/lifecycle/test_cluster_key.py.
+The key signs the contexts that clients hold. Anyone with the key can forge them, so only the file's
+owner can read it. Every node needs the same file, next to cluster.toml. The list of initial nodes
+distinguishes a new cluster's nodes from those added to cluster.toml later
+(kvnode.core.ring.bootstrap).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _KEY_BYTES = 32
 
 
 class ClusterKeyError(Exception):
-    """The file is missing or is not one; the text is one line for people."""
+    """The key file is missing or invalid. The message is one line for the user."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,13 +32,15 @@ class ClusterKey:
     cluster_id: bytes
     key: bytes
     nodes: tuple[str, ...] = ()
-    """For which it was made; none: it does not say."""
+    """The ids of the initial nodes. Empty if the file does not list them."""
 
 
 def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
-    """Return the birth of the cluster of `directory`, made now for these nodes unless there is one.
+    """Return the cluster key in `directory`, first creating it for these nodes if there is none.
 
-    Raises: ClusterKeyError, if what is there cannot be read. OSError.
+    Raises:
+        ClusterKeyError: An existing file is unreadable or invalid.
+        OSError: The file cannot be written.
     """
     path = directory / FILE
     if path.exists():
@@ -48,31 +50,32 @@ def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
     text = json.dumps(fields) + "\n"
     try:
         write_file(path, text, mode=0o600, exclusive=True)
-    except FileExistsError:  # somebody else was quicker
+    except FileExistsError:  # another process created it first
         return load(directory)
     return born
 
 
 def load(directory: Path) -> ClusterKey:
-    """Return the birth of the cluster whose cluster.toml is in `directory`.
+    """Return the key of the cluster whose cluster.toml is in `directory`.
 
-    Raises: ClusterKeyError.
+    Raises:
+        ClusterKeyError: The file is missing, unreadable or invalid.
     """
     path = directory / FILE
     try:
         fields = json.loads(path.read_text(encoding="utf-8-sig"))
-        nodes = tuple(map(str, fields.get("nodes", ())))  # older ones have none
+        nodes = tuple(map(str, fields.get("nodes", ())))  # absent in older files
         born = ClusterKey(bytes.fromhex(fields["cluster_id"]), bytes.fromhex(fields["key"]), nodes)
     except FileNotFoundError as exc:
         raise ClusterKeyError(
-            f"{path} is missing: copy it from another node of the cluster, or from a backup, since "
-            "no other opens what the cluster holds. Only where none was yet, "
-            f"`kvnode config --key {directory}` makes one"
+            f"{path} is missing: copy it from another node of the cluster or from a backup, "
+            "because existing data needs the original key. For a new cluster, create one "
+            f"with `kvnode config --key {directory}`"
         ) from exc
     except OSError as exc:
         raise ClusterKeyError(f"{path} cannot be read: {exc.strerror}") from exc
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
-        raise ClusterKeyError(f"{path} is not a cluster's key file") from exc
+        raise ClusterKeyError(f"{path} is not a valid cluster key file") from exc
     if (len(born.cluster_id), len(born.key)) != (_ID_BYTES, _KEY_BYTES):
-        raise ClusterKeyError(f"{path} is not a cluster's key file")
+        raise ClusterKeyError(f"{path} is not a valid cluster key file")
     return born

@@ -1,15 +1,14 @@
-"""What a test makes a node suffer from inside: a clock that is off, a disk whose syncs are slow.
+"""Fault injection inside a node, for tests: clock skew and slow disk syncs.
 
-Nothing of this exists unless KVNODE_FAULTS names a folder when the node starts. Then two files of
-it, each with a number of milliseconds, are read every 50 ms; one that is missing means 0:
+It is active only if KVNODE_FAULTS names a directory when the node starts. Two files in that
+directory are then read every 50 ms. Each holds a number of milliseconds, and a missing file means
+0:
 
-    clock_offset_ms   the wall clock is ahead by so much (below 0: behind)
-    sync_delay_ms     every sync of the log takes so much longer
+    clock_offset_ms   added to the wall clock (may be negative)
+    sync_delay_ms     added to every sync of the write-ahead log
 
-Laws: without the variable no code of this module runs; a slow sync is still a sync: its end is told
-only after it is done. A file that is no number is told in the log, and means what it meant before.
-Tests: tests/unit/runtime/lifecycle/test_faults.py. For people: docs/chaos.md.
-Left out: faults from outside (signals, the network), which need no help of the node.
+A delayed sync is still a real sync. If a file holds no number, a warning is logged and the previous
+value stays in effect. See docs/chaos.md.
 """
 
 from __future__ import annotations
@@ -29,25 +28,25 @@ log = logging.getLogger(__name__)
 VARIABLE = "KVNODE_FAULTS"
 _POLL_S = 0.05
 _MOST_MS = 1e12
-"""Some thirty years, either way."""
+"""The largest absolute value that is accepted: about thirty years."""
 
 
 class Faults:
-    """What one node suffers, as its folder says."""
+    """The faults injected into one node, as set by the files in a directory."""
 
     def __init__(self, folder: Path) -> None:
-        """Suffer nothing yet; `look` reads the folder, `begin` keeps looking."""
+        """Start with no faults. `poll` reads the files once, and `begin` keeps polling them."""
         self.sync_delay_s = 0.0
         self._folder = folder
         self._amounts = {"clock_offset_ms": 0.0, "sync_delay_ms": 0.0}
 
     def begin(self) -> None:
-        """Look now, and from now on, on a thread of its own."""
+        """Read the files now, and keep polling them in a background thread."""
         self.look()
         threading.Thread(target=self._watch, name="faults", daemon=True).start()
 
     def look(self) -> None:
-        """Read both files; begin to suffer what they say."""
+        """Read both files and apply their values."""
         before = dict(self._amounts)
         for name in self._amounts:
             self._amounts[name] = self._read(name)
@@ -57,7 +56,7 @@ class Faults:
         self.sync_delay_s = max(0.0, self._amounts["sync_delay_ms"] / 1_000)
 
     def disk(self, engine: Flushes) -> Flushes:
-        """Return the engine as it is on a disk that is as slow as the folder says."""
+        """Wrap an engine so that its syncs are delayed by `sync_delay_ms`."""
         return _SlowDisk(engine, self)
 
     def _read(self, name: str) -> float:
@@ -82,16 +81,16 @@ class _SlowDisk:
         self._faults = faults
 
     def flush(self) -> Position:
-        """Sync, and take as long as we are told to."""
+        """Sleep for the configured delay, then sync."""
         time.sleep(self._faults.sync_delay_s)
         return self._engine.flush()
 
     def tidy(self) -> None:
-        """Give room back, as it would."""
+        """Reclaim disk space, without a delay."""
         self._engine.tidy()
 
 
 def asked_for() -> Faults | None:
-    """Return the faults that the environment asks for, if it does."""
+    """Return the fault injector if KVNODE_FAULTS is set, else None."""
     folder = os.environ.get(VARIABLE)
     return Faults(Path(folder)) if folder else None

@@ -1,7 +1,6 @@
-"""gRPC's own server, which serves whoever does not come for a single stream
-(kvnode.runtime.listener): its services, and what every such server has beside them.
+"""Builds the grpcio server with the node's services, health checks and reflection.
 
-Tests: tests/unit/runtime/lifecycle/test_server.py, tests/cluster/test_services.py.
+It serves every connection that kvnode.runtime.listener does not handle itself as a single stream.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ SERVICES = ("kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer", "kvnode.v1.Pa
 
 
 class Service(Protocol):
-    """One of them."""
+    """A gRPC service of the node."""
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """Return its methods."""
+        """Return the service's method handlers."""
 
 
 def make_server(
     limits: Limits, gate: Gate | None, services: Iterable[Service], health: Health
 ) -> grpc.aio.Server:
-    """Return a server that is not open yet; with a gate it asks who is calling."""
+    """Return a server that is not started yet. With a gate, it authenticates every call."""
     server = grpc.aio.server(options=server_options(limits), interceptors=interceptors(gate))
     for service in services:
         server.add_generic_rpc_handlers((service.handler(),))

@@ -1,10 +1,9 @@
-"""The log as programs collect it: each line a JSON object.
+"""Formats the log as JSON lines, for log collectors.
 
     {"time": "2026-12-24T09:00:00.000Z", "level": "INFO", "event": "peer_down", "peer": "n2", …}
 
-A call of the log names an event and its fields (`"peer_down peer=%s why=%s"`), so these are told
-apart by that, and never by what a value looks like. Law: one event is one line, whatever its values
-hold. Tests: tests/unit/runtime/lifecycle/test_log_lines.py.
+A log call's template names the event and its fields (`"peer_down peer=%s why=%s"`). The fields are
+split by that template, never by the content of their values. One event is always one line.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from typing import Any, Final
 from kvnode.runtime.lifecycle.logs import Output, TextLines
 
 _FIELD: Final = re.compile(r" (?=[a-z_]+=)")
-"""Before each field of a template."""
+"""Matches the space before each field of a template."""
 _SPEC: Final = re.compile(r"%%|%[-+#0-9.]*[a-z]")
 
 
 class JsonLines(TextLines):
-    """What text tells, as an object a line."""
+    """Formats each log record as one JSON object on one line."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line."""
+        """Return the record as a JSON line."""
         told = {"time": self.formatTime(record), "level": record.levelname, **fields_of(record)}
         if record.exc_info:
             told["traceback"] = self.formatException(record.exc_info)
@@ -34,9 +33,9 @@ class JsonLines(TextLines):
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, Any]:
-    """Return the event of a record, what else it says (`text`), and its fields."""
+    """Return a record's `event`, the free `text` that follows it, and its fields."""
     template, args = str(record.msg), _each(record.args)
-    if not record.args:  # then it is no template
+    if not record.args:  # without arguments, the message is literal text
         template = template.replace("%", "%%")
     head, *fields = _FIELD.split(template)
     event, _, text = _filled(head, args).partition(" ")
@@ -54,12 +53,12 @@ def _each(args: Any) -> Iterator[Any]:
 
 
 def _filled(template: str, args: Iterator[Any]) -> str:
-    """Return a part of a template with as many arguments as it takes."""
+    """Format a piece of a template, consuming as many arguments as it needs."""
     return _SPEC.sub(lambda spec: "%" if spec[0] == "%%" else spec[0] % (next(args),), template)
 
 
 def shape_output(kind: str) -> None:
-    """Have standard output get the log as `text`, as `json`, or (`none`) not at all."""
+    """Set the log format on standard output to `text`, `json` or `none`."""
     root = logging.getLogger()
     for handler in [each for each in root.handlers if isinstance(each, Output)]:
         if kind == "none":

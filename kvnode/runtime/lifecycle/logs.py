@@ -1,10 +1,11 @@
-"""A node's log: one line an event, on standard output and in a file that is rotated and bounded.
+"""A node's log: one line per event, on standard output and in a rotated file of bounded size.
 
-A line is an instant (UTC), a level, then a fixed event name and its fields. ERROR means that
-someone must act; a peer being down is INFO. Values' bytes are never logged.
-Laws: a file that was moved or removed is written on no more: the next line begins a new one; nobody
-who reads standard output slowly, or no longer, holds up the node.
-Tests: tests/unit/runtime/lifecycle/test_logs.py.
+A line has a UTC time, a level, a fixed event name and the event's fields. ERROR means that an
+operator must act; a peer going down is only INFO. Stored values are never logged.
+
+Invariants:
+- If the log file is moved or deleted, the next line starts a new file.
+- A slow or absent reader of standard output never blocks the node.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ FILE, AUDIT = "node.log", "audit.log"
 _KEPT = 5
 _STDOUT = 1
 _LINES_MAX = 1_000
-"""That may wait to be read on standard output; others are in the file alone."""
+"""Lines that may be queued for standard output. Further lines go only to the file."""
 _LAST_WORDS_S = 1.0
 
 
 class TextLines(logging.Formatter):
-    """An instant (UTC), a level, the event and its fields."""
+    """Formats a record as its UTC time, level, event and fields."""
 
     converter = staticmethod(time.gmtime)
     default_time_format = "%Y-%m-%dT%H:%M:%S"
@@ -40,10 +41,10 @@ class TextLines(logging.Formatter):
 
 
 class LogFile(RotatingFileHandler, WatchedFileHandler):
-    """A file that others may rotate, too."""
+    """A log file that rotates itself, and that external tools may rotate too."""
 
     def __init__(self, path: Path, *, bytes_max: int, is_late: bool = False) -> None:
-        """Args: `is_late`: there is no file before the first line."""
+        """With `is_late`, the file is not created until the first line is written."""
         super().__init__(
             path, maxBytes=bytes_max, backupCount=_KEPT, encoding="utf-8", delay=is_late
         )
@@ -51,25 +52,31 @@ class LogFile(RotatingFileHandler, WatchedFileHandler):
         self._statstream()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write a line where the file is now."""
-        with suppress(OSError):  # its folder is gone: what follows says so
+        """Write a line, first reopening the file if it was moved or deleted."""
+        with suppress(OSError):  # the directory is gone; the write below handles that
             self.reopenIfNeeded()
         super().emit(record)
 
-    def doRollover(self) -> None:  # noqa: N802 (the base's name)
-        """Begin a new file."""
+    # noqa: N802 (overrides the base class)
+    def doRollover(self) -> None:  # noqa: N802
+        """Rotate the file."""
         super().doRollover()
         self._statstream()
 
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 (the base's name)
-        """Tell of bugs alone: of a full disk others do, and standard output has the line."""
+    # noqa: N802 (overrides the base class)
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+        """Ignore I/O errors: a full disk is reported elsewhere, and standard output has the
+        line.
+        """
         if not isinstance(sys.exception(), OSError):
             super().handleError(record)
 
 
 class Output(logging.Handler):
-    """Standard output, written by a thread of its own: a terminal can be halted (Ctrl-S), and a
-    pipe be full."""
+    """Logs to standard output from a separate thread.
+
+    A write can block, because a terminal can be paused (Ctrl-S) and a pipe can be full.
+    """
 
     def __init__(self, descriptor: int = _STDOUT) -> None:
         super().__init__()
@@ -79,32 +86,35 @@ class Output(logging.Handler):
         self._thread.start()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Have a line written soon."""
+        """Queue a line, or drop it if the queue is full."""
         with suppress(Full):
             self._lines.put_nowait(self.format(record))
 
     def close(self) -> None:
-        """Give what waits a moment to be read."""
+        """Wait briefly for the queued lines to be written."""
         with suppress(Full):
             self._lines.put_nowait(None)
             self._thread.join(_LAST_WORDS_S)
         super().close()
 
     def _write(self) -> None:
-        with suppress(OSError):  # nobody reads any more
+        with suppress(OSError):  # the reader has closed the pipe
             while (line := self._lines.get()) is not None:
                 self._write_all(f"{line}\n".encode(errors="replace"))
 
     def _write_all(self, left: bytes) -> None:
         while left:
-            select.select((), (self._descriptor,), ())  # whoever shares it may have it not block
+            # another process may have made it non-blocking
+            select.select((), (self._descriptor,), ())
             with suppress(BlockingIOError):
                 left = left[os.write(self._descriptor, left) :]
 
 
 def begin_logging(folder: Path, *, bytes_max: int, level: int = logging.INFO) -> LogFile:
-    """Send the process's log to standard output and to the folder's file, which is rotated at
-    `bytes_max`, with five kept."""
+    """Send the process's log to standard output and to a file in `folder`.
+
+    The file is rotated at `bytes_max`, and five old files are kept.
+    """
     file = LogFile(folder / FILE, bytes_max=bytes_max)
     audit = LogFile(folder / AUDIT, bytes_max=bytes_max, is_late=True)
     audit.setFormatter(logging.Formatter("%(json)s"))  # See kvnode.runtime.access.audit.

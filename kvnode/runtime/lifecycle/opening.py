@@ -1,9 +1,12 @@
-"""A node's store is opened, and a life begins on it (kvnode.runtime.lifecycle.startup).
+"""Opens a node's store, rebuilding it if necessary, and starts the node on it.
 
-Laws: a damaged store is rebuilt beside (kvnode.storage.rebuild) before anything is served from it,
-and the new one is not proven; a store that is not as its clean stop left it is not proven either.
-Tests: tests/unit/runtime/lifecycle/test_opening.py, tests/unit/runtime/lifecycle/test_server.py.
-Source: docs/disk-failures.md.
+Invariants:
+- A damaged store is rebuilt into a new directory (kvnode.storage.rebuild) before anything is served
+  from it.
+- A rebuilt store is unproven, which means that it may be missing acknowledged writes. So is a store
+  whose files changed after its clean stop.
+
+See docs/disk-failures.md.
 """
 
 from __future__ import annotations
@@ -43,16 +46,16 @@ from kvnode.storage.wal_tail import tail_of
 
 log = logging.getLogger(__name__)
 
-OPENS = "it opens its store"
+OPENS = "the node is opening its store"
 _OLD_KEPT_S = 86_400
 
 Tell = Callable[[str], None]
-"""Hears what a start is at."""
+"""Receives a description of the current startup step."""
 
 
 @dataclass(frozen=True, slots=True)
 class OpenedStore:
-    """A life that has begun."""
+    """A started node with its open store."""
 
     node: Node
     identity: NodeIdentity
@@ -70,12 +73,14 @@ def open_node(
     is_restored: bool,
     tell: Tell,
 ) -> OpenedStore:
-    """Open the store, rebuilt if it is damaged, and begin a life. `tell` hears what takes long.
+    """Open the store, rebuilding it if it is damaged, and start the node.
+
+    `report` is called before each step that may take long.
 
     Raises:
-        StorageDamaged: it was rebuilt and cannot be read all the same.
-        StorageFull: there is no room to rebuild it.
-        StorageError: it cannot be opened now.
+        StorageDamaged: The store is unreadable even after a rebuild.
+        StorageFull: There is not enough disk space for a rebuild.
+        StorageError: The store cannot be opened now.
     """
     disk = disk_bytes(folder.store_path.parent)
     tuning = Tuning(block_cache=config.limits.block_cache_bytes).fit(disk)
@@ -101,40 +106,45 @@ def open_node(
 
 
 def prepare_store(folder: DataDirectory, tuning: Tuning, tell: Tell) -> None:
-    """Have the store in a state in which it may be opened."""
+    """Check the store's files before opening it, and run or finish any pending rebuild."""
     store = folder.store_path
     finish_rebuild(store)
     torn, missing = tail_of(store)
     if torn is not None:
-        # Nothing in it was acknowledged: no reason for doubt.
+        # The torn tail was never acknowledged, so the store stays proven.
         log.warning("log_torn file=%s dropped_bytes=%d", torn.log, torn.dropped)
     if missing:
-        add_damage(store, missing)  # before RocksDB opens the store around it
+        add_damage(store, missing)  # before RocksDB silently opens the store without that data
     if wrong := folder.check_seal() or folder.lost_store():
         log.error("alarm store_changed what=%s", wrong)
         store.mkdir(exist_ok=True)
         add_damage(store, wrong)
-    folder.break_seal()  # only now: what it has told must not get lost with it
+    folder.break_seal()  # only now that any mismatch has been recorded durably
     if (why := folder.rebuild_asked()) and is_rebuilt(store, why):
-        folder.rebuild_done()  # a crash came between: once more would lose what was kept aside
+        # already rebuilt before a crash; a second rebuild would lose the old store
+        folder.rebuild_done()
     elif why:
         rebuild_store(folder, tuning, why, tell)
 
 
 def may_forget_old(node: Node) -> bool:
-    """Say whether what is held was compared with other owners since it was rebuilt. Where this node
-    owns keys alone nobody could tell what it lacks: the damaged store may be all there is."""
+    """Return whether the damaged store from the last rebuild may be deleted.
+
+    That requires that this node has caught up with the other replicas. If any keyspace has only one
+    replica, the damaged store may hold the only copy of some keys.
+    """
     return node.replica.is_proven and all(
         min(keyspace.n, len(node.topology.members)) > 1 for keyspace in node.topology.keyspaces
     )
 
 
 async def let_old_go(store: Path) -> None:
-    """Forget what led to the latest rebuild, now that its outcome has been proven; then the damaged
-    store that was kept aside, which takes as much room as this one.
+    """Clean up after a rebuild whose store is now proven.
 
-    That a day later, if the next start is not sooner: where all owners were rebuilt at once, it may
-    be all that is left of what none of them could read then.
+    This clears the rebuild history at once. It deletes the damaged store, which is as large as the
+    new one, a day later unless a restart does so first. The delay matters if all replicas were
+    rebuilt at the same time: the old store may then hold the only copy of data that none could
+    read.
     """
     with suppress(OSError):
         await asyncio.to_thread(forget_rebuilds, store)
@@ -143,8 +153,8 @@ async def let_old_go(store: Path) -> None:
 
 
 def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, tell: Tell) -> None:
-    """Rebuild the store beside; what follows is a new life that is not proven."""
-    tell("its store was damaged and is being rebuilt")
+    """Rebuild the store into a new directory. The rebuilt store is unproven."""
+    tell("the node's store was damaged and is being rebuilt")
     log.error("alarm store_rebuilds why=%s", " ".join(why.split()))
     with SIGNALS.ending_at_once():
         salvage = rebuild(folder.store_path, why, tuning=tuning)

@@ -1,8 +1,7 @@
 """gRPC server reflection, in both of its versions.
 
 grpcio-reflection implements only v1alpha, and some tools ask only for v1. The two protocols differ
-in nothing but their package name, so one servicer answers both.
-Tests: tests/cluster/test_other_languages.py.
+only in their package name, so one servicer answers both.
 """
 
 from __future__ import annotations

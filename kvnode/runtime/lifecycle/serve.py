@@ -1,16 +1,16 @@
-"""`kvnode serve`: be one node until told to stop.
+"""`kvnode serve`: runs one node until it receives a stop signal.
 
-    starting --store open, peers heard or waited for--> up --SIGTERM--> stopping --drained--> gone
-       ^--- a damaged store, or a failed background job ---'
+    starting --store open, peers connected or timed out--> up --SIGTERM--> stopping --> exited
+        ^--- a damaged store, or a failed background job ---'
 
-Every refusal before the node serves is one line on stderr and exit status 1. A task that crashes, a
-storage thread that fails or a log that cannot be synced ends the process loudly: what it has
-acknowledged is durable, and its peers go on without it. A store that turns out to be damaged ends
-this life too, but not the process: it begins anew, as the same command under the same pid, rebuilds
-the store before it serves anything (kvnode.storage.rebuild), and does not count until proven.
-When a background job raises an exception, the process restarts in the same way and pauses the job.
-Tests: tests/unit/runtime/lifecycle/test_serve.py, tests/cluster/test_serve.py, test_damage.py
-there.
+An error before the node serves prints one line on stderr and exits with status 1. A crashed task, a
+failed storage thread or a failed log sync ends the process with an error. Acknowledged writes are
+durable, and the peers continue without the node.
+
+If the store turns out to be damaged, the process restarts itself with `exec`, keeping its command
+and pid. It rebuilds the store before serving (kvnode.storage.rebuild), and its reads do not count
+towards quorums until it has caught up. When a background job raises an exception, the process
+restarts in the same way and pauses the job.
 """
 
 from __future__ import annotations
@@ -47,43 +47,48 @@ from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced
 log = logging.getLogger(__name__)
 
 _SWITCH_INTERVAL_S = 0.0003
-"""The storage thread gets the interpreter back this soon after a sync (measured: 307 us a flush
-through it, against 217 us for the bare call)."""
+"""How soon the storage thread gets the GIL back after a sync.
+
+Measured: 307 us per flush through that thread, against 217 us for the bare call.
+"""
 
 _GRPC_EXPERIMENTS = "-event_engine_client,-event_engine_listener"
-"""gRPC's older poller wakes fewer threads: its newer one has a pool of them, and for an asyncio
-program each message crosses two more. Two echo hops in a row take 0.69 times the CPU of the process
-in between (2 cores, Python 3.11, grpcio 1.85.1). A later grpcio that has no older poller ignores
-this, with a line in its log."""
+"""Selects gRPC's older poller, which wakes fewer threads.
+
+The newer one has a thread pool, so that in an asyncio program each message crosses two more
+threads. With the older one, a process that relays between two echo hops uses 0.69 times the CPU (2
+cores, Python 3.11, grpcio 1.85.1). A later grpcio without the older poller logs a line and ignores
+this.
+"""
 
 _STDERR = 2
 
 
 @dataclass(frozen=True, slots=True)
 class ServeOptions:
-    """What the command line says."""
+    """The command-line options of `kvnode serve`."""
 
     node: str
     config: Path
     data: Path | None = None
-    """The node's folder; None: as the configuration says, or else one of its id in `home`."""
+    """The data directory. None means the configured one, or else the node's id under `home`."""
     home: Path = Path()
     listen: str | None = None
     peers: Mapping[str, str] = ()  # type: ignore[assignment]
     insecure: bool = False
     restored: bool = False
-    """Its operator vouches that the life known at another place is over."""
+    """The operator confirms that the node's previous instance, at another location, is gone."""
     log: str = "text"
-    """What standard output gets: text | json | none."""
+    """The log format on standard output: text, json or none."""
 
 
 def run(options: ServeOptions) -> int:
-    """Serve until SIGTERM or SIGINT. Returns the exit status."""
+    """Serve until SIGTERM or SIGINT, and return the exit status."""
     SIGNALS.heed()
     try:
         return _end(_run(options))
     except (ServeError, ConfigError, ClusterKeyError, DataDirectoryError, StorageError) as exc:
-        if log.hasHandlers():  # else logging would say it on stderr once more
+        if log.hasHandlers():  # otherwise logging would print it on stderr a second time
             log.error("refused why=%s", exc)
         return _end(1, f"{exc}")
 
@@ -122,7 +127,8 @@ def _serve(
     text: str,
 ) -> int:
     os.environ.setdefault("GRPC_EXPERIMENTS", _GRPC_EXPERIMENTS)  # read when gRPC is loaded
-    import uvloop  # noqa: PLC0415 (after the refusals, which should be quick)
+    # noqa: PLC0415 (imported late, so that startup errors are quick)
+    import uvloop  # noqa: PLC0415
 
     from kvnode.core.replica.dots import new_actor  # noqa: PLC0415
     from kvnode.runtime.admin.http import HttpServer  # noqa: PLC0415
@@ -132,7 +138,7 @@ def _serve(
     _open_more_files()
     site = HttpServer(listen, Readiness(), gate=gate)
     keep_told(site.readiness)
-    SIGNALS.end = end_later  # the store is closed in order
+    SIGNALS.end = end_later  # from here on, the store must be closed cleanly
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415 (slow)
 
     server = Server.open(
@@ -147,23 +153,23 @@ def _serve(
         is_restored=options.restored,
         site=site,
     )
-    if (faults := asked_for()) is not None:  # by a test
+    if (faults := asked_for()) is not None:  # set by tests
         faults.begin()
         server.disk = faults.disk(server.disk)
     gc.collect()
-    gc.freeze()  # modules and settings never die: keep the collector off them
-    gc.enable()  # kvnode.cli.cluster.serve had it wait until here
+    gc.freeze()  # modules and settings are never freed, so the collector can skip them
+    gc.enable()  # kvnode.cli.cluster.serve disabled it during startup
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(_until_told(server, folder, text))
 
 
 def _open_more_files() -> None:
-    """Take as many files as this process may have: many systems begin with 1,024.
+    """Raise the limit on open files to the hard limit. Many systems default to 1,024.
 
-    A client of gRPC's takes three, since it is handed through (kvnode.runtime.listener).
+    Each grpcio client needs three descriptors, because it is relayed (kvnode.runtime.listener).
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):  # where "unlimited" is more than there can be
+    with contextlib.suppress(ValueError, OSError):  # some systems reject "unlimited"
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
@@ -184,11 +190,12 @@ async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
         await server.run(stop)
     except BaseException as exc:
         root = _cause(exc, folder)
-        if isinstance(root, ServeError):  # a refusal, met inside a task group
+        if isinstance(root, ServeError):  # a startup error, raised inside a task group
             raise root from None
         if is_damage(root):
             log.error("alarm store_is_damaged why=%s", " ".join(str(root).split()))
-            _begin_anew(text, partial(folder.ask_rebuild, str(root)))  # which rebuilds the store
+            # the restart rebuilds the store
+            _begin_anew(text, partial(folder.ask_rebuild, str(root)))
         elif isinstance(root, RestartRequired):
             log.info("begins_anew why=%s", root)
             _begin_anew(text)
@@ -198,7 +205,7 @@ async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
         elif isinstance(root, StorageFenced):
             note_failed_sync(folder.store_path, server.node.topology, str(root))
         log.critical("crashed", exc_info=exc)
-        # Nothing that runs now could make the disk any truer: go, as a kill would.
+        # No cleanup could make the data on disk more correct, so exit as if killed.
         os._exit(_end(70, f"crashed: {root}"))
     finally:
         SIGNALS.end = end_later
@@ -206,16 +213,16 @@ async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
 
 
 def is_damage(exc: BaseException) -> bool:
-    """Say whether a node that ended so has a store that must be rebuilt."""
+    """Return whether the exception means that the store must be rebuilt."""
     return isinstance(exc, StorageDamaged) or isinstance(exc.__cause__, StorageDamaged)
 
 
 def _begin_anew(text: str, note: Callable[[], None] = lambda: None) -> None:
-    """Replace this process by a new start of the same command, for which something is noted.
+    """Call `note`, then replace this process by a new run of the same command.
 
-    Not within this process: nothing of the old life (threads, sockets, caches) is left to trust.
-    `text` is the content of cluster.toml, which the new start uses instead of reading the file.
-    Returns only if even that is not possible.
+    `exec` is used because no thread, socket or cache of the failed run can be trusted. `text` is
+    the content of cluster.toml, which the new run uses instead of reading the file. This returns
+    only if the restart fails.
     """
     try:
         note()
@@ -223,19 +230,22 @@ def _begin_anew(text: str, note: Callable[[], None] = lambda: None) -> None:
         logging.shutdown()
         for opened in list(Path("/dev/fd").iterdir()):
             if int(opened.name) > _STDERR:
-                with contextlib.suppress(OSError):  # the listing's own
+                # the descriptor of the directory listing is already closed
+                with contextlib.suppress(OSError):
                     os.set_inheritable(int(opened.name), False)
         SIGNALS.leave_to_next()
         if SIGNALS.is_told:
             os._exit(0)
         os.execv(sys.executable, sys.orig_argv)
     except OSError as exc:
-        _end(70, f"cannot begin anew: {exc}")
+        _end(70, f"cannot restart: {exc}")
 
 
 def _end(status: int, why: str = "") -> int:
-    """Return the exit status, with the log closed. Why it is not 0 comes last of all that is said:
-    that line is what `kvnode up` shows."""
+    """Close the log, print the reason for a failure, and return the exit status.
+
+    The reason must be the last line of output, because `kvnode up` shows that line.
+    """
     logging.shutdown()
     if why:
         sys.stderr.write(f"kvnode serve: {why}\n")
@@ -243,7 +253,7 @@ def _end(status: int, why: str = "") -> int:
 
 
 def _cause(exc: BaseException, folder: DataDirectory) -> BaseException:
-    """Return what ended a node: whatever failed first, without its folder that is the cause."""
+    """Return why the node failed: the loss of its data directory, or else the first exception."""
     try:
         folder.check_there()
     except DataDirectoryError as gone:
@@ -268,15 +278,19 @@ def _listen_address(options: ServeOptions, config: ClusterConfig) -> str:
     is_open = config.certs is None and not is_loopback(address.rpartition(":")[0])
     if is_open and not options.insecure:
         raise ServeError(
-            f"{address} can be reached from other machines, and anybody there could read and write "
-            "everything: make certificates for the cluster (`kvnode certs`), use a loopback "
-            "address or, if the network is yours alone, `kvnode serve --insecure`"
+            f"{address} can be reached from other machines, and without TLS anyone could read "
+            "and write all data: enable TLS with `kvnode certs`, use a loopback address, or, "
+            "on a private network, run `kvnode serve --insecure`"
         )
     return address
 
 
 def _gate_of(options: ServeOptions, config: ClusterConfig) -> Gate | None:
-    """Return who lets people in, in a cluster that speaks TLS. Raises: ServeError."""
+    """Return the authentication gate, or None if the cluster does not use TLS.
+
+    Raises:
+        ServeError: The node's certificates are missing or invalid.
+    """
     if config.certs is None:
         return None
     (address,) = [node.address for node in config.nodes if node.id == options.node]
@@ -295,13 +309,13 @@ def _warn(options: ServeOptions, config: ClusterConfig, listen: str) -> None:
     for warning in config.warnings:
         log.warning("config %s", warning)
     for peer in {*dict(options.peers)} - {node.id for node in config.nodes}:
-        log.warning("config --peer %s: no such node in %s, yet", peer, options.config)
+        log.warning("config --peer %s: no such node in %s yet", peer, options.config)
     if config.certs is None and not is_loopback(listen.rpartition(":")[0]):
-        text = "is open (--insecure): whoever reaches it may read, write and drop everything"
+        text = "is open (--insecure): anyone who can reach it may read, write and delete all data"
         log.warning("insecure %s %s", listen, text)
 
 
 def _sync_journal() -> Path | None:
-    """For power-cut tests: where each completed sync notes the log's length."""
+    """Return the file in which power-failure tests have each sync record the log's length."""
     path = os.environ.get("KVNODE_SYNC_JOURNAL")
     return Path(path) if path else None

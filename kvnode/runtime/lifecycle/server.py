@@ -1,7 +1,6 @@
-"""A node put together: store, core, pump, links, services, and how they start and stop.
+"""Assembles a node from its store, core, pump, peer links and services, and starts and stops it.
 
-Tests: tests/unit/runtime/lifecycle/test_server.py, tests/cluster/test_serve.py. Source:
-docs/internals/architecture.md.
+See docs/internals/architecture.md.
 """
 
 from __future__ import annotations
@@ -73,17 +72,17 @@ from kvnode.storage.port import Position
 log = logging.getLogger(__name__)
 
 _LINK_WAIT_S = 1.5
-"""A starting node is ready once it is linked with all peers, or after this long."""
+"""A starting node becomes ready once it is connected to all peers, or after this long."""
 _DRAIN_POLL_S = 0.01
 _GRACE_S = 1.0
-"""For who is slow to hear the end."""
+"""How long a stopping node waits for slow connections to close."""
 _LAST_WORDS_S = 0.1
-"""For what is in the outboxes of streams, and for unary calls that came just before."""
+"""How long a stopping node lets streams flush and the last unary calls finish."""
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
 
 
 class Server:
-    """One node of a cluster, from its open store to its last sync."""
+    """Runs one node, from opening its store to its final sync."""
 
     def __init__(
         self,
@@ -104,7 +103,7 @@ class Server:
         self.identity = identity
         self._engine = engine
         self.disk: Flushes = engine
-        """What is asked to sync; a test may make it slow before `run`."""
+        """Performs the syncs. A test may replace it with a slow one before `run`."""
         self._folder = folder
         self._limits = limits
         self._listen = listen
@@ -137,7 +136,11 @@ class Server:
         is_restored: bool = False,
         site: HttpServer,
     ) -> Server:
-        """Open the store and begin a life; `site` says so meanwhile. Raises: StorageError."""
+        """Open the store and start the node. `site` reports the progress meanwhile.
+
+        Raises:
+            StorageError: The store cannot be opened.
+        """
         site.readiness.begin(OPENS)
         opened = open_node(
             node_id=node_id,
@@ -162,7 +165,7 @@ class Server:
         )
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Serve until `stop` is set; then drain, sync and leave."""
+        """Serve until `stop` is set, then drain requests, sync and close the store."""
         codec = PeerCodec(self._validator, now_us)
         self._put_together(codec)
         async with asyncio.TaskGroup() as tasks:
@@ -187,7 +190,7 @@ class Server:
             watch.cancel()
 
     def _put_together(self, codec: PeerCodec) -> None:
-        """Make what serves: the pump, the thread that syncs, and the services."""
+        """Create the pump, the sync thread and the client and peer services."""
         loop = asyncio.get_running_loop()
 
         def on_failure(exc: BaseException) -> None:
@@ -217,7 +220,8 @@ class Server:
             pump,
             self._limits,
             why_apart=lambda: self.identity.why_apart,
-            ask_for_news=lambda: self._links.beat(),  # noqa: PLW0108 (made later)
+            # noqa: PLW0108 (_links is created later)
+            ask_for_news=lambda: self._links.beat(),  # noqa: PLW0108
         )
         self._peers = PeerService(
             self.identity, codec, pump, self._limits, overrides=self._overrides, tls=self._tls
@@ -230,10 +234,10 @@ class Server:
         engine = self._engine
         self.node.moving.room = lambda: DiskUsage(engine.size_bytes(), engine.free_bytes)
 
-    # ---- the pump's post -----------------------------------------------------------------
+    # ---- the pump's output ---------------------------------------------------------------
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests on our own stream, replies on the peer's."""
+        """Send requests on the stream that this node opened, and replies on the peer's stream."""
         requests: list[PeerMessage] = [one for one in messages if isinstance(one, _REQUESTS)]
         if len(requests) == len(messages):
             self._links.send(node, messages)
@@ -244,14 +248,14 @@ class Server:
             self._peers.reply(node, messages)
 
     def to_client(self, session: SessionId, results: list[Result]) -> None:
-        """Answer a client."""
+        """Send results to a client."""
         self._clients.answer(session, results)
 
     def to_lister(self, session: SessionId, page: ListResult | Failure) -> None:
-        """Give a client the page of a listing."""
+        """Send a scan page to a client."""
         self._clients.listings.answer(session, page)
 
-    # ---- life ----------------------------------------------------------------------------
+    # ---- start and stop ------------------------------------------------------------------
 
     async def _serve(self, stop: asyncio.Event) -> None:
         cluster = self._cluster = ClusterService(
@@ -293,17 +297,21 @@ class Server:
         log.info("stopped clean=yes")
 
     def _follow(self) -> None:
-        """A topology is in force: link with its members, and have them hear of it."""
+        """Connect to the members of the current topology, and send it to the peers."""
         self._links.follow(self.node.topology)
         self._peers.tell_topology()
 
     async def _catch_up(self, epoch: int) -> None:
-        """There may be a newer topology: ask the other nodes for it, and wait a moment."""
+        """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""
         self._links.beat()
         await self.identity.wait_for(epoch)
 
     async def _open_doors(self, server: grpc.aio.Server) -> None:
-        """Let clients and peers in. Raises: ServeError, with the store left clean."""
+        """Start accepting clients and peers.
+
+        Raises:
+            ServeError: The port cannot be opened. The store has then been closed cleanly.
+        """
         services = {CLIENTS: self._clients.streams, PEERS: self._peers.streams}
         self._listener = Listener(
             {f"/{name}/{each}": one for name, its in services.items() for each, one in its.items()},
@@ -320,10 +328,10 @@ class Server:
         except OSError as exc:
             await server.stop(None)
             self._leave()
-            raise ServeError(f"{self._listen} cannot be listened on: {exc.strerror}") from exc
+            raise ServeError(f"cannot listen on {self._listen}: {exc.strerror}") from exc
 
     async def _hang_up(self, server: grpc.aio.Server) -> None:
-        """Take no more calls; end the streams, which would not end by themselves."""
+        """Stop accepting calls, and end the streams, which would otherwise stay open."""
         self._listener.shut()
         await asyncio.sleep(_LAST_WORDS_S)
         self._clients.end_streams()
@@ -333,7 +341,7 @@ class Server:
         await server.stop(None)
 
     def _leave(self) -> None:
-        """Make all that was written durable, and say so."""
+        """Sync and close the store, and record the clean stop."""
         self._pump.close()
         self._warm_start.close()
         self._committer.close()
@@ -341,7 +349,7 @@ class Server:
         self._folder.mark_clean_stop()
 
     def _heed_hindrances(self) -> None:
-        """Have whoever asks hear of what keeps this node from serving."""
+        """Register the node's readiness checks and metrics with the HTTP server."""
         self.readiness.is_live = lambda: self._watchdog.is_alive
         self.readiness.heed(lambda: self._clients.why_closed)
         self.readiness.heed(lambda: CLOCK_IS_OFF if self.node.coordinator.clock_is_off else "")
@@ -351,7 +359,7 @@ class Server:
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
 
     async def _become_ready(self, stop: asyncio.Event) -> None:
-        self.readiness.begin("it links with its peers")
+        self.readiness.begin("the node is connecting to its peers")
         up, deadline = 0, time.monotonic() + _LINK_WAIT_S
         while not stop.is_set() and time.monotonic() < deadline:
             up = sum(peer.is_up for peer in self._links.peers.values())
@@ -367,7 +375,7 @@ class Server:
             log.info("ready peers_up=%d", up)
 
     async def _drain(self, health: Health) -> None:
-        """Refuse what is new, finish what is in flight, for at most `drain_ms`."""
+        """Reject new requests, and wait up to `drain_ms` for those in flight."""
         self.readiness.stop()
         log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
         await health.look()
@@ -381,21 +389,31 @@ class Server:
             await asyncio.sleep(_DRAIN_POLL_S)
 
     def _on_away(self, seconds: float) -> None:
-        """What waits in the streams is of unknown age: have it said again."""
+        """End all streams after a process stall, because their buffered requests may be stale."""
         log.warning("was_away ms=%d", 1_000 * seconds)
         self._clients.end_streams()
         self._peers.end_streams()
 
     def _turn_away(self) -> None:
-        """Have whoever waits for this node ask others."""
+        """Fail all pending requests, so that clients and peers try other nodes."""
         self._clients.turn_away()
         self._peers.end_streams()
 
     def _figures(self) -> Iterable[Figure]:
         yield from figures_of(self.node, self._pump, self._links, self._clients, self._engine)
-        yield "counter", "leftovers_removed", "Parts of no value.", self._leftovers.removed
+        yield (
+            "counter",
+            "leftovers_removed",
+            ("Orphaned parts of large values that were removed."),
+            self._leftovers.removed,
+        )
         alarms = self._alarms + (0 if self._gate is None else self._gate.certificates.alarms)
-        yield "counter", "alarms", "Lines of the log that someone should read.", alarms
+        yield (
+            "counter",
+            "alarms",
+            ("Alarms logged, each of which needs an operator's attention."),
+            alarms,
+        )
         yield from self._cluster.figures()
         yield from self._listener.figures()
         if self._gate is not None:

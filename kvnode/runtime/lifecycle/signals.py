@@ -1,14 +1,15 @@
-"""What a node's process does when it gets a signal, from its first instruction on.
+"""Signal handling for a node's process, installed as early as possible.
 
-    SIGTERM, SIGINT   end: at once until the store is opened and while it is rebuilt, which a later
-                      start goes on with; otherwise in order
-    SIGHUP            open the log's file anew; where the terminal that the node was started on is
-                      gone, end
+    SIGTERM, SIGINT   Stop. The process exits at once before the store is opened and during a
+                      rebuild, which the next start resumes. Otherwise it shuts down cleanly.
+    SIGHUP            Reopen the log file, or stop if the node's terminal is gone.
 
-A start may take minutes, and what a container's first process has no handler for never reaches it.
-Laws: whoever is told to end does, with exit status 0; a signal that comes while this process is
-replaced by the next start is that one's. Tests: tests/unit/runtime/lifecycle/test_signals.py,
-tests/cluster/test_serve.py. Imports next to nothing: what is imported first comes after it.
+Startup may take minutes, and a container's first process never receives signals that it has no
+handler for. This module therefore imports almost nothing, so that it can run before slow imports.
+
+Invariants:
+- A process that receives a stop signal exits with status 0.
+- A signal that arrives while the process restarts itself is delivered to the new run.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ _WAKE_S = 0.1
 
 
 def end_now() -> None:
-    """End the process: nothing is lost by it."""
+    """Exit immediately. This is used only while exiting loses nothing."""
     import logging  # noqa: PLC0415 (slow)
 
-    logging.raiseExceptions = False  # a line may have been under way
+    logging.raiseExceptions = False  # the signal may have interrupted a log call
     logging.getLogger(__name__).info("stopped while=starting")
     logging.shutdown()
     os._exit(0)
 
 
 def end_later() -> None:
-    """Leave it to whoever asks `is_told`."""
+    """Do nothing. The main code checks `stop_requested` later."""
 
 
 @contextmanager
@@ -66,31 +67,31 @@ def interruptible() -> Iterator[None]:
 
 
 class Signals:
-    """Those of this process."""
+    """The signal handlers of this process, and their state."""
 
     def __init__(self) -> None:
         self.is_told = False
-        """Whether the process was told to end."""
+        """Whether a stop signal has been received."""
         self.end: Callable[[], object] = end_now
-        """What is done when it is; called by the main thread, between any two instructions."""
+        """Called on a stop signal, in the main thread and between any two instructions."""
         self.reopen: Callable[[], object] = lambda: None
-        """Opens the log's file anew, once there is one."""
+        """Reopens the log file. It does nothing until logging has started."""
         self._terminals: list[int] = []
 
     def heed(self) -> None:
-        """Handle signals from here on."""
+        """Install the handlers and unblock the signals."""
         self._terminals = [number for number in range(3) if os.isatty(number)]
         for number in _HEEDED:
             signal.signal(number, lambda number, _: self._take(number))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _HEEDED)
 
     def leave_to_next(self) -> None:
-        """Hold back what comes for the program that is about to replace this one."""
+        """Block the signals, so that they stay pending for the program that `exec` starts."""
         signal.pthread_sigmask(signal.SIG_BLOCK, _HEEDED)
 
     @contextmanager
     def ending_at_once(self) -> Iterator[None]:
-        """Do something long that may be broken off at any instruction."""
+        """Exit immediately on a stop signal within this block, which must be safe to interrupt."""
         before, self.end = self.end, end_now
         try:
             if self.is_told:

@@ -1,13 +1,16 @@
-"""A life begins on an open store: what it says is loaded, and who this is becomes durable.
+"""Starts a node on an open store: loads its state and durably records the new incarnation.
 
-On any engine, with no folder, clock or loop of its own: so a simulated node opens as a real one.
-Laws: what cannot be read is damage and never an absence: no floor, no start number and no topology
-is taken for unknown because its block is bad. Floors of a store that has lost records are not used.
-Nothing is issued before the start number is durable, nothing served before the doubts are. Who owns
-what is as the store knows it: were it taken from a file that was edited since, owners that never
-had a record would say, believed, that there is none. Tests:
-tests/unit/runtime/lifecycle/test_opening.py; with power cuts and damage: tests/sim/test_world.py.
-Source: docs/cli.md.
+This works with any engine and needs no directory, clock or event loop of its own, so the simulator
+starts nodes with the same code.
+
+Invariants:
+- Unreadable state counts as damage, never as absent. This covers the node clock, the start number
+  and the topology.
+- The node clock of a store that has lost records is not used.
+- No dot is issued before the start number is durable, and nothing is served before the set of
+  unproven partitions is durable.
+- Partition ownership comes from the store, not from cluster.toml. If an edited file could change
+  it, replicas that never had a record would wrongly answer that it does not exist.
 """
 
 from __future__ import annotations
@@ -44,28 +47,28 @@ from kvproto import kv_pb2
 log = logging.getLogger(__name__)
 
 _KEPT = (Family.RECORDS, Family.HINTS, Family.FLOORS)
-"""What a node keeps by who owns what."""
+"""The column families whose contents depend on partition ownership."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartOptions:
-    """Who begins, and where."""
+    """The identity and settings with which a node starts."""
 
     node_id: str
-    """A member's."""
+    """The id of a cluster member."""
     incarnation: int
-    """Fresh, 64 bits at most, not 0."""
+    """A fresh, non-zero number of at most 64 bits."""
     limits: Limits
     cluster_key: bytes
-    """Seals contexts."""
+    """The key that signs contexts."""
     boot: bytes
-    """As kvnode.runtime.lifecycle.store_completeness says."""
+    """Identifies the current boot of the machine (kvnode.runtime.lifecycle.store_completeness)."""
     place: str
-    """As kvnode.runtime.peers.incarnations says."""
+    """Identifies the machine and data directory (kvnode.runtime.peers.incarnations)."""
     is_restored: bool = False
-    """Its operator vouches that the life known at another place is over."""
+    """The operator confirms that the node's previous instance, at another location, is gone."""
     meant: tuple[str, ...] = ()
-    """For whom the cluster's key was made, as kvnode.core.ring.bootstrap says."""
+    """The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap)."""
     config_epoch: int = 0
     """The epoch that cluster.toml describes if a command generated it, and otherwise 0."""
     job_failures: JobFailures = field(default_factory=dict)
@@ -74,7 +77,7 @@ class StartOptions:
 
 @dataclass(frozen=True, slots=True)
 class StartedNode:
-    """A life that has begun."""
+    """A node whose state has been loaded, with its identity."""
 
     node: Node
     identity: NodeIdentity
@@ -89,20 +92,21 @@ def begin_life(
     wall_ms: Callable[[], int] = this_wall_ms,
     later: Later = on_loop,
 ) -> StartedNode:
-    """Begin a life on a store that was just opened.
+    """Start a new incarnation of a node on a store that was just opened.
 
     Args:
-        engine: the store.
-        marker: of its last clean stop.
-        start: who begins.
-        born: what cluster.toml says; the store may know better. Planned, unless its cluster is
-            known to be founded.
-        wall_ms: the physical clock.
-        later: does something after so many seconds.
+        engine: The store.
+        marker: The store's clean-stop marker.
+        start: The node's identity and settings.
+        born: The topology from cluster.toml, which a stored topology overrides. It is a planned
+            topology unless the cluster is known to be bootstrapped.
+        wall_ms: The wall clock.
+        later: Schedules a callback after a number of seconds.
 
     Raises:
-        StorageDamaged: something that must be known cannot be read.
-        ServeError: `born` is not what this store's cluster was born as, or the node has left it.
+        StorageDamaged: Required state cannot be read.
+        ServeError: `born` conflicts with the cluster's initial topology, or the node has been
+            removed.
     """
     topology = _known_topology(engine, born, start.config_epoch)
     node, are_trees_whole = _known_node(engine, topology, start)
@@ -124,12 +128,12 @@ def begin_life(
 
 
 def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tuple[Node, bool]:
-    """Return the node that the store tells of, and whether its trees do for all that it holds."""
+    """Load the node from the store. Also return whether its Merkle trees cover all its records."""
     member = topology.member(start.node_id)
-    if member is None:  # cluster.toml names it, and is older than what the store knows
+    if member is None:  # cluster.toml still lists the node, but is older than the stored topology
         raise ServeError(
-            f"{start.node_id} is no member of {topology.name} any more: it was removed while the "
-            f"cluster ran, by epoch {topology.epoch}"
+            f"{start.node_id} is no longer a member of {topology.name}: it was removed in or "
+            f"before epoch {topology.epoch}"
         )
     trees, limits = trees_of(topology), start.limits
     are_whole = trees.load(scan_all(engine, Family.TREES)) and not engine.damage
@@ -155,7 +159,7 @@ def _known_node(engine: Engine, topology: Topology, start: StartOptions) -> tupl
 def _known_agreement(
     engine: Engine, topology: Topology, number: NodeNumber, incarnation: int
 ) -> Proposer:
-    """Return a member's part in agreeing on topologies, with what its store has promised."""
+    """Return the node's Paxos state for topology changes, with the promises from its store."""
     found = engine.multi_get(Family.META, [VOTER, BALLOT, RECOVERY])
     agreement = Proposer(
         number,
@@ -173,26 +177,28 @@ def _known_agreement(
 def _known_voter(
     engine: Engine, found: Sequence[bytes | ReadFailure | None], incarnation: int
 ) -> Acceptor:
-    """Return what the store has promised; one that may have forgotten some of it begins anew."""
+    """Load the Paxos acceptor. If the store may have lost promises, start a new acceptor
+    instead.
+    """
     voter = Acceptor()
     life, ballot = found
     if engine.damage or isinstance(life, ReadFailure) or isinstance(ballot, ReadFailure):
         batch = WriteBatch()
         voter.begin_anew(incarnation, batch)
-        engine.write(batch)  # durable with the start number
+        engine.write(batch)  # synced together with the start number
     else:
         voter.load(life, ballot)
     return voter
 
 
 def _admit_doubts(node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool) -> None:
-    """Have the node know what it must not rely on, and have that durable before it serves."""
+    """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
     replica = node.replica
     if mark == b"":
         replica.doubt(Partition(each) for each in range(node.topology.partitions))
     else:
         replica.proving.load(mark)
-    # Trees may outlive the records that they speak of: damage takes what it likes.
+    # Check the trees too, because damage can destroy records and leave their trees.
     if not are_trees_whole and (_has(engine, Family.RECORDS) or _has(engine, Family.TREES)):
         for each in range(node.topology.partitions):
             replica.trees.doubt(Partition(each))
@@ -228,8 +234,10 @@ def _known_conflicts(engine: Engine, bytes_max: int) -> ConflictLog:
 
 
 def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> Topology:
-    """Return the newest topology that this node has followed; until there is one it is the file's.
-    The file may say anew where members are and what else holds in a keyspace."""
+    """Return the newest topology that this node has used, or the file's if there is none.
+
+    Until the first topology change, the file may still change addresses and keyspace settings.
+    """
     found = engine.multi_get(Family.META, [TOPOLOGY])[0]
     if isinstance(found, ReadFailure):
         raise StorageDamaged(f"the topology cannot be read: {found.reason}")
@@ -239,27 +247,29 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
     if known is not None and config_epoch > FIRST_EPOCH:
         # The cluster was changed while this node was down. Its peers will send the new topology.
         return known
-    # Else nobody ever went by it, and a first file may have been wrong.
+    # Without peers or data, the stored topology was never used, and the file may correct it.
     is_heeded = known_peers(engine) or any(_has(engine, family) for family in _KEPT)
     if known is not None and is_heeded:
         filed = _as_founded(known, filed)
     if not filed.is_planned:
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(filed).SerializeToString())
-        engine.write(batch)  # durable with the start number
+        engine.write(batch)  # synced together with the start number
     return filed
 
 
 def _as_founded(known: Topology, filed: Topology) -> Topology:
-    """Return what the cluster goes by, with what the file may say anew.
+    """Return the initial topology, updated with the settings that the file may still change.
 
-    Nodes that were added to the file are not heeded: they serve nobody, and those that hold the
-    data go on. Raises: ServeError, if anything else differs that owners depend on.
+    Nodes that were added to the file are ignored, so that the nodes with the data keep serving.
+
+    Raises:
+        ServeError: The file changes anything else that determines partition ownership.
     """
     if added := [member.id for member in filed.members if known.member(member.id) is None]:
         log.error(
-            "alarm nodes_not_heeded nodes=%s why=cluster.toml names them, and %s was founded "
-            "without them: kvnode add has them join",
+            "alarm nodes_not_heeded nodes=%s why=cluster.toml lists them, but %s was "
+            "bootstrapped without them: use kvnode add to add them",
             ",".join(added),
             known.name,
         )
@@ -270,8 +280,9 @@ def _as_founded(known: Topology, filed: Topology) -> Topology:
     for what in now | before:
         if now.get(what) != before.get(what):
             raise ServeError(
-                f"cluster.toml was changed: {what} is {now.get(what)}, and was {before.get(what)}. "
-                "Who owns what is settled at a cluster's birth: put it back as it was"
+                f"cluster.toml was changed: {what} is {now.get(what)}, and was "
+                f"{before.get(what)}. This determines data placement and cannot be edited "
+                "after bootstrap: restore the old value"
             )
     return replace(known, name=filed.name, members=members, keyspaces=filed.keyspaces)
 
@@ -279,10 +290,10 @@ def _as_founded(known: Topology, filed: Topology) -> Topology:
 def _grounds(
     partitions: int, members: Iterable[Member], keyspaces: Iterable[Keyspace]
 ) -> dict[str, object]:
-    """Return what owners depend on."""
+    """Return the settings that determine partition ownership, keyed by their descriptions."""
     grounds: dict[str, object] = {"the number of partitions": partitions}
     for one in members:
-        grounds[f"the place of node {one.id} in the list"] = one.number
+        grounds[f"the position of node {one.id} in the list"] = one.number
         grounds[f"the rack of node {one.id}"] = one.rack
         grounds[f"the weight of node {one.id}"] = one.weight
     return grounds | {f"n of keyspace {one.name}": one.n for one in keyspaces}

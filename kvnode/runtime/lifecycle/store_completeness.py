@@ -1,13 +1,16 @@
-"""Whether a store that is opened is known to hold all that it ever acknowledged.
+"""Decides at startup whether a store is known to hold every write that it acknowledged.
 
-After a clean stop it does. After a crash it does if every acknowledgement waited for the log, or if
-the machine has not gone down since, for then the page cache kept the rest. A doubt is durable: no
-later clean stop takes it away, only exchanges with the other owners do
-(kvnode.core.replica.proofs). Damage becomes a doubt, and its floors go, in one batch; then it is
-told no more. What was acknowledged must also be at one of the owners that a read asks. That it may
-not be since cluster.toml was changed (fewer are asked, or only newer writes went to more) is a
-doubt, too: the owners bring each other up before any of them counts. Tests:
-tests/unit/runtime/lifecycle/test_store_completeness.py. Source: docs/disk-failures.md.
+After a clean stop it does. After a crash it does if every acknowledgement waited for a sync, or if
+the machine has not rebooted since, because the page cache then kept the rest. Otherwise the store's
+partitions become *unproven*. That mark is durable: a later clean stop does not clear it, only
+anti-entropy with the other replicas does (kvnode.core.replica.proofs). If the store was damaged,
+one batch sets the mark and deletes the node clock, and the damage is then no longer reported.
+
+An acknowledged write must also be on one of the replicas that a read asks. An edit to cluster.toml
+can break that, if it lowers r, or raises w so that only newer writes reached more replicas. This
+also makes the partitions unproven, so that the replicas synchronize before their reads count.
+
+See docs/disk-failures.md.
 """
 
 from __future__ import annotations
@@ -29,46 +32,51 @@ log = logging.getLogger(__name__)
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _BOOT = b"boot"
 _PROMISE = b"promise"
-"""What a life says in its acknowledgements, for the next one to judge by."""
+"""The key that records whether this run's acknowledgements waited for a sync, for the next
+start.
+"""
 _SYNCED, _PERIODIC = b"synced", b"periodic"
 _QUORUMS = b"quorums"
-"""By keyspace, as JSON: how many a read asked in the last life, and at how many owners at least is
-whatever was acknowledged since the store was last in doubt for that."""
+"""The key of a JSON object with a pair of numbers per keyspace.
+
+They are the r of the last run, and the lowest w used since the store last became unproven because
+of a quorum change.
+"""
 _ALL = b""
 
 
 class Marker(Protocol):
-    """Where a store says that its last stop was clean (kvnode.storage.data_directory)."""
+    """Records that a store's last stop was clean (kvnode.storage.data_directory)."""
 
     def take_clean_stop(self) -> bool:
-        """Return whether it was, and forget it, durably."""
+        """Return whether the last stop was clean, and durably clear the marker."""
         ...
 
 
 def this_boot(boot_id: Path = BOOT_ID) -> bytes:
-    """Return what names the time since this machine was started; empty if nothing does."""
+    """Return the id of the machine's current boot, or b"" if the system has none."""
     return boot_id.read_bytes() if boot_id.exists() else b""
 
 
 def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) -> bytes | None:
-    """Judge a store that has just been opened, durably. Takes the marker of its clean stop.
+    """Decide and durably record whether a store that was just opened is complete.
 
     Args:
-        engine: the store.
-        marker: of the same store.
-        topology: in force, for what its keyspaces promise.
-        boot: `this_boot`.
+        engine: The store.
+        marker: The store's clean-stop marker, which this call clears.
+        topology: The current topology, for the durability and quorums of its keyspaces.
+        boot: The result of `this_boot`.
 
     Returns:
-        What `Proving.load` takes: none if nothing is in doubt, b"" if all partitions are.
+        The stored mark of the unproven partitions: None if there are none, b"" if all are.
     """
     was_clean = marker.take_clean_stop()
     names = [_BOOT, UNPROVEN, _PROMISE, _QUORUMS]
     before, doubt, promised, quorums = engine.multi_get(Family.META, names)
     promises = _SYNCED if is_synced(topology) else _PERIODIC
-    # By what was in force then: its keyspaces may have been changed since.
+    # Use the durability of the last run, because the keyspaces may have changed since.
     was_synced = (promises if promised is None else promised) == _SYNCED
-    # Nothing noted before: a first start.
+    # If no boot was recorded, this is the first start.
     is_whole = was_clean or before is None or was_synced or (boot != b"" and before == boot)
     are_shown, quorums = _judge_quorums(quorums, topology)
     batch = WriteBatch()
@@ -91,9 +99,9 @@ def judge(engine: Engine, marker: Marker, topology: Topology, *, boot: bytes) ->
 
 
 def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tuple[bool, bytes]:
-    """Return whether reads see what was acknowledged as well as before, and what to note now."""
+    """Return whether reads still see all acknowledged writes, and the quorums to record now."""
     known = json.loads(noted) if isinstance(noted, bytes) else {}
-    # What members agreed on counts once all owners have what it promises.
+    # Settings changed online take effect only once the replicas satisfy them, so they are safe.
     before = {
         each.name: (each.r, each.w) if each.since else known.get(each.name, (each.r, each.w))
         for each in topology.keyspaces
@@ -114,22 +122,26 @@ def _judge_quorums(noted: bytes | ReadFailure | None, topology: Topology) -> tup
 
 
 def _may_miss(keyspace: Keyspace, asked: int, held: int, *, owners: int) -> bool:
-    """Say whether what is at `held` owners may be missed now: by reads that ask fewer than before,
-    or since more are taken to have it, as when an owner in doubt counts whom it must hear.
+    """Return whether a write stored on `held` replicas may be missed under the new settings.
 
-    Settings that never had reads see every write are no doubt at each start.
+    That happens if r is now below `asked`, the previous r, and no longer overlaps the write. It
+    also happens if w was raised, because an unproven replica uses w to decide how many others it
+    must catch up with. Unchanged settings whose quorums never overlapped do not count.
     """
     return keyspace.w > held or (held + keyspace.r <= owners and keyspace.r < asked)
 
 
 def is_synced(topology: Topology) -> bool:
-    """Say whether whatever is acknowledged is synced first, in all keyspaces."""
+    """Return whether every keyspace syncs writes before acknowledging them."""
     return all(keyspace.durability is Durability.FSYNC for keyspace in topology.keyspaces)
 
 
 def note_failed_sync(store: Path, topology: Topology, why: str) -> None:
-    """A sync has failed, and the process ends. What was acknowledged before its sync may have left
-    the page cache without ever being on the disk: the next life must not go by the log's end."""
+    """Record a failed sync as damage if any keyspace acknowledges writes before syncing them.
+
+    Such writes may have left the page cache without reaching the disk, so the next start must not
+    trust the log.
+    """
     if not is_synced(topology):
-        with suppress(OSError):  # the disk is not what it was
+        with suppress(OSError):  # the disk is failing
             add_damage(store, f"a sync failed: {why}")

@@ -1,11 +1,10 @@
-"""Tells systemd how the node is: that it lives, and why it takes no requests.
+"""Reports a node's liveness and readiness to systemd, using sd_notify(3).
 
-The same as `/live` and `/ready` say over HTTP, for who does not ask there: a node that stands still
-is started anew, and `systemctl status` shows what it waits for. It has started with the first word:
-nodes of a new cluster wait for one another, and systemd must not wait for that.
+This carries the same information as `/live` and `/ready`. systemd restarts a stalled node, and
+`systemctl status` shows what a node is waiting for. READY=1 is sent from the first message on,
+because the nodes of a new cluster wait for each other and systemd must not wait for that.
 
-Laws: nothing is done unless systemd asked for it; what it does not take is lost, and no error.
-Tests: tests/unit/runtime/lifecycle/test_systemd.py. Source: sd_notify(3).
+Nothing is sent unless systemd set NOTIFY_SOCKET. Send errors are ignored.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ _EVERY_S = 2.0
 
 
 def keep_told(readiness: Readiness, *, every_s: float = _EVERY_S) -> threading.Event:
-    """Tell systemd again and again, in a thread of its own, if it started this process.
+    """Start a thread that notifies systemd periodically, if systemd started this process.
 
-    Returns what ends that.
+    Return an event that stops the thread.
     """
     over = threading.Event()
     if address := os.environ.get("NOTIFY_SOCKET"):
@@ -36,13 +35,13 @@ def _tell_on(address: str, readiness: Readiness, every_s: float, over: threading
     place = f"\0{address[1:]}" if address.startswith("@") else address
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as speaking:
         while not over.is_set():
-            with suppress(OSError):  # as while systemd itself begins anew
+            with suppress(OSError):  # for example while systemd restarts
                 speaking.sendto(words(readiness).encode(), place)
             over.wait(every_s)
 
 
 def words(readiness: Readiness) -> str:
-    """Return what there is to tell now."""
-    status = " ".join((readiness.why_not or "it takes requests").split())
+    """Return the sd_notify message for the node's current state."""
+    status = " ".join((readiness.why_not or "accepting requests").split())
     lives = "WATCHDOG=1\n" if readiness.is_live() else ""
     return f"READY=1\n{lives}STATUS={status}\n"

@@ -1,7 +1,4 @@
-"""What ends a node that nobody told to stop: a crash within, its folder's loss, or its removal.
-
-Tests: tests/cluster/test_life.py, tests/unit/runtime/lifecycle/test_server.py.
-"""
+"""Stops a node without a signal: after a crash, the loss of its data directory, or its removal."""
 
 from __future__ import annotations
 
@@ -19,12 +16,14 @@ log = logging.getLogger(__name__)
 _FOLDER_LOOK_S = 0.5
 _REMOVED_LOOK_S = 0.05
 _REMOVED_S = 30.0
-"""Until a node that was removed ends at the latest."""
+"""The longest that a removed node keeps running."""
 
 
 async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
-    """Raise what ends the node: a crash of the pump or of the storage thread, or that its folder is
-    gone, which nobody could tell from a node that is well, nor stop by its pid file."""
+    """Raise when the pump or the storage thread crashes, or when the data directory disappears.
+
+    A node without its directory would look healthy, and could not be stopped through its pid file.
+    """
     while not pump.failed.done():
         await asyncio.wait((pump.failed,), timeout=_FOLDER_LOOK_S)
         folder.check_there()
@@ -32,8 +31,9 @@ async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
 
 
 async def end_if_removed(identity: NodeIdentity, links: Links, stop: asyncio.Event) -> None:
-    """Stop a node that its cluster has given up, once most others know: until then they may need it
-    to hear of that."""
+    """Stop a removed node once most peers know of the removal. Until then they may learn it
+    here.
+    """
     while not identity.is_removed:
         await identity.wait_for(identity.topology.epoch + 1)
     epoch, deadline = identity.topology.epoch, time.monotonic() + _REMOVED_S

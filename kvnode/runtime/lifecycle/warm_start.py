@@ -1,12 +1,12 @@
-"""What was hot before a node stopped is in memory soon after it starts.
+"""Warms the cache after a restart with the records that were hot before it.
 
-A thread notes from time to time which records turns have wanted lately, in a file beside the store;
-the next life reads these into memory first, the most wanted ones first, while it serves already.
+A thread periodically saves a sample of recently used keys to a file next to the store. The next run
+reads those records, most used first, while it is already serving.
 
-Laws: a sample of keys is kept, within bounds, and nothing of what they hold; a file that is
-missing, old or damaged costs warmth and nothing else: what it names is only read; after `close`
-the store is touched no more. Tests: tests/unit/runtime/lifecycle/test_warm_start.py,
-tests/cluster/test_life.py. Left out: records that are wanted now (kvnode.runtime.disk.readers).
+Invariants:
+- The file holds a bounded number of keys and no values.
+- A missing, outdated or damaged file only leaves the cache cold.
+- The store is not accessed after `close`.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ log = logging.getLogger(__name__)
 
 _FILE = "hot-keys"
 _SAVE_S = 60.0
-"""What a kill costs: what became hot since."""
+"""Seconds between saves. A killed node loses at most this much of the sample."""
 _SLICE = 64
-"""Keys that are read at a time: whoever waits for the disk meanwhile waits for no more."""
+"""Keys read per batch, which bounds the delay for other disk reads."""
 
 
 class WarmStart:
-    """The records that one node's users want most."""
+    """Samples a node's hot keys, saves them, and preloads them at startup."""
 
     def __init__(
         self, folder: Path, engine: Engine, *, on_crash: Callable[[BaseException], None]
     ) -> None:
-        """Begin to read what was hot, on a thread of its own, which also calls `on_crash`."""
+        """Start preloading in a background thread, which calls `on_crash` if it fails."""
         self._path = folder / _FILE
         self._engine = engine
         self._on_crash = on_crash
@@ -48,11 +48,11 @@ class WarmStart:
         self._thread.start()
 
     def note(self, keys: Sequence[bytes]) -> None:
-        """Take note of the records that a turn wants: a few stand for all."""
+        """Sample the keys that a turn of the core reads."""
         self._recent.extend(key for key in keys[::WARM_STEP] if len(key) <= WARM_KEY_BYTES_MAX)
 
     def close(self) -> None:
-        """Keep what is hot now, and touch the store no more."""
+        """Save the current sample and stop accessing the store."""
         self._closing.set()
         self._thread.join()
 
@@ -62,7 +62,8 @@ class WarmStart:
             while not self._closing.wait(_SAVE_S):
                 self._save()
             self._save()
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+        # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001
             self._on_crash(exc)
 
     def _warm_up(self, keys: list[bytes]) -> None:
@@ -82,9 +83,9 @@ class WarmStart:
             return []
 
     def _save(self) -> None:
-        recent = list(self._recent)  # at once: the loop goes on adding to it
+        recent = list(self._recent)  # copy in one step, because the event loop keeps appending
         if not recent:
-            return  # what an idle life leaves alone is still the best guess
+            return  # after an idle run, the previous file is still the best guess
         wanted = (key.hex() for key, _ in Counter(recent).most_common())
         try:
             write_file(self._path, "\n".join(wanted))
