@@ -1,1 +1,1 @@
-"""Who comes to a node, by which port, and what for."""
+"""Authentication, authorization and TLS certificates for a node's ports."""

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from kvnode.runtime.access.principals import HERE, Principal
 
 _CHARS_MAX = 16_384
-"""The approximate limit for the request in one entry. Callers without rights are logged too."""
+"""The approximate size limit for the request in one entry. Unauthorized callers are logged too."""
 
 log = logging.getLogger("kvnode.audit")
 
@@ -44,7 +44,9 @@ def note(
 
 
 def _printable(character: str) -> str:
-    """Escape what JSON allows in a string but a reader takes for a line break or a control code."""
+    """Escape a character that JSON allows but a log reader may treat as a line break or control
+    code.
+    """
     return character if character.isprintable() else json.dumps(character)[1:-1]
 
 

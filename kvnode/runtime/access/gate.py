@@ -1,12 +1,14 @@
-"""Who is calling, and whether they may: asked once for each connection, and for each call.
+"""Authenticates each connection and authorizes each call.
 
-    `authorization: Basic`, in the first headers -----> a user
-    else a certificate -------------------------------> a node, or a user
-    neither ------------------------------------------> unknown: may ask whether the node is up
+    an `authorization: Basic` header   -> a user
+    otherwise a client certificate     -> a node or a user
+    neither                            -> anonymous, which may only use the health checks
 
-Laws: nobody is served whose call does not stand in kvnode.runtime.access.route_permissions; what
-was refused is told by name, to them and here, and counted. Tests:
-tests/unit/runtime/access/test_gate.py, tests/cluster/test_secured.py. Source: docs/security.md.
+Invariants:
+- A method that kvnode.runtime.access.route_permissions does not list is denied to everyone.
+- Every denial is reported to the caller and counted. It is also logged, except for repeats.
+
+See docs/security.md.
 """
 
 from __future__ import annotations
@@ -33,21 +35,21 @@ from kvproto.status import Code, StreamEnded
 log = logging.getLogger(__name__)
 
 Certificate = Mapping[str, Any] | None
-"""As Python's ssl gives what was proven; None: there is none."""
+"""A verified peer certificate as the `ssl` module returns it, or None if there is none."""
 Find = Callable[[str], User | None]
 
 
 @dataclass(slots=True)
 class Way:
-    """A connection as the gate sees it. Keep one for as long as the connection lasts.
+    """The authentication state of one connection. Keep it for as long as the connection lasts.
 
     Attributes:
-        certificate: the one that the caller has proven to own.
-        host: the caller's address.
-        hang_up: closes the connection.
-        ticket: its account as an unauthenticated connection, released when it authenticates.
-        holder: the owner of the certificate, once a call has needed it.
-        logins: by user name, the password that was accepted on it and the stored hash it matched.
+        certificate: The caller's verified certificate.
+        host: The caller's address.
+        hang_up: Closes the connection.
+        ticket: Its account as an unauthenticated connection, released when it authenticates.
+        holder: The owner of the certificate, once a call has needed it.
+        logins: By user name, the password accepted on this connection and the hash that it matched.
     """
 
     certificate: Certificate
@@ -59,32 +61,34 @@ class Way:
 
 
 PLAIN: Final = (
-    "this node speaks TLS alone: give the client its certificates "
-    "(kvclient: tls=, the command: --certs)"
+    "this node requires TLS: give the client its certificates (kvclient: tls=, CLI: --certs)"
 )
 UNKNOWN: Final = "authentication failed: a certificate, or a name and a password, is required"
 STARTING: Final = "the node is starting and does not know the current users yet: try again"
 _TELL_AGAIN_S = 60.0
 _TOLD_MAX = 256
 _LOGGED_CHARS_MAX = 300
-"""A reason may quote the caller, who chooses its length."""
+"""Logged reasons are truncated, because they may quote text that the caller chooses."""
 PASSWORD_CHARS_MAX = 1_024
 
 
 class Follows(Protocol):
-    """Who goes by a topology."""
+    """An object that has a current topology, such as the core's node."""
 
     @property
     def topology(self) -> Topology:
-        """The one in force."""
+        """The current topology."""
 
 
 class Gate:
-    """The one way into a node that speaks TLS."""
+    """Authenticates and authorizes every caller of a node that uses TLS."""
 
     def __init__(self, certificates: Certificates, find: Find | None = None) -> None:
-        """Args: `find` returns a user by name; None: the node does not know any yet."""
-        from kvnode.runtime.access.passwords import Passwords  # noqa: PLC0415 (only here needed)
+        """`find` looks up a user by name. If it is None, no user is known until `follow` is
+        called.
+        """
+        # noqa: PLC0415 (needed only here)
+        from kvnode.runtime.access.passwords import Passwords  # noqa: PLC0415
 
         self.certificates = certificates
         self.passwords = Passwords(self._user)
@@ -95,24 +99,24 @@ class Gate:
         if find is not None:
             self.open()
         self.refused = 0
-        """Connections that did not meet by TLS."""
+        """The number of connections that were rejected or failed before their first call."""
         self.denied = 0
-        """Calls of who is unknown, or may not."""
+        """The number of calls denied to unauthenticated or unauthorized callers."""
         self.ways: dict[int, Way] = {}
-        """Those that there are, by the port from which they come there."""
+        """The connections relayed to the grpcio server, by the relay's local port."""
         self._told: dict[tuple[str, str], float] = {}
 
     def context(self) -> ssl.SSLContext:
-        """Return what a connection to the node's port begins with."""
+        """Return the TLS context for a new connection to the node's port."""
         return self.certificates.for_streams()
 
     def refuse(self, host: str, why: str) -> None:
-        """Take note of a connection that came to nothing."""
+        """Count and log a connection that was rejected or failed before its first call."""
         self.refused += 1
         self._tell("connection_refused", host, why)
 
     def follow(self, node: Follows, catch_up: Callable[[int], Awaitable[None]]) -> None:
-        """Go by the users of a node's topology; `catch_up` waits a moment for a newer one."""
+        """Look up users in a node's topology from now on. `catch_up` waits briefly for an epoch."""
 
         def find(name: str) -> User | None:
             return node.topology.user(name)
@@ -137,9 +141,13 @@ class Gate:
         return not self._is_open.is_set() and bool(authorization or holder_of(way.certificate)[1])
 
     async def meet(self, way: Way, authorization: str) -> Principal:
-        """Return who is calling. Raises: StreamEnded, if a name or password is wrong.
+        """Return the caller's identity.
 
-        Who is not known may have been made a moment ago, elsewhere: that is waited for.
+        An unknown user may just have been created through another node, so this waits briefly for a
+        newer topology before giving up.
+
+        Raises:
+            StreamEnded: The user name or password is wrong.
         """
         if not authorization and way.holder is not None and way.holder.is_known:
             return way.holder
@@ -156,7 +164,7 @@ class Gate:
         return await self.identify(way, authorization) if await self._has_news() else visitor
 
     async def identify(self, way: Way, authorization: str) -> Principal:
-        """Do the same as `meet` on any event loop, without waiting for a newer topology."""
+        """Like `authenticate`, but for any event loop, and without waiting for a topology."""
         if self._must_wait(way, authorization):
             raise StreamEnded(Code.UNAVAILABLE, STARTING)
         if authorization:
@@ -173,10 +181,13 @@ class Gate:
         return visitor
 
     async def _log_in(self, way: Way, name: str, password: str) -> User:
-        """Check a password, unless this connection has proven it already. Raises: StreamEnded.
+        """Check a password, unless it was already accepted on this connection.
 
         gRPC and HTTP repeat the credentials in every call. Remembering them here keeps guesses on
         other connections from locking this one out.
+
+        Raises:
+            StreamEnded: The credentials were rejected.
         """
         user, given = self._user(name), password.encode()
         if user is not None and name in way.logins:
@@ -196,7 +207,7 @@ class Gate:
         return user
 
     def bearer(self, way: Way) -> Principal:
-        """Return whose a certificate is."""
+        """Return the node or user that the connection's certificate identifies."""
         node, name = holder_of(way.certificate)
         if node:
             return Principal(node, node=node, address=way.host)
@@ -211,17 +222,38 @@ class Gate:
         return Principal(user.name, address=way.host, find=find, hang_up=way.hang_up)
 
     def figures(self) -> Iterable[tuple[str, str, str, float]]:
-        """Yield its figures; called by another thread than the node's."""
-        yield "counter", "connections_refused", "That did not meet by TLS.", float(self.refused)
-        yield "counter", "calls_denied", "Of who is unknown, or may not.", float(self.denied)
+        """Yield the authentication metrics. This runs outside the node's thread."""
+        yield (
+            "counter",
+            "connections_refused",
+            (
+                "Connections rejected before their first call, for example because the TLS handshake "
+                "failed."
+            ),
+            float(self.refused),
+        )
+        yield (
+            "counter",
+            "calls_denied",
+            ("Calls denied because the caller was not authenticated or lacked permission."),
+            float(self.denied),
+        )
         yield from self.certificates.figures()
 
     def admit(self, visitor: Principal, path: str) -> None:
-        """See that somebody may call this. Raises: StreamEnded."""
+        """Check that the caller may call a gRPC method.
+
+        Raises:
+            StreamEnded: The call is denied.
+        """
         self.require(visitor, METHODS.get(path), path)
 
     def require(self, visitor: Principal, need: Requirement | None, path: str) -> None:
-        """See that somebody is what is needed; None: nobody may. Raises: StreamEnded."""
+        """Check that the caller meets a requirement. None means that `path` is not a known method.
+
+        Raises:
+            StreamEnded: The call is denied.
+        """
         if need is not None and is_met(visitor, need):
             return
         self.denied += 1
@@ -230,11 +262,11 @@ class Gate:
             text = login_failed(visitor.name, "no such user") if visitor.name else UNKNOWN
             raise StreamEnded(Code.UNAUTHENTICATED, text)
         if need is None:
-            raise StreamEnded(Code.UNIMPLEMENTED, f"nothing is called {path!r} here")
+            raise StreamEnded(Code.UNIMPLEMENTED, f"unknown method or path {path!r}")
         self._tell("denied", f"{visitor.name}@{visitor.address}", path)
         if path in AUDITED:
             note(AUDITED[path], "denied", caller=visitor)
-        action, user = f"use {path}, which is for {need.value}", visitor.find()
+        action, user = f"use {path}, which requires {need.value}", visitor.find()
         text = f"node {visitor.name} may not {action}" if user is None else denial(user, action)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
 
@@ -242,7 +274,7 @@ class Gate:
         return None if self._find is None else self._find(name)
 
     def _tell(self, what: str, who: str, why: str) -> None:
-        """Log it; the same again says nothing new for a while."""
+        """Log a denial, unless the same one was logged within the last minute."""
         now, why = monotonic(), why[:_LOGGED_CHARS_MAX]
         if now - self._told.get((who, why), -_TELL_AGAIN_S) < _TELL_AGAIN_S:
             return
@@ -257,14 +289,18 @@ async def _never() -> bool:
 
 
 def credentials(authorization: str) -> tuple[str, str]:
-    """Return the name and the password of HTTP's `Authorization`. Raises: StreamEnded."""
+    """Return the user name and password in an HTTP `Authorization` header.
+
+    Raises:
+        StreamEnded: The header is malformed.
+    """
     kind, _, coded = authorization.partition(" ")
     try:
         if kind.lower() != "basic":
             raise ValueError(kind)
         name, colon, password = b64decode(coded, validate=True).decode().partition(":")
     except ValueError as error:
-        text = "authorization must be: Basic, and name:password in base64"
+        text = "the authorization header must be 'Basic' followed by name:password in base64"
         raise StreamEnded(Code.UNAUTHENTICATED, text) from error
     if not colon or len(password) > PASSWORD_CHARS_MAX:
         raise StreamEnded(Code.UNAUTHENTICATED, login_failed(name, "wrong name or password"))
@@ -272,7 +308,7 @@ def credentials(authorization: str) -> tuple[str, str]:
 
 
 def is_met(visitor: Principal, need: Requirement) -> bool:
-    """Say whether somebody is what is needed."""
+    """Return whether the caller meets a requirement."""
     match need:
         case Requirement.ANYONE:
             return True
@@ -289,6 +325,6 @@ def is_met(visitor: Principal, need: Requirement) -> bool:
 
 
 async def watch(gate: Gate | None) -> None:
-    """Tell of a certificate that ends, for as long as the node runs."""
+    """Watch the certificates for renewal and expiry, for as long as the node runs."""
     if gate is not None:
         await gate.certificates.watch()

@@ -1,8 +1,8 @@
-"""gRPC's own server asks who is calling, too.
+"""Authenticates and authorizes the calls that reach the grpcio server.
 
-It hears decrypted calls, on a loopback port that any program of the machine can reach. Laws: it
-answers only those that came through the node's own port, which knows who has come by each of its
-connections; whoever else finds it is unknown. Tests: tests/unit/runtime/access/test_gate.py.
+That server receives decrypted calls on a loopback port, which any local process can reach. It
+therefore accepts only connections relayed from the node's own port, where the gate knows the caller
+of each. Every other connection is rejected as unauthenticated.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ Admit = Callable[[Any], Awaitable[None]]
 
 
 class AuthInterceptor(grpc.aio.ServerInterceptor):
-    """Stands before each of the server's methods."""
+    """Runs the gate's checks before every method of the server."""
 
     def __init__(self, gate: Gate) -> None:
         self._gate = gate
         self._guarded: dict[str, Any] = {}
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
-        """Return the method that is asked for, behind the gate."""
+        """Return the handler of the requested method, wrapped in the gate's checks."""
         path = handler_call_details.method
         if path not in self._guarded:
             handler = await continuation(handler_call_details)
             if handler is None:
-                return None  # and the caller is told that there is none
+                return None  # grpcio then answers UNIMPLEMENTED
             self._guarded[path] = _guarded(handler, self._admission(path))
         return self._guarded[path]
 
@@ -54,13 +54,16 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         _, _, port = context.peer().rpartition(":")
         way = self._gate.ways.get(int(port)) if port.isdigit() else None
         if way is None:
-            raise StreamEnded(Code.UNAUTHENTICATED, "calls come through the node's own port")
+            raise StreamEnded(
+                Code.UNAUTHENTICATED,
+                "this is an internal port: connect to the node's configured port",
+            )
         said = dict(context.invocation_metadata() or ())
         return await self._gate.meet(way, str(said.get("authorization", "")))
 
 
 def _guarded(handler: Any, admit: Admit) -> Any:
-    """Return a method that begins once its caller is let in.
+    """Wrap a handler so that it starts only after the caller is authorized.
 
     gRPC reads the whole request of a unary method before it calls that method. So every method is
     registered as taking a stream, which looks the same on the wire, and reads its request itself.
@@ -96,5 +99,5 @@ def _word(is_stream: bool) -> str:
 
 
 def interceptors(gate: Gate | None) -> list[Any]:
-    """Return what stands before each method of gRPC's server; without a gate, nothing."""
+    """Return the interceptors for the grpcio server. There are none without a gate."""
     return [] if gate is None else [AuthInterceptor(gate)]

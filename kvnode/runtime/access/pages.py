@@ -1,7 +1,7 @@
 """Authentication and permissions for a node's HTTP routes.
 
-A route that kvnode.runtime.access.route_permissions does not list is open to nobody. An unknown
-caller is asked for a name and password in the way that browsers expect.
+A route that kvnode.runtime.access.route_permissions does not list is denied to everyone. An
+unauthenticated caller gets an HTTP Basic challenge, so that a browser prompts for a password.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Password checks: slow by design, so they are queued, shared, remembered and limited.
+"""Verifies passwords. Hashing is slow by design, so checks are queued, cached and rate-limited.
 
 One thread computes one Argon2 hash at a time (64 MiB, four lanes, about 50 ms). Hosts take turns,
-so that one host's guesses do not delay another's login. Results are remembered by a keyed digest.
+so that one host's guesses do not delay another's login. Results are cached under a keyed digest.
 
 Invariants:
 - Concurrent checks of the same credentials share one hash.
@@ -10,8 +10,7 @@ Invariants:
 - A name that does not exist costs as much as a wrong password, and gets the same answer.
 - Repeating a wrong password, as a program with an outdated one does, uses up no further guess.
 
-Tests: tests/unit/runtime/access/test_passwords.py.
-Source: RFC 9106 (Argon2), its second recommended option, which argon2-cffi has as its default.
+The parameters are the second recommended option of RFC 9106, which is argon2-cffi's default.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from kvnode.core.users.rights import User
 from kvproto.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100
-"""Wrong passwords in `_WHILE_S`: of a name from one host, and of all names from there."""
+"""The wrong passwords allowed per host within `_WINDOW_S`: for one user name, and for all names."""
 _WHILE_S = 60.0
 _KNOWN_MAX = 10_000
 _HOSTS_MAX = 10_000
@@ -78,12 +77,14 @@ class Passwords:
     """Checks the passwords of one node's callers. Any event loop in any thread may use it."""
 
     def __init__(self, find: Judge, *, now: Callable[[], float] = monotonic) -> None:
-        """Args: `find` returns a user by name."""
+        """`find` looks up a user by name."""
         self._find = find
         self._now = now
         self._hasher = PasswordHasher()
         self._nobody = _unmatchable(self._hasher)
-        """The hash of a password that nobody has: what a name costs that does not exist."""
+        """A hash that matches no password. Unknown users are checked against it, to take as
+        long.
+        """
         self._secret = secrets.token_bytes(32)
         self._known: OrderedDict[bytes, bool] = OrderedDict()
         self._wrong: OrderedDict[tuple[str, bytes], deque[float]] = OrderedDict()

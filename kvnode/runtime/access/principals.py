@@ -1,8 +1,8 @@
-"""Who is at the other end of a connection, and what they may do now.
+"""The identity of a caller, and its current permissions.
 
-Whoever serves a call finds its visitor in `HERE`: in a cluster without TLS it is `ANYBODY`, who may
-do everything. Laws: what is allowed is judged by the users that the members agree on now, not by
-those of when the visitor came. Tests: tests/unit/runtime/access/test_gate.py.
+A handler finds its caller in the context variable `CALLER`. In a cluster without TLS the caller is
+`ANYBODY`, who may do everything. Permissions are always checked against the users in the current
+topology, not against those at the time the caller connected.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ _NAME_CHARS_SHOWN = 64
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """Whoever calls.
+    """A user or node that makes a call.
 
     Attributes:
-        name: of a user or a node; empty: unknown.
-        node: the node's id, if it is one.
-        address: where they are.
-        find: returns the user as members know them now; None: they don't any more.
-        hang_up: ends their connection.
+        name: The user name or node id. Empty for an anonymous caller.
+        node: The node id, if the caller is a node.
+        address: The caller's network address.
+        find: Returns the user from the current topology, or None if there is no such user now.
+        hang_up: Closes the caller's connection.
     """
 
     name: str
@@ -40,23 +40,26 @@ class Principal:
 
     @property
     def is_free(self) -> bool:
-        """Whether nobody is asked who they are here."""
+        """Whether authentication is disabled, so that the caller may do everything."""
         return self is ANYBODY
 
     @property
     def is_known(self) -> bool:
-        """Whether they have a name here, still."""
+        """Whether the caller is a node, or a user that still exists."""
         return bool(self.node) or self.find() is not None
 
     def may(self, role: Role, keyspace: str = "", prefix: bytes = b"") -> bool:
-        """Say whether they may do this with every key that begins so; no keyspace: in all."""
+        """Return whether the caller has a role for all keys with a prefix.
+
+        An empty `keyspace` means all keyspaces.
+        """
         user = self.find()
         return user is not None and user.may(role, keyspace, prefix)
 
 
 ANYBODY: Final = Principal("anybody", find=lambda: _EVERYTHING)
 HERE: ContextVar[Principal] = ContextVar("visitor", default=ANYBODY)
-"""Whose call is being served."""
+"""The caller of the request that is being served."""
 
 
 def login_failed(name: str, cause: str) -> str:

@@ -1,8 +1,6 @@
-"""Who may call what: every method and route of a node, by name.
+"""The permission that each gRPC method and HTTP route of a node requires.
 
-What is not here is open to nobody. Laws: each service's methods and each of HTTP's routes stand
-here, and nothing else does. Tests: tests/unit/runtime/access/test_route_permissions.py,
-tests/cluster/test_secured.py.
+A path that is not listed is denied to everyone. The tables list exactly the paths that exist.
 """
 
 from __future__ import annotations
@@ -12,16 +10,16 @@ from typing import Final
 
 
 class Requirement(Enum):
-    """What a caller must be."""
+    """The kind of caller that a path requires. The values appear in error messages."""
 
-    ANYONE = "anyone, known or not"
-    """Probes alone: they tell whether a node is up."""
+    ANYONE = "no authentication"
+    """Only for health checks."""
     KNOWN = "any user or node"
-    JUDGED = "a user, who may do it with these keys"
-    """What is asked for says which: whoever serves the call judges that."""
+    JUDGED = "a user with permission for the requested keys"
+    """The handler checks the permission, because it depends on the request."""
     READER = "a user who may read everything"
     ADMIN = "an administrator of the whole cluster"
-    NODE = "a node, as itself"
+    NODE = "a node's certificate"
 
 
 _KV, _CLUSTER, _PEER = "/kvnode.v1.KV/", "/kvnode.v1.Cluster/", "/kvnode.v1.Peer/"

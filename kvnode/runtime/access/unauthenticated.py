@@ -12,16 +12,17 @@ object, and every port accounts for its connections there, whatever protocol it 
 
     self._ticket.release()                           # in connection_lost
 
-`Gate.meet` and `Gate.identify` release the ticket of a `Way` when its caller turns out to be a user
-or a node. Without a gate, a port releases it once the first request has arrived.
+`Gate.authenticate` and `Gate.identify` release the ticket of a `CallerConnection` when its caller
+turns out to be a user or a node. Without a gate, a port releases it once the first request has
+arrived. The ports may run on different event loops in different threads.
 
-Invariants: at most CONNECTIONS_MAX tickets exist; none is older than DEADLINE_S or holds more than
-CONNECTION_BYTES_MAX; together they hold at most TOTAL_BYTES_MAX. Room is made by evicting old
-connections and never by refusing a new one, because a legitimate caller authenticates within
-milliseconds. The ports may run on different event loops in different threads.
+Invariants:
+- At most CONNECTIONS_MAX tickets exist, and together they hold at most TOTAL_BYTES_MAX.
+- No ticket is older than DEADLINE_S or holds more than CONNECTION_BYTES_MAX.
+- The limits are enforced by evicting old connections and never by refusing a new one, because a
+  legitimate caller authenticates within milliseconds.
 
-Tests: tests/unit/runtime/access/test_unauthenticated.py. The resulting bound is stated in
-docs/security.md, "Limits before authentication".
+docs/security.md states the resulting bound.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ from threading import Lock
 from typing import Final
 
 CONNECTIONS_MAX: Final = 512
-"""Unauthenticated connections of a node, on all ports together."""
+"""The most unauthenticated connections that a node keeps, on all ports together."""
 CONNECTION_BYTES_MAX: Final = 1 << 20
-"""Bytes that may be buffered for one of them, in both directions."""
+"""The bytes that may be buffered for one unauthenticated connection, in both directions."""
 TOTAL_BYTES_MAX: Final = 32 << 20
-"""Bytes that may be buffered for all of them."""
+"""The bytes that may be buffered for all unauthenticated connections together."""
 DEADLINE_S: Final = 10.0
 """The time from accepting a connection until it must have authenticated."""
 _FILES_PER_CONNECTION = 8

@@ -1,1 +1,1 @@
-"""Other nodes: streams to them, who they are, and the bytes between nodes."""
+"""Connections to other nodes: their streams, handshakes and wire formats."""

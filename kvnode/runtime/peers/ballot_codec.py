@@ -1,8 +1,4 @@
-"""What members say to agree on the next topology, and tell of themselves while copies move:
-messages of the core to the wire and back.
-
-Law: what is decoded is what was encoded. Tests: tests/unit/runtime/peers/test_ballot_codec.py.
-"""
+"""Encodes and decodes the control messages between members: Paxos ballots and status reports."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ Letter = PeerBallots | PeerStatus
 
 
 def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberStatus]) -> None:
-    """Put letters into a frame; of how its sender stands the latest counts."""
+    """Add ballots and status reports to a frame. Only the last status report is kept."""
     for letter in letters:
         if isinstance(letter, Ballot):
             frame.ballots.append(encode_ballot(letter))
@@ -26,7 +22,11 @@ def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberS
 
 
 def decode_letters(sender: NodeNumber, frame: peer_pb2.PeerFrame) -> list[Letter]:
-    """Return the letters of a frame. Raises: ValueError."""
+    """Return the ballots and the status report of a frame.
+
+    Raises:
+        ValueError: A ballot is of an unknown kind.
+    """
     letters: list[Letter] = []
     if frame.ballots:
         letters.append(PeerBallots(sender, [decode_ballot(each) for each in frame.ballots]))
@@ -36,7 +36,7 @@ def decode_letters(sender: NodeNumber, frame: peer_pb2.PeerFrame) -> list[Letter
 
 
 def encode_ballot(ballot: Ballot) -> peer_pb2.Ballot:
-    """Return the message."""
+    """Convert a ballot to its protobuf message."""
     return peer_pb2.Ballot(
         kind=int(ballot.kind),  # type: ignore[arg-type]
         epoch=ballot.epoch,
@@ -52,7 +52,11 @@ def encode_ballot(ballot: Ballot) -> peer_pb2.Ballot:
 
 
 def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
-    """Return the value. Raises: ValueError, if it is of no kind that is known here."""
+    """Convert a protobuf message to a ballot.
+
+    Raises:
+        ValueError: The ballot is of an unknown kind.
+    """
     return Ballot(
         BallotKind(message.kind),
         message.epoch,
@@ -66,13 +70,13 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
 
 
 def encode_standing(standing: MemberStatus) -> peer_pb2.Standing:
-    """Return the message."""
+    """Convert a status report to its protobuf message."""
     told = standing._asdict() | {"proven": sorted(standing.proven)}
     return peer_pb2.Standing(**told)
 
 
 def decode_standing(message: peer_pb2.Standing) -> MemberStatus:
-    """Return the value."""
+    """Convert a protobuf message to a status report."""
     return MemberStatus(
         message.epoch,
         frozenset(message.proven),

@@ -1,8 +1,8 @@
-"""Frames between nodes: messages of the core to columns and back.
+"""Converts the core's messages to and from the columnar frames that nodes exchange.
 
-Protobuf objects stop here. Deadlines travel as what is left of them: no two clocks are compared.
-Law: what is decoded is what was encoded, but for the time that passed. Tests:
-tests/unit/runtime/peers/test_codec.py. Source: docs/internals/storage-format.md.
+Protobuf objects never pass beyond this layer into the core. A deadline is sent as the time
+remaining, so the clocks of two nodes are never compared. Decoding returns what was encoded, except
+for the time that has passed. See docs/internals/storage-format.md.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ _KINDS = tuple(WriteKind)
 
 
 class BadFrame(Exception):
-    """These bytes are no frame of a peer."""
+    """A peer sent a malformed frame, or one that cannot be accepted."""
 
 
 class Header(NamedTuple):
-    """What every frame says of its sender."""
+    """The sender's cluster id, topology epoch and hybrid clock, which every frame carries."""
 
     cluster: bytes
     epoch: int
@@ -86,14 +86,14 @@ class Header(NamedTuple):
 
 
 class PeerCodec:
-    """Encodes and decodes for one node."""
+    """Encodes and decodes the peer frames of one node."""
 
     def __init__(self, validator: Validator, now_us: Callable[[], Instant]) -> None:
         self._validator = validator
         self._now_us = now_us
 
     def encode(self, frame: peer_pb2.PeerFrame, messages: Iterable[PeerMessage]) -> bytes:
-        """Return the bytes of a frame, begun by `new_frame`, with all the messages."""
+        """Add the messages to a frame from `new_frame`, and serialize it."""
         by_type: dict[type, list[Any]] = {}
         for message in messages:
             by_type.setdefault(type(message), []).append(message)
@@ -109,11 +109,13 @@ class PeerCodec:
     def requests(
         self, sender: int, frame: peer_pb2.PeerFrame
     ) -> tuple[PeerRequests, list[Failure]]:
-        """Return the frame's requests, and a failure for each forwarded write that is refused
-        here: this node's limits may be others than the sender's.
+        """Return the frame's requests, and a failure for each forwarded write that is invalid here.
+
+        A forwarded write can fail validation because this node's limits may differ from the
+        sender's.
 
         Raises:
-            BadFrame: columns that do not fit one another, or too many operations.
+            BadFrame: The columns are inconsistent, or there are too many operations.
         """
         now = self._now_us()
         forwards, failures = self._decode_forwards(frame)
@@ -133,7 +135,7 @@ class PeerCodec:
         """Return the frame's replies.
 
         Raises:
-            BadFrame: columns that do not fit one another.
+            BadFrame: The columns are inconsistent.
         """
         forwards: list[PutResult | Failure] = []
         if frame.HasField("forward_results"):
@@ -147,27 +149,39 @@ class PeerCodec:
         )
 
     def asks(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundRequests | None:
-        """Return what the frame asks in the background, if anything. Raises: BadFrame."""
+        """Return the frame's background requests, or None if it has none.
+
+        Raises:
+            BadFrame: The requests are malformed.
+        """
         if not (frame.HasField("exchange_asks") or frame.HasField("settle_asks")):
             return None
         try:
             settling = decode_settle_asks(frame.settle_asks)
             return BackgroundRequests(sender, [*decode_asks(frame.exchange_asks), *settling])
         except (BadExchange, BadSettling) as exc:
-            raise BadFrame(f"asks: {exc}") from exc
+            raise BadFrame(f"background requests: {exc}") from exc
 
     def tells(self, sender: int, frame: peer_pb2.PeerFrame) -> BackgroundResponses | None:
-        """Return the frame's answers to these, if it has any. Raises: BadFrame."""
+        """Return the frame's background responses, or None if it has none.
+
+        Raises:
+            BadFrame: The responses are malformed.
+        """
         if not (frame.HasField("exchange_tells") or frame.HasField("settle_tells")):
             return None
         try:
             settling = decode_settle_tells(frame.settle_tells)
             return BackgroundResponses(sender, [*decode_tells(frame.exchange_tells), *settling])
         except (BadExchange, BadSettling) as exc:
-            raise BadFrame(f"tells: {exc}") from exc
+            raise BadFrame(f"background responses: {exc}") from exc
 
     def letters(self, sender: int, frame: peer_pb2.PeerFrame) -> list[Letter]:
-        """Return what the frame says of topologies, and of its sender. Raises: BadFrame."""
+        """Return the frame's Paxos ballots and its sender's status report.
+
+        Raises:
+            BadFrame: A ballot is malformed.
+        """
         try:
             return decode_letters(sender, frame)
         except ValueError as exc:
@@ -215,43 +229,46 @@ class PeerCodec:
 
 
 def new_frame(header: Header) -> peer_pb2.PeerFrame:
-    """Return a frame with nothing in it yet."""
+    """Return an empty frame with this header."""
     return peer_pb2.PeerFrame(
         format=FORMAT, cluster=header.cluster, epoch=header.epoch, hlc=header.hlc
     )
 
 
 def parse_frame(data: bytes) -> peer_pb2.PeerFrame:
-    """Return the frame of these bytes.
+    """Parse a peer frame.
 
     Raises:
-        BadFrame: they are none, or of an unknown format.
+        BadFrame: The bytes are not a frame, or its format is unknown.
     """
     try:
         frame = peer_pb2.PeerFrame.FromString(data)
     except DecodeError as exc:
         raise BadFrame("not a peer frame") from exc
     if frame.format != FORMAT:
-        raise BadFrame(f"peer frame format {frame.format} is not known here (this is {FORMAT})")
+        raise BadFrame(
+            f"unsupported peer frame format {frame.format}; this node supports format {FORMAT}"
+        )
     return frame
 
 
 def parse_hello(data: bytes) -> peer_pb2.PeerFrame:
-    """Return the first frame of a stream.
+    """Parse the first frame of a stream.
+
+    Start numbers and times are range-checked, because they are stored, incremented and printed.
 
     Raises:
-        BadFrame: it is none, or names starts or moments that no life can have: they are remembered,
-            counted on from, and told to people.
+        BadFrame: The bytes are not a frame, or a start number or time is out of range.
     """
     frame = parse_frame(data)
     hello = frame.hello
     if max(hello.start_number, hello.known_start) > _START_MAX or hello.claimed_ms > _MOMENT_MS_MAX:
-        raise BadFrame("a hello of a life that cannot be")
+        raise BadFrame("the hello's start number or start time is out of range")
     return frame
 
 
 def _encode_writes(columns: peer_pb2.ReplicaWrites, group: list[Any], now: Instant) -> None:
-    """Fill all columns but that of records, which may be large."""
+    """Fill all columns except the records, which the caller adds because they may be large."""
     columns.in_runs = True
     ids, keys, _, deadlines, kinds, versions, owners = zip(*group, strict=True)
     columns.id.extend(ids)
@@ -362,14 +379,14 @@ def _count(ids: Sequence[int]) -> int:
 
 
 def _fill(column: Any, values: Sequence[Any]) -> None:
-    """Fill a column, unless all have its default."""
+    """Fill a column, or leave it empty if all values are the default."""
     if any(values):
         column.extend(values)
 
 
 def _full(column: Sequence[Any], count: int) -> Sequence[Any]:
     if len(column) != count:
-        raise BadFrame(f"a column of {len(column)} in a frame of {count} operations")
+        raise BadFrame(f"a column has {len(column)} entries in a frame of {count} operations")
     return column
 
 
@@ -379,7 +396,7 @@ def _column(column: Sequence[Any], count: int, default: Any) -> Sequence[Any]:
 
 def _keys(column: Sequence[Any], count: int) -> Sequence[Any]:
     if not all(map(is_storage_key, column)):
-        raise BadFrame("a key that is no storage key")
+        raise BadFrame("invalid storage key")
     return _full(column, count)
 
 
@@ -398,5 +415,5 @@ def _statuses(column: Sequence[int], count: int) -> Sequence[Status]:
 
 def _one_of(known: Sequence[Any], number: int) -> Any:
     if not 0 <= number < len(known):
-        raise BadFrame(f"{number} is none of {', '.join(one.name for one in known)}")
+        raise BadFrame(f"{number} is not one of {', '.join(one.name for one in known)}")
     return known[number]

@@ -1,8 +1,7 @@
-"""What owners say to one another in exchanges: messages of the core to columns and back.
+"""Encodes and decodes the anti-entropy messages between replicas.
 
-Each kind of message has rows of its own, which protobuf lists in order; columns stand within a row.
-Columns that do not fit one another, and what exceeds what one may ask, are no message of a peer.
-Tests: tests/unit/runtime/peers/test_exchange_codec.py. Source: docs/internals/storage-format.md.
+Each kind of message has its own repeated field, with one row per message and columns inside a row.
+A message with inconsistent or oversized columns is rejected. See docs/internals/storage-format.md.
 """
 
 from __future__ import annotations
@@ -38,15 +37,15 @@ from kvproto import peer_pb2
 ItemT = TypeVar("ItemT")
 _VERDICTS = tuple(RootComparison)
 _LIST_MAX = 65_536
-"""Entries of one list in one frame."""
+"""The most entries that one list in a frame may have."""
 
 
 class BadExchange(Exception):
-    """These columns are no asks or tells of a peer."""
+    """A peer sent a malformed anti-entropy message."""
 
 
 def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | SliceRequest]) -> None:
-    """Put asks into a frame."""
+    """Add anti-entropy and scan requests to a frame."""
     for ask in asks:
         match ask:
             case RootsRequest(number, lines):
@@ -73,10 +72,10 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | SliceReques
 
 
 def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | SliceRequest]:
-    """Return the asks of a frame.
+    """Return the anti-entropy and scan requests of a frame.
 
     Raises:
-        BadExchange: columns that do not fit one another.
+        BadExchange: The columns are inconsistent.
     """
     asks: list[Ask | SliceRequest] = []
     for roots in columns.roots:
@@ -98,7 +97,7 @@ def _decode_keys_ask(row: peer_pb2.AskKeys) -> KeysRequest:
 
 
 def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | SliceResponse]) -> None:
-    """Put tells into a frame."""
+    """Add anti-entropy and scan responses to a frame."""
     for tell in tells:
         match tell:
             case RootsResponse(number, answers, keeps_nothing, epoch):
@@ -131,10 +130,10 @@ def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | SliceRe
 
 
 def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
-    """Return the tells of a frame.
+    """Return the anti-entropy and scan responses of a frame.
 
     Raises:
-        BadExchange: columns that do not fit one another, or say what there is not.
+        BadExchange: The columns are inconsistent or hold invalid values.
     """
     tells: list[Tell | SliceResponse] = []
     for roots in columns.roots:
@@ -148,7 +147,7 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
     for keys in columns.keys:
         _rows(keys.key, keys.record or keys.hash)
         if not all(map(is_storage_key, keys.key)):
-            raise BadExchange("a key that is no storage key")
+            raise BadExchange("invalid storage key")
         listed, hashes = tuple(map(StorageKey, keys.key)), tuple(keys.hash)
         copies = tuple(map(Encoded, keys.record)), keys.serves
         told = keys.id, keys.known, listed, hashes, keys.last, keys.covered
@@ -161,7 +160,7 @@ def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
 
 
 def payload(message: Ask | Tell | SliceRequest | SliceResponse) -> int:
-    """Return about how many bytes a message takes in a frame."""
+    """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case RootsRequest(_, lines):
             return 24 * len(lines)
@@ -204,5 +203,5 @@ def _bounded(column: Sequence[ItemT]) -> tuple[ItemT, ...]:
 
 def _verdict(number: int) -> RootComparison:
     if not 0 <= number < len(_VERDICTS):
-        raise BadExchange(f"{number} is none of {', '.join(one.name for one in _VERDICTS)}")
+        raise BadExchange(f"{number} is not one of {', '.join(one.name for one in _VERDICTS)}")
     return _VERDICTS[number]

@@ -1,14 +1,18 @@
-"""Who this node is to others, in this life: its hello, its start number, what it knows of theirs.
+"""A node's identity towards its peers: its hello, its start number, and their incarnations.
 
-A start number rises with every start and is remembered by every peer. A node that is told of a life
-of its own that this store knows nothing of stands on a restored or wiped folder, or a copy was let
-in in its place while it was down: it is unproven. So is one whose empty store first hears of a
-topology in which it has a vote: its earlier life may be known to nobody who is left. Numbers alone
-do not tell: an older folder that is started often enough before it meets anybody has the higher
-one. One that is told that another life holds its identity (kvnode.runtime.peers.incarnations) gives
-its start number back and ends the node, so that a copy that is started again and again never
-outnumbers the life that it was copied from.
-Tests: tests/unit/runtime/peers/test_identity.py. Source: docs/cli.md; failures 7 and 9.
+Each run of a node is an *incarnation*. Its start number increases with every start, and every peer
+remembers it. This detects a store that has lost writes:
+
+- If a peer knows an incarnation of this node that the store does not, the data directory was
+  restored or wiped, or a copy ran in its place. The node becomes unproven. Start numbers alone
+  could not show this, because an old directory that is started often enough in isolation gets the
+  higher number.
+- If an empty store receives a topology in which its node already votes, the node also becomes
+  unproven, because no remaining peer may know its earlier incarnation.
+
+If a peer reports that another incarnation holds this identity (kvnode.runtime.peers.incarnations),
+the node restores its previous start number and exits. A copy that is started repeatedly therefore
+never overtakes the original.
 """
 
 from __future__ import annotations
@@ -43,15 +47,17 @@ from kvproto import peer_pb2
 log = logging.getLogger(__name__)
 
 _LIVES = 64
-"""Lives of its own that a store knows by name, the newest. A peer that was away for longer has it
-doubt itself in vain."""
+"""How many of its own recent incarnations a store remembers.
+
+A peer that was away for more restarts than this makes the node unproven unnecessarily.
+"""
 _NUMBER = struct.Struct("<Q")
 _OWN_START = b"start"
 _PEER_START = b"peer-start/"
 
 
 class NodeIdentity(TopologyFollower):
-    """This node's name, number, incarnation and start number."""
+    """This node's id, member number, incarnation and start number, and those of its peers."""
 
     def __init__(
         self,
@@ -80,16 +86,16 @@ class NodeIdentity(TopologyFollower):
         self._is_restored = is_restored
         self.start_number = 0
         self._lives: tuple[int, ...] = (incarnation,)
-        """Incarnations, newest first, whose writes this store has, or knows that it may lack."""
+        """The incarnations, newest first, whose writes this store has or knows it may lack."""
         self._peers: dict[str, Incarnation] = {}
         self._unwritten: deque[WriteBatch] = deque()
-        """Waits for room: one for each life that began meanwhile."""
+        """Batches that wait for the store to accept writes: one per incarnation seen meanwhile."""
         self._start_before: bytes | None = None
         self._opens_cursors: dict[int, bool] = {}
         """By member number, from the latest hello of each peer."""
 
     def begin_life(self) -> None:
-        """Load what is known of starts, and make this one durable before anything is issued."""
+        """Load the known incarnations, and durably record this one before any dot is issued."""
         batch = WriteBatch()
         found = self._engine.multi_get(Family.META, [_OWN_START])[0]
         if isinstance(found, ReadFailure):
@@ -104,7 +110,7 @@ class NodeIdentity(TopologyFollower):
         self._engine.flush()
 
     def on_linked(self, frame: peer_pb2.PeerFrame) -> None:
-        """A peer whose hello this is has been let in, or has let us in."""
+        """Record a peer's capabilities after a successful handshake in either direction."""
         hello, member = frame.hello, self.topology.member(frame.hello.node)
         if self._membership is not None and frame.epoch == PLANNED_EPOCH:
             self._membership.on_new(hello.node)
@@ -118,7 +124,7 @@ class NodeIdentity(TopologyFollower):
         return all(self._opens_cursors.get(each.number, True) for each in self.topology.members)
 
     def hello(self, to: str) -> peer_pb2.Hello:
-        """Return what this node says first to `to`."""
+        """Return this node's hello for the peer `to`."""
         known = self.known_life(to)
         return peer_pb2.Hello(
             node=self.id,
@@ -137,25 +143,29 @@ class NodeIdentity(TopologyFollower):
         )
 
     def is_news_to(self, frame: peer_pb2.PeerFrame) -> bool:
-        """Say whether the next hello to who sent this one brings our topology: theirs is older. Who
-        slept through many changes, or lost its disk, may know none of those who are members now."""
+        """Return whether the next hello to this frame's sender must carry the newer topology.
+
+        A node that missed many changes or lost its disk may know none of the current members.
+        """
         return self.is_older(frame) and frame.hello.votes
 
     def outdated(self, hello: peer_pb2.Hello) -> str | None:
-        """Return why who says this cannot be a peer, if it is of a version that knows of no changes
-        and the cluster was changed: it would keep and tell a part of the topology, and find nothing
-        in keyspaces that were made since."""
+        """Return why the sender's version is too old for this cluster, or None.
+
+        A version without topology changes cannot join a cluster that has had one. It would store
+        and pass on only part of the topology, and find nothing in the keyspaces created since.
+        """
         if hello.votes or self.topology.epoch <= FIRST_EPOCH:
             return None
         return (
             f"{hello.node} runs a version of kvnode that is too old for cluster "
-            f"{self.topology.name}, which was changed while it served: start it with a newer one"
+            f"{self.topology.name}, whose topology was changed online: upgrade that node"
         )
 
     def dissent(self, frame: peer_pb2.PeerFrame) -> str | None:
-        """Return why who sent a hello cannot be a peer, if it takes others for owners than we do.
+        """Return why the sender cannot be a peer if the two disagree on ownership, or None.
 
-        Each would believe the other when it says that there is nothing under a key.
+        Otherwise each would trust the other's answer that a key does not exist.
         """
         if self.is_outside:
             return self.why_apart
@@ -163,37 +173,43 @@ class NodeIdentity(TopologyFollower):
         if frame.epoch != self.topology.epoch or theirs in (0, ours):
             return None
         return (
-            f"{self.id} and {frame.hello.node} disagree on who owns what: their cluster.toml must "
-            "name the same nodes in the same order, and the same partitions, racks, weights and n"
+            f"{self.id} and {frame.hello.node} disagree on partition ownership: their "
+            "cluster.toml must list the same nodes in the same order, with the same "
+            "partitions, racks, weights and n"
         )
 
     def known(self, peer: str) -> tuple[int, int]:
-        """Return the newest (start number, incarnation) that is known of a peer; (0, 0) if none."""
+        """Return the newest known (start number, incarnation) of a peer, or (0, 0)."""
         return self.known_life(peer)[:2]
 
     def known_life(self, peer: str) -> Incarnation:
-        """Return the newest life that is known of a peer."""
+        """Return the newest known incarnation of a peer."""
         return self._peers.get(peer, NOBODY)
 
     def on_hello(self, hello: peer_pb2.Hello, *, is_answer: bool = True) -> None:
-        """A peer says who it is, and what it knows of us. `is_answer`: it has let us in."""
+        """Process a peer's hello: its own incarnation, and the one that it knows of this node.
+
+        `is_answer` means that the hello is a response, in which the peer accepted this node.
+        """
         known, claim = self.known_life(hello.node), claim_of(hello)
         if hello.restored and claim.start <= known.start:
-            # The number that it will go by as soon as it hears of the one that we know.
+            # The peer will adopt this number as soon as it learns the one known here.
             claim = claim._replace(start=known.start + 1)
         if claim.incarnation != known.incarnation and claim.start > known.start:
             self._remember(hello.node, claim)
         if hello.known_incarnation not in (0, *self._lives):
             self._admit_lost_life(hello)
-        # Not before we are let in: a copy may live, and a number that was only heard of is no claim
-        # to its place.
+        # Adopt a higher number only once the peer has accepted this node. Until then another copy
+        # may be running, and knowing its number gives no right to replace it.
         knows_another = hello.known_incarnation not in (0, self.incarnation)
         if is_answer and knows_another and hello.known_start >= self.start_number:
             self.start_number = hello.known_start + 1
             self._write_start(WriteBatch())
 
     def on_refused_for_good(self, why: str) -> None:
-        """Another life holds this identity: give the start number back, and end the node."""
+        """Restore the previous start number and stop, because another incarnation has this
+        identity.
+        """
         batch = WriteBatch()
         if self._start_before is None:
             batch.delete(Family.META, _OWN_START)
@@ -208,12 +224,12 @@ class NodeIdentity(TopologyFollower):
         self.pump.fail(ServeError(why))
 
     def header(self) -> Header:
-        """Return what the next frame says of this node."""
+        """Return the header for the next frame."""
         topology = self._node.topology
         return Header(topology.cluster_id, topology.epoch, self._node.clock.read(self._wall_ms()))
 
     def begin_frame(self, *, with_topology: bool) -> peer_pb2.PeerFrame:
-        """Return a frame to another node. No topology is told that nobody goes by."""
+        """Return a new frame for a peer. A topology that is only planned is never attached."""
         frame = new_frame(self.header())
         if with_topology and not self.topology.is_planned:
             frame.topology.CopyFrom(encode_topology(self.topology))
@@ -234,20 +250,24 @@ class NodeIdentity(TopologyFollower):
     def _keep(self, topology: Topology) -> None:
         if self._has_forgotten(topology):
             log.error(
-                "store_is_new epoch=%d: %s was a member, and its store knows nothing of that: its "
-                "reads do not count until its partitions have been compared with its peers'",
+                "store_is_new epoch=%d: %s was already a member, but its store is empty: its "
+                "reads do not count towards quorums until anti-entropy has repaired its "
+                "partitions",
                 topology.epoch,
                 self.id,
             )
             batch = WriteBatch()
             self._node.agreement.begin_anew(self.incarnation, batch)
             note_doubt(batch)
-            self._engine.write(batch)  # durable with the topology
+            self._engine.write(batch)  # synced together with the topology
         super()._keep(topology)
 
     def _has_forgotten(self, topology: Topology) -> bool:
-        """Say whether this store is new, and its node was a member before: who tells it of the
-        topology may never have met that life. Founders were all up at the first change."""
+        """Return whether this store is new although its node was already a member.
+
+        The sender of the topology may never have met the earlier incarnation, so the hello cannot
+        show this. The first epoch is exempt, and all initial members were up by the first change.
+        """
         member = topology.member(self.id)
         is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
         return is_late and member is not None and member.votes
@@ -259,17 +279,17 @@ class NodeIdentity(TopologyFollower):
         self._write(batch)
 
     def _admit_lost_life(self, hello: peer_pb2.Hello) -> None:
-        """A peer knows a life of this node that this store does not: it is not all there was."""
+        """Mark the store unproven, because a peer knows an incarnation that the store does not."""
         log.error(
-            "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not count "
-            "until its partitions have been compared with its peers'",
+            "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not "
+            "count towards quorums until anti-entropy has repaired its partitions",
             hello.node,
             hello.known_start,
             self.start_number,
         )
         replica = self._node.replica
         batch = WriteBatch()
-        # Durable with this batch as a whole; the next turn's says which partitions.
+        # This batch marks the whole store. The next turn's batch lists the partitions.
         replica.doubt(replica.proving.owned())
         self._node.agreement.begin_anew(self.incarnation, batch)
         self._lives = (self.incarnation, hello.known_incarnation, *self._lives[1:])[:_LIVES]
@@ -284,8 +304,9 @@ class NodeIdentity(TopologyFollower):
         return b"".join(map(_NUMBER.pack, (self.start_number, *self._lives)))
 
     def _write(self, batch: WriteBatch) -> None:
-        """Write as soon as there is room, after what waits for it; durable with whatever is synced
-        next."""
+        """Write a batch in order, retrying while the store is stalled or full. This does not
+        sync.
+        """
         self._unwritten.append(batch)
         if len(self._unwritten) == 1:
             self._write_on()
@@ -301,11 +322,11 @@ class NodeIdentity(TopologyFollower):
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:
-    """Return the newest life of each peer that this store's node has ever been linked with."""
+    """Return the newest incarnation of each peer that this store's node has ever connected to."""
     found = engine.scan(Family.META, _PEER_START, b"peer-start0", 4_096)
     return {key[len(_PEER_START) :].decode(): unpack(value) for key, value in found}
 
 
 def _unpack_start(data: bytes) -> tuple[int, ...]:
-    """Return the start number and the lives that were stored; an older version kept one life."""
+    """Return the stored start number and incarnations. Older versions stored one incarnation."""
     return tuple(number for (number,) in _NUMBER.iter_unpack(data))

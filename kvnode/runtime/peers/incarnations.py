@@ -1,18 +1,20 @@
-"""Who may be a node: what is remembered of each life, and when a later claimant must go.
+"""Decides which process may act as a node when its data directory was copied, moved or restored.
 
-A *place* is where a life's data is: a digest of the machine's id and the folder's real path, then
-words for people. One place has one life at a time (the folder is locked), so a claim from the known
-place is a restart, or an older folder restored there. A claim from another place is a move if its
-start number is higher than any known; else it is a copy, or a backup put elsewhere, and nobody but
-its operator can know that the life before it is over (`--restored`).
+An *incarnation* is one run of a node. Its *place* is a digest of the machine id and the real path
+of the data directory, followed by a readable form. The directory is locked, so one place has one
+incarnation at a time, and a hello from the known place is a restart or a restore there.
 
-Laws: a life is remembered durably before the next link of its peer, with its place and the moment
-when it began; whoever is refused for good is told who holds the identity, and what to do; of two
-lives that go on beside one another the one that answers at the node's address stays, or none.
-Tests: tests/unit/runtime/peers/test_incarnations.py, tests/cluster/test_identity.py. Source:
-failures 7 and 9. Left out: proof against copies on machines that share an id and a path (cloned
-images).
-There, a second life is noticed only while the first one answers.
+A hello from another place is a move if its start number is higher than any known. Otherwise it
+comes from a copy or a backup, and only the operator can confirm that the original is gone
+(`--restored`).
+
+Invariants:
+- An incarnation is recorded durably, with its place and start time, before the peer's next link.
+- A permanent rejection names the incarnation that holds the identity, and says what to do.
+- Of two concurrent incarnations, only the one that answers at the node's address can stay.
+
+Cloned machine images share a machine id and a path. A copy on such a machine is detected only while
+the original is answering.
 """
 
 from __future__ import annotations
@@ -41,16 +43,16 @@ _PROBE_S = 1.0
 
 
 class Incarnation(NamedTuple):
-    """One life of a node, as others remember it."""
+    """One run of a node, as its peers remember it."""
 
     start: int
     incarnation: int
     claimed_ms: int = 0
     place: str = ""
-    """Empty: it did not say."""
+    """Empty if the node did not report it."""
 
     def pack(self) -> bytes:
-        """Return it as it is stored."""
+        """Return the stored form."""
         numbers = _NUMBERS.pack(self.start, self.incarnation)
         return numbers + _CLAIMED.pack(self.claimed_ms) + self.place.encode()
 
@@ -59,15 +61,15 @@ NOBODY = Incarnation(0, 0)
 
 
 class ClaimRefusal(NamedTuple):
-    """What a claimant is told that is not let in."""
+    """The rejection of a peer that claims a node's identity."""
 
     why: str
     is_final: bool
-    """It must go for good; else it may ask again."""
+    """True if the claimant must exit. Otherwise it may retry."""
 
 
 def unpack(data: bytes) -> Incarnation:
-    """Return the life that was stored; what it did not say yet is empty."""
+    """Decode a stored incarnation. Fields that older versions did not store are empty."""
     start, incarnation = _NUMBERS.unpack_from(data)
     if len(data) < _NUMBERS.size + _CLAIMED.size:
         return Incarnation(start, incarnation)
@@ -77,13 +79,13 @@ def unpack(data: bytes) -> Incarnation:
 
 
 def claim_of(hello: peer_pb2.Hello) -> Incarnation:
-    """Return the life that says hello."""
+    """Return the incarnation that a hello claims."""
     place = hello.place[:_PLACE_CHARS_MAX]
     return Incarnation(hello.start_number, hello.incarnation, hello.claimed_ms, place)
 
 
 def place_of(folder: Path, *, machine_ids: tuple[Path, ...] = _MACHINE_IDS) -> str:
-    """Return the place of a data folder on this machine."""
+    """Return the place of a data directory on this machine."""
     host = socket.gethostname()
     machine = next((path.read_text().strip() for path in machine_ids if path.exists()), host)
     real = folder.resolve()
@@ -93,12 +95,12 @@ def place_of(folder: Path, *, machine_ids: tuple[Path, ...] = _MACHINE_IDS) -> s
 
 
 def is_elsewhere(one: str, other: str) -> bool:
-    """Say whether two places differ; who does not say where it is may be anywhere."""
+    """Return whether two places are known to differ. An empty place differs from none."""
     return bool(one and other) and one[:_DIGEST_DIGITS] != other[:_DIGEST_DIGITS]
 
 
 def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
-    """Return why a claimant must go for good, by what is remembered; empty: it need not."""
+    """Return why the stored incarnation rules out a claimant permanently, or "" if it does not."""
     claim = claim_of(hello)
     if (
         hello.restored
@@ -108,27 +110,28 @@ def judge(node: str, known: Incarnation, hello: peer_pb2.Hello) -> str:
     ):
         return ""
     return (
-        f"{node} is held by a life at {_words(known.place)} (start {known.start}, incarnation "
-        f"{known.incarnation:016x}, since {_moment(known.claimed_ms)}); this one, at "
-        f"{_words(claim.place)}, is only start {claim.start}: a copy or a backup of its folder. "
-        "Start the node there. Only if that folder is lost for good, start this one with --restored"
+        f"{node} last ran at {_words(known.place)} (start {known.start}, incarnation "
+        f"{known.incarnation:016x}, since {_moment(known.claimed_ms)}); this process, at "
+        f"{_words(claim.place)}, is only start {claim.start}, so it uses a copy or a backup "
+        "of the data directory. Start the node from the original directory. Only if that is "
+        "permanently lost, start this one with --restored"
     )
 
 
 def question(
     node: str, known: Incarnation, hello: peer_pb2.Hello, *, is_beside: bool
 ) -> str | None:
-    """Say whether it is to be asked who answers at a claimant's address.
+    """Decide whether the node's address must be probed before a claimant is accepted.
 
     Args:
-        node: whose identity is claimed.
-        known: its newest life that is remembered.
-        hello: of the claimant.
-        is_beside: another life of it is linked here.
+        node: The id that is claimed.
+        known: The newest known incarnation of that node.
+        hello: The claimant's hello.
+        is_beside: Whether another incarnation of the node is connected here.
 
     Returns:
-        None: there is no need, let it in. Else why it must go if nobody answers; empty: it may
-        come in then.
+        None if the claimant can be accepted without a probe. Otherwise the reason to reject it even
+        if no other incarnation answers the probe, or "" if it is accepted in that case.
     """
     if hello.incarnation == known.incarnation and not is_beside:
         return None
@@ -139,25 +142,28 @@ def question(
 def refusal_of(
     known: Incarnation, hello: peer_pb2.Hello, why: str, *, alive: int, address: str, beside: int
 ) -> ClaimRefusal | None:
-    """Return what a claimant is told now that it was asked who answers at its node's address; None:
-    it is let in, and takes the place of whoever is linked here under its name.
+    """Decide on a claimant after probing its node's address.
 
     Args:
-        known: the newest life of the node that is remembered.
-        hello: of the claimant.
-        why: it must go if nobody else answers (`question`); empty: it need not.
-        alive: the incarnation that answers at its node's address; 0: none does.
-        address: that one, for words.
-        beside: another life of the node that was heard here lately; 0: none was.
+        known: The newest known incarnation of the node.
+        hello: The claimant's hello.
+        why: The result of `needs_probe`: a reason to reject the claimant in any case, or "".
+        alive: The incarnation that answered the probe, or 0.
+        address: The probed address, for messages.
+        beside: Another incarnation of the node that recently sent a frame here, or 0.
+
+    Returns:
+        The rejection, or None if the claimant is accepted and replaces any connected incarnation.
     """
     if alive not in (0, hello.incarnation):
         return ClaimRefusal(_refuse_beside(hello.node, known, alive, address), is_final=True)
     if why:
         return ClaimRefusal(why, is_final=True)
-    # One that answers there itself is alive for certain: the other is a copy, which will be judged
-    # as it dials again, or dead. To wait for its silence would let a copy go on for ever.
+    # A claimant that answered the probe is certainly alive. The other incarnation is then dead, or
+    # a copy that is rejected when it reconnects. Waiting for it to go quiet would let a copy run
+    # forever.
     if beside and not alive:
-        asks = "is a copy of its data folder in use?"
+        asks = "is a copy of its data directory in use?"
         return ClaimRefusal(f"{hello.node} is alive as incarnation {beside:016x}: {asks}", False)
     return None
 
@@ -166,15 +172,16 @@ def _refuse_beside(node: str, known: Incarnation, alive: int, address: str) -> s
     where = f" at {_words(known.place)}" if known.incarnation == alive and known.place else ""
     since = f", start {known.start}, since {_moment(known.claimed_ms)}" if where else ""
     return (
-        f"{node} is alive as incarnation {alive:016x}{where}, answering at {address}{since}: this "
-        "is a copy of its data folder. Leave it down; --restored does not help while that one lives"
+        f"{node} is alive as incarnation {alive:016x}{where}, answering at {address}{since}: "
+        "this is a copy of its data directory. Do not start it; --restored does not help "
+        "while the original is running"
     )
 
 
 async def who_answers(address: str, node: NodeId, *, tls: TLS | None = None) -> int:
-    """Return the incarnation of `node` that answers at an address; 0 if none does within 1 s.
+    """Return the incarnation of `node` that answers at an address within 1 s, or 0.
 
-    Over a connection of its own that is made now: nothing that a dead life left under way counts.
+    The probe uses a new connection, so that buffered data from a dead incarnation cannot count.
     """
     shown = None if tls is None else tls.of_node(node)
     try:

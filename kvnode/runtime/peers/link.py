@@ -1,9 +1,11 @@
-"""One dialled stream to a peer: said hello on, kept alive, and dialled again when it is lost.
+"""One outgoing stream to a peer: its handshake, heartbeats and reconnection.
 
-Laws: requests on one stream keep their order; pauses between attempts never exceed `redial_s`;
-whatever a stream ends with is no reason to stop dialling. What the other side says, and when a
-heartbeat is due, is for kvnode.runtime.peers.links to say.
-Tests: tests/unit/runtime/peers/test_links.py, tests/cluster/.
+Invariants:
+- Requests on one stream keep their order.
+- The pause between connection attempts never exceeds `redial_s`.
+- The link keeps reconnecting, whatever error ended the stream.
+
+kvnode.runtime.peers.links handles the received frames and decides when a heartbeat is due.
 """
 
 from __future__ import annotations
@@ -53,20 +55,20 @@ log = logging.getLogger(__name__)
 
 LINK, BULK = "Link", "Bulk"
 _HELLO_S = 5.0
-"""For an attempt to hear a hello; then it is made anew."""
+"""The timeout of the handshake, after which the link reconnects."""
 _LOOK_S = 0.1
-"""While an attempt is waited for: how soon one that may come earlier does."""
+"""How often a link that waits to reconnect checks whether its backoff has become shorter."""
 _QUIET = 10
-"""Times as long as a peer may be silent: after so long without a byte it is asked for one."""
+"""An idle stream is pinged after this many times `silence_ms` without a byte."""
 
 
 _EXCHANGED = frozenset((*ASKS, *TELLS))
 _SETTLING = frozenset((*SETTLE_REQUESTS, *SETTLE_TELLS))
 
 
-def payload(message: Any) -> int:  # any PeerMessage: of so many kinds mypy takes its time
-    """Return a message's bytes, for bounds; small fields count as a flat sum."""
-    # By exact type: asked for every message, and a match over classes takes three times as long.
+def payload(message: Any) -> int:  # any PeerMessage; mypy is slow on such a large union
+    """Return a message's approximate size, for memory limits. Small fields count as a constant."""
+    # This runs for every message, and a `match` over classes takes three times as long.
     kind = type(message)
     if kind is ReplicaWrite:
         return 64 + len(message.key) + len(message.record)
@@ -86,7 +88,7 @@ def payload(message: Any) -> int:  # any PeerMessage: of so many kinds mypy take
 
 
 class LinkOwner(Protocol):
-    """The peer at the other end, and what it hears of its streams."""
+    """The peer that a link connects to, with callbacks for the link's events."""
 
     number: NodeNumber
     id: NodeId
@@ -100,39 +102,40 @@ class LinkOwner(Protocol):
 
     @property
     def redial_s(self) -> float:
-        """How long a lost stream waits at most before it is dialled again."""
+        """The longest pause before a lost stream reconnects, in seconds."""
 
     def begin_frame(self, *, told: int) -> peer_pb2.PeerFrame:
-        """Return the next frame, with the topology if that of the epoch `told` is the latest that
-        the peer has heard here, and it is older."""
+        """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
 
     def hello(self) -> bytes:
         """Return the first frame of a stream."""
 
     def begin_beat(self) -> int:
-        """Return the number of the heartbeat that leaves now."""
+        """Return the sequence number for a heartbeat that is being sent now."""
 
     def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """Our hello was answered. Raises: BadFrame, if the peer will not have us."""
+        """Handle the response to this node's hello. Raise BadFrame if either side rejects the
+        other.
+        """
 
     def on_open(self) -> None:
-        """A stream is open."""
+        """Called when the main stream has opened."""
 
     def on_lost(self, kind: str) -> None:
-        """A stream is lost."""
+        """Called when an open stream is lost."""
 
     def on_heard(self, frame: peer_pb2.PeerFrame) -> None:
-        """A frame came."""
+        """Called for every received frame."""
 
     def on_answers(self, replies: PeerReplies) -> None:
-        """Answers came."""
+        """Called with the replies to reads, writes and forwarded writes."""
 
     def on_tells(self, tells: BackgroundResponses) -> None:
-        """Answers to what the background asked came."""
+        """Called with the responses to background requests."""
 
 
 class Link:
-    """One dialled stream to a peer, re-dialled for as long as the node runs."""
+    """One outgoing stream to a peer, which reconnects for as long as the node runs."""
 
     def __init__(self, peer: LinkOwner, kind: str) -> None:
         self._peer = peer
@@ -142,47 +145,46 @@ class Link:
         self._owes_beat = False
         self._last_why = ""
         self._told = 0
-        """The latest epoch that the peer was told here, or told itself."""
+        """The newest epoch that the peer has reported, or has been sent on this stream."""
         self.outgoing: Outgoing[PeerMessage] | None = None
 
     @property
     def is_open(self) -> bool:
-        """Whether both sides have said hello."""
+        """Whether the handshake has completed."""
         return self.outgoing is not None
 
     @property
     def is_overfull(self) -> bool:
-        """Whether more is unsent than may be."""
+        """Whether the unsent messages exceed the outbox limit."""
         return self.outgoing is not None and self.outgoing.is_overfull
 
     def push(self, messages: list[PeerMessage]) -> None:
-        """Send requests; dropped when the stream is not open."""
+        """Send requests. They are dropped if the stream is not open."""
         if self.outgoing is not None:
             self._peer.in_flight.begin(messages, is_bulk=self._is_bulk)
             self.outgoing.push(messages)
 
     def beat(self) -> None:
-        """Say a heartbeat, on whatever leaves next: now. It is answered at once, however slow the
-        peer's log is."""
+        """Send a heartbeat now. The peer answers it immediately, however slow its disk is."""
         self._owes_beat = True
         if self.outgoing is not None:
             self.outgoing.notice()
 
     def end(self) -> None:
-        """End the stream, whatever is under way on it; it is dialled anew."""
+        """End the stream even if requests are in flight. It then reconnects."""
         if self._stream is not None:
             self._stream.cancel()
 
     async def run(self) -> None:
-        """Dial, serve the stream, and dial again."""
+        """Connect, serve the stream and reconnect, until the peer is dropped."""
         peer = self._peer
         while not peer.is_dropped:
             await self._serve_once()
             await self._rest()
 
     async def _rest(self) -> None:
-        """Wait before the next attempt; no longer once the cluster has come to know this node."""
-        # Jitter, so that peers do not fall into step; chance decides nothing here.
+        """Wait before reconnecting. The wait is cut short if this node has become a member."""
+        # The jitter only keeps peers from reconnecting in lockstep.
         share, waited_s = random.uniform(0.2, 1), 0.0
         while (left_s := share * self._peer.redial_s - waited_s) > 0:
             await asyncio.sleep(min(left_s, _LOOK_S))
@@ -195,13 +197,15 @@ class Link:
                 self._peer.address,
                 f"/kvnode.v1.Peer/{self._kind}",
                 timeout_s=limits.silence_ms / 1_000,
-                # Else a stream on which nobody speaks (bulk, for hours) would outlive its peer.
+                # Otherwise an idle stream, such as bulk, would not notice a dead peer.
                 quiet_s=_QUIET * limits.silence_ms / 1_000,
                 tls=self._peer.tls,
             )
             await self._serve(stream)
         except (StreamEnded, BadFrame, TimeoutError) as exc:
-            self._tell_lost("no hello" if isinstance(exc, TimeoutError) else str(exc))
+            self._tell_lost(
+                "the handshake timed out" if isinstance(exc, TimeoutError) else str(exc)
+            )
         finally:
             if self._stream is not None:
                 self._stream.cancel()
@@ -209,7 +213,7 @@ class Link:
             self._close()
 
     def _tell_lost(self, why: str) -> None:
-        """Log what a stream ended with; the same again says nothing new."""
+        """Log why a stream ended, unless the reason is the same as last time."""
         if why != self._last_why:
             self._last_why = why
             log.info("link_lost peer=%s kind=%s why=%s", self._peer.id, self._kind, why)
@@ -237,11 +241,12 @@ class Link:
                 await self._hear(stream)
         except BaseExceptionGroup as group:
             if (task := asyncio.current_task()) is not None and task.cancelling():
-                # Until Python 3.13 a group forgets it, if one of its tasks fails at that moment.
+                # Before Python 3.13, a task group loses the cancellation if a task fails at that
+                # moment.
                 raise asyncio.CancelledError from None
             if group.split((StreamEnded, BadFrame))[1] is not None:
                 raise
-            # Not in an `except*`: until Python 3.11.4 that put what it raises into another group.
+            # Not in an `except*`, which before Python 3.11.4 wraps what it raises in another group.
             raise _first(group) from None
 
     async def _write(self, stream: ClientEnd, outgoing: Outgoing[PeerMessage]) -> None:

@@ -1,15 +1,16 @@
-"""Links to the other nodes: one dialled stream for small messages, one for bulk, for each peer.
+"""The outgoing links to all peers. Each peer has one stream for small messages and one for bulk.
 
-A node dials every other; on its own streams it sends requests and hears replies, on the accepted
-ones (kvnode.runtime.peers.service) the reverse. What a peer is good for is judged in
-kvnode.core.liveness.detector, from what is told to it here: hellos, echoes, answers, broken
-streams.
+Every node connects to every other. It sends requests and receives replies on the streams that it
+opened, and does the reverse on those that it accepted (kvnode.runtime.peers.service). This module
+reports handshakes, heartbeat echoes, replies and broken streams to the failure detector
+(kvnode.core.liveness.detector).
 
-Laws: requests on one stream keep their order; what is queued towards a peer is bounded, past that
-its streams are ended; pauses between attempts never exceed `reconnect_ms`, unless the cluster does
-not know this node; the detector looks when it asked to, and its changes reach the core in their
-order.
-Tests: tests/unit/runtime/peers/test_links.py, tests/cluster/.
+Invariants:
+- Requests on one stream keep their order.
+- The queue towards a peer is bounded. If it overflows, the peer's streams are ended.
+- The pause between connection attempts never exceeds `reconnect_ms`, unless this node is not a
+  member of the cluster.
+- The detector is polled when it asks to be, and its state changes reach the core in order.
 """
 
 from __future__ import annotations
@@ -46,12 +47,14 @@ from kvproto.tls import TLS
 log = logging.getLogger(__name__)
 
 _OUTSIDE_S = 5.0
-"""Between two attempts of a node that its cluster does not know: somebody must change that."""
+"""The reconnection pause of a node that is not a member. It is long because an operator must
+act.
+"""
 _NAMES = {PeerUp: "up", PeerDown: "down", PeerSuspect: "silent", PeerResponsive: "heard"}
 
 
 class Peer:
-    """Another node, as this one is linked with it."""
+    """The outgoing streams to one other node, and what is known about that node."""
 
     def __init__(
         self,
@@ -73,7 +76,7 @@ class Peer:
         self.limits = limits
         self.tls = None if tls is None else tls.of_node(member.id)
         self.is_dropped = False
-        """No member any more: its streams are ending."""
+        """Whether the peer has been dropped, so that its streams are ending."""
         self.link = Link(self, LINK)
         self.bulk = Link(self, BULK)
         self._identity = identity
@@ -81,21 +84,21 @@ class Peer:
         self._links = links
         self._detector = links.detector
         self.epoch = 0
-        """In force there when it was last heard."""
+        """The epoch in the peer's latest frame."""
         self._life = 0
         self._logged_refusal: tuple[str, int] | None = None
         """The reason and log level of the last refusal, so that each is logged once."""
         self._is_behind = False
-        """It answered our last hello by an older topology, by which we may be no member."""
+        """Whether the peer's last hello had an older topology, which may not list this node."""
         self.clock = PeerClockReport(member.number)
 
     @property
     def is_up(self) -> bool:
-        """Whether the peer answers."""
+        """Whether the failure detector considers the peer up."""
         return self._detector.standing(self.number) is PeerState.UP
 
     def send(self, messages: list[PeerMessage]) -> None:
-        """Send requests: values above `bulk_bytes` on their own stream."""
+        """Send requests. Those larger than `bulk_bytes` use the bulk stream."""
         limit = self.limits.bulk_bytes
         if self.bulk.is_open and max(map(payload, messages), default=0) > limit:
             self.bulk.push([one for one in messages if payload(one) > limit])
@@ -108,11 +111,11 @@ class Peer:
 
     @property
     def redial_s(self) -> float:
-        """How long a lost stream waits at most before it is dialled again."""
+        """The longest pause before a lost stream reconnects, in seconds."""
         return _OUTSIDE_S if self._identity.is_outside else self.limits.reconnect_ms / 2_000
 
     def begin_frame(self, *, told: int) -> peer_pb2.PeerFrame:
-        """Return the next frame, with the topology if the peer has heard of none as new."""
+        """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
         return self._identity.begin_frame(with_topology=told < self._identity.topology.epoch)
 
     def hello(self) -> bytes:
@@ -122,7 +125,11 @@ class Peer:
         return frame.SerializeToString()
 
     def on_hello(self, frame: peer_pb2.PeerFrame) -> None:
-        """The peer has answered our hello. Raises: BadFrame, if it will not have us."""
+        """Handle the response to this node's hello.
+
+        Raises:
+            BadFrame: The peer rejected this node, or this node rejects the peer.
+        """
         self.epoch = frame.epoch
         self._links.take_topology(frame)
         self._is_behind = self._identity.is_news_to(frame)
@@ -138,7 +145,7 @@ class Peer:
         if why := self._identity.outdated(frame.hello):
             self._complain(why)
         if why := judge(self.id, self._identity.known_life(self.id), frame.hello):
-            self._complain(why)  # that life will hear it when it dials us
+            self._complain(why)  # that incarnation learns of it when it connects to this node
         if frame.hello.node != self.id:
             self._complain(f"{frame.hello.node!r} answers at {self.address}")
         self._logged_refusal = None
@@ -149,20 +156,26 @@ class Peer:
         self._note_clock(frame.hello.wall_ms)
 
     def on_open(self) -> None:
-        """The link carries messages."""
+        """Report to the failure detector that the main stream has opened."""
         self.in_flight = InFlight()
         if not self.is_dropped:
             self._links.tell(self._detector.on_opened(self.number, self._life, now_us()))
 
     def on_lost(self, kind: str) -> None:
-        """One stream is gone. Nobody knows what was on it: the other goes too."""
+        """Handle the loss of a stream. Its unanswered requests are unknown, so the link as a whole
+        fails.
+        """
         if kind == LINK:
             self._links.tell(self._detector.on_lost(self.number, "connection lost", now_us()))
         else:
             self.link.end()
 
     def on_heard(self, frame: peer_pb2.PeerFrame) -> None:
-        """Something came from the peer. Raises: BadFrame."""
+        """Process the epoch, topology and heartbeat of a received frame.
+
+        Raises:
+            BadFrame: The frame carries an invalid topology.
+        """
         self.epoch = frame.epoch
         self._links.take_topology(frame)
         if not frame.HasField("heartbeat"):
@@ -175,12 +188,12 @@ class Peer:
             self._links.tell(self._detector.on_leaving(self.number, now))
 
     def on_answers(self, replies: PeerReplies) -> None:
-        """Requests were answered."""
-        self.pump.submit(replies)  # first: a client may be waiting
+        """Pass replies to the core and update the failure detector."""
+        self.pump.submit(replies)  # first, because a client may be waiting
         self._on_answered(replies.writes, replies.reads, replies.forwards)
 
     def on_tells(self, tells: BackgroundResponses) -> None:
-        """Asks were answered."""
+        """Pass background responses to the core and update the failure detector."""
         self._on_answered(tells.tells)
         self.pump.submit(tells)
 
@@ -193,18 +206,18 @@ class Peer:
             self.link.outgoing.look()
 
     def begin_beat(self) -> int:
-        """Return the number of the heartbeat that leaves now."""
+        """Return the sequence number for a heartbeat that is being sent now."""
         return self._detector.begin_beat(self.number, now_us())
 
     def end(self, why: str) -> None:
-        """Give both streams up; they are dialled anew."""
+        """End both streams. They then reconnect."""
         self._links.tell(self._detector.on_lost(self.number, why, now_us()))
         self.link.end()
         self.bulk.end()
 
     def _judge_backlog(self) -> None:
         if self.link.is_overfull or self.bulk.is_overfull:
-            self.end("too much unsent")
+            self.end("the send queue overflowed")
 
     def _complain(self, why: str, level: int = logging.ERROR) -> NoReturn:
         if (why, level) != self._logged_refusal:
@@ -219,7 +232,7 @@ class Peer:
 
 
 class Links:
-    """All peers of a node; follows the topology."""
+    """Keeps a link to every other member of the current topology."""
 
     def __init__(
         self,
@@ -232,7 +245,7 @@ class Links:
         tasks: asyncio.TaskGroup,
         tls: TLS | None = None,
     ) -> None:
-        """Args: `tls` is what this node shows to others; None: all is said in clear."""
+        """`tls` holds this node's credentials for connecting to peers. None means plaintext."""
         self._tls = tls
         self._identity = identity
         self._codec = codec
@@ -247,37 +260,37 @@ class Links:
         identity.begin_founding()
 
     def follow(self, topology: Topology) -> None:
-        """Link with exactly the other members of a topology."""
+        """Add and drop links, so that there is one to each other member of the topology."""
         wanted = {member.number: member for member in topology.members}
         wanted.pop(self._identity.number, None)
         for number in [number for number in self.peers if number not in wanted]:
-            self._drop(number, "no member any more")
+            self._drop(number, "no longer a member")
         for number, member in wanted.items():
             address = self._overrides.get(member.id, member.address)
             known = self.peers.get(number)
             if known is not None and known.address != address:
-                self._drop(number, "it has moved")
+                self._drop(number, "its address changed")
             if number not in self.peers:
                 self._dial(member, address)
-        self.beat()  # with which the topology goes
+        self.beat()  # the heartbeat carries the new topology
 
     def send(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send requests to a node; dropped if it is not linked."""
+        """Send requests to a node. They are dropped if there is no link to it."""
         peer = self.peers.get(node)
         if peer is not None:
             peer.send(messages)
 
     def beat(self) -> None:
-        """Have every peer answer now: if its topology is a newer one, that comes along."""
+        """Send a heartbeat to every peer. A peer with a newer topology includes it in its reply."""
         for peer in self.peers.values():
             peer.link.beat()
 
     def take_topology(self, frame: peer_pb2.PeerFrame) -> None:
-        """Take note of the clock and the topology that a frame brings."""
+        """Process the hybrid clock and the topology that a frame carries."""
         self._identity.take(frame)
 
     def tell(self, changes: list[PeerStateChange]) -> None:
-        """Have the core hear what has become of peers."""
+        """Log the peers' state changes and submit them to the core."""
         for event, why in changes:
             peer = self.peers.get(event.node)
             name = event.node if peer is None else peer.id
@@ -290,10 +303,10 @@ class Links:
         """End all links."""
         self._watching.cancel()
         for number in list(self.peers):
-            self._drop(number, "this node stops")
+            self._drop(number, "this node is stopping")
 
     async def _watch(self) -> None:
-        """Have the detector look whenever it wants to."""
+        """Poll the failure detector whenever it is due, and carry out its decisions."""
         while True:
             await asyncio.sleep(max(0, self.detector.next_look() - now_us()) / 1e6)
             look = self.detector.look(now_us())

@@ -1,11 +1,12 @@
-"""Whether this node is of a living cluster; if not, why, and what it waits for.
+"""Decides when a new node becomes part of a live cluster, and explains what it is waiting for.
 
-Laws: a node is of none until a topology is in force that names it: one that others follow already,
-or that of a cluster which is founded now (kvnode.core.ring.bootstrap). Until then it serves no
-client, refuses what peers ask, and says why. It begins by the newest that it was told of, once most
-members have answered, or have had a moment to: a single one may be behind, and name a node that has
-left since, or an owner that is none any more.
-Tests: tests/unit/runtime/peers/test_membership.py, tests/sim/test_founding.py, tests/cluster/.
+A node is *isolated* until it has a topology that lists it. That is either a topology that other
+nodes already use, or the first one of a cluster that bootstraps now (kvnode.core.ring.bootstrap).
+An isolated node rejects all requests from clients and peers, and gives the reason.
+
+The node adopts the newest topology that it has received, once most members have answered or a short
+wait has passed. A single member could be out of date, and list a node that has left or an owner
+that has changed.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from kvnode.core.ring.bootstrap import Bootstrap
 from kvnode.core.ring.topology import FIRST_EPOCH, NodeId, Topology
 
 Later: TypeAlias = Callable[[float, Callable[[], None]], object]
-"""Does something after so many seconds."""
+"""Schedules a callback after a number of seconds."""
 
 _MOMENT_S = 1.5
-"""What the others have to be heard before a new cluster may be founded without some of them."""
+"""How long a new cluster waits for all its nodes before it may bootstrap without some."""
 _NAMES_MAX = 8
-"""In a line for people."""
+"""The most node names that a message lists."""
 
 
 class RestartRequired(Exception):
-    """This process cannot go on as it is, and the next one on the same store can."""
+    """The process must restart on the same store in order to continue."""
 
 
 class Membership:
-    """Of a node that has no topology in force yet."""
+    """The state of a node that is waiting for its first topology."""
 
     def __init__(
         self,
@@ -41,68 +42,71 @@ class Membership:
         meant: Collection[str],
         begin_by: Callable[[Topology], None],
     ) -> None:
-        """Begin apart.
+        """Start in the isolated state.
 
         Args:
-            here: this node.
-            planned: what its cluster.toml says.
-            meant: as kvnode.core.ring.bootstrap says.
-            begin_by: puts the first topology in force.
+            here: This node's id.
+            planned: The topology from its cluster.toml.
+            meant: The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap).
+            begin_by: Installs the first topology.
         """
         self._here = here
         self._planned = planned
         self._founding = Bootstrap(here, planned, meant)
         self._begin_by = begin_by
         self._epochs: dict[str, int] = {}
-        """What members go by that have said hello: those of a newer one are about to tell it."""
+        """The epoch in each peer's hello. A peer with a newer topology is about to send it."""
         self._newest: Topology | None = None
-        """Of those that were told."""
+        """The newest topology received so far."""
         self._why_outside = ""
 
     @property
     def is_outside(self) -> bool:
-        """Whether a cluster lives without this node: it waits for nothing."""
+        """Whether the cluster is known to be running without this node as a member."""
         return bool(self._why_outside)
 
     @property
     def why_apart(self) -> str:
-        """Why this node serves nobody, in a line for people."""
+        """One line for the operator on why this node serves no requests."""
         return self._why_outside or (
-            f"{self._here} is new and has not heard {listed(self._founding.waits_for)} yet: their "
-            "cluster may live already, so it serves nobody until it knows"
+            f"{self._here} is new and has not reached {listed(self._founding.waits_for)} yet: "
+            "it serves no requests until it knows whether the cluster is already running"
         )
 
     def begin(self, later: Later) -> None:
-        """Have the others take their moment, from now on."""
+        """Start the wait for the other nodes."""
         later(_MOMENT_S, self._on_waited)
         self.consider()
 
     def on_new(self, peer: str) -> None:
-        """A peer is linked that is as new as this node."""
+        """Record that a connected peer has no topology yet either."""
         self._founding.on_new(peer)
         self.consider()
 
     def on_told(self, topology: Topology) -> None:
-        """Somebody tells of the cluster that lives: this node is of it, or outside."""
+        """Record a topology of the running cluster, which may or may not list this node."""
         if self._newest is not None and topology.epoch <= self._newest.epoch:
-            return  # by somebody who is behind
+            return  # the sender is out of date
         self._newest = topology
         self._why_outside = ""
         if topology.member(self._here) is None:
             have = listed(one.id for one in topology.members)
             self._why_outside = (
-                f"{self._here} is no member of cluster {topology.name} ({have}), which lives: it "
-                f"serves nobody until `kvnode add {self._here} HOST:PORT` has it join"
+                f"{self._here} is not a member of the running cluster {topology.name} "
+                f"({have}): it serves no requests until you add it with `kvnode add "
+                f"{self._here} HOST:PORT`"
             )
         self.consider()
 
     def on_hello(self, peer: str, epoch: int) -> None:
-        """A member says which topology it goes by."""
+        """Record the epoch that a peer reported in its hello."""
         self._epochs[peer] = epoch
         self.consider()
 
     def consider(self) -> None:
-        """Go by the topology of the living cluster, or found it, if enough agree."""
+        """Adopt the running cluster's topology, or bootstrap a new one, if enough peers have
+        answered.
+        """
         if self.is_outside:
             return
         if self._newest is None:
@@ -112,7 +116,7 @@ class Membership:
             self._begin_by(self._newest)
 
     def _do_most_know(self, topology: Topology) -> bool:
-        """Say whether no newer one can be in force at most members."""
+        """Return whether enough voters have answered to rule out a newer topology at a majority."""
         voters = {member.id for member in topology.voters}
         heard = {peer for peer, epoch in self._epochs.items() if epoch <= topology.epoch}
         return voters <= heard | {self._here} or 2 * len(heard & voters) > len(voters)
@@ -123,7 +127,7 @@ class Membership:
 
 
 def listed(names: Iterable[str]) -> str:
-    """Return names for people: n1, n2 and n3."""
+    """Join names for a message, as in "n1, n2 and n3"."""
     *some, last = names
     if len(some) >= _NAMES_MAX:
         return f"{', '.join(some[: _NAMES_MAX - 1])} and {len(some) + 2 - _NAMES_MAX} more"

@@ -1,9 +1,10 @@
-"""The accepting side of the links: other nodes' requests come in, replies go out.
+"""The accepting side of peer links, which receives other nodes' requests and sends the replies.
 
-Laws: the first frame is a hello; a foreign cluster is refused, and so is a second living
-incarnation of one node, and a copy of a folder that lives elsewhere
-(kvnode.runtime.peers.incarnations); a request under an older topology is refused with the newer one
-attached. Tests: tests/unit/runtime/peers/test_service.py, tests/cluster/.
+Invariants:
+- The first frame of a stream is a hello.
+- The handshake rejects a node of another cluster, a second live incarnation of a node, and a copy
+  of a data directory that is in use elsewhere (kvnode.runtime.peers.incarnations).
+- A request made under an older topology is rejected, and the reply carries the newer topology.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ SERVICE = "kvnode.v1.Peer"
 
 
 class InboundLink:
-    """One accepted stream: who is at its other end, and the replies that go there."""
+    """One accepted stream: the peer at its other end, and the queue of replies to it."""
 
     def __init__(
         self,
@@ -68,28 +69,28 @@ class InboundLink:
         self.number = number
         self.incarnation = incarnation
         self.in_flight = InFlight()
-        """One for both streams of a peer."""
+        """The unanswered requests. Both streams of a peer share this object."""
         self.is_bulk = is_bulk
         self.heard_us = now_us()
         self.owes_topology = False
         self.owes_heartbeat = False
         self.echo = 0
-        """The number of the last heartbeat that was heard and not answered."""
+        """The sequence number of the last heartbeat that was received and not yet answered."""
         self.hearing: asyncio.Task[None] | None = None
         self._service = service
         self.outgoing: Outgoing[PeerMessage] = Outgoing(
             self._encode,
             payload,
-            # On bulk a message has no company to wait for.
+            # Bulk messages are not held back for batching.
             lambda: 0 if is_bulk else self.in_flight.count,
             lambda: self.in_flight.answers.ms,
             service.limits,
         )
 
     def push(self, messages: list[PeerMessage]) -> None:
-        """Queue replies; where there is no room for a record its read is refused.
+        """Queue replies. A read whose record does not fit in the queue is rejected instead.
 
-        A peer that reads nothing, and asks on, loses its stream, and dials again.
+        A peer that keeps sending requests without reading the replies loses its stream.
         """
         if not (left := self.outgoing.offer(messages)):
             return
@@ -99,13 +100,13 @@ class InboundLink:
             self.end()
 
     def end(self) -> None:
-        """End the stream, whatever is under way on it: the peer dials again."""
+        """End the stream even if requests are in flight. The peer then reconnects."""
         self.outgoing.close()
         if self.hearing is not None:
             self.hearing.cancel()
 
     def answer_heartbeat(self) -> None:
-        """Say at once that we are here: in the next frame, which leaves now."""
+        """Send a heartbeat reply immediately."""
         self.owes_heartbeat = True
         self.outgoing.notice()
 
@@ -122,7 +123,7 @@ class InboundLink:
 
 
 class PeerService:
-    """`kvnode.v1.Peer`."""
+    """Implements `kvnode.v1.Peer` for one node."""
 
     def __init__(
         self,
@@ -135,8 +136,11 @@ class PeerService:
         who_answers: Callable[[str, NodeId], Awaitable[int]] | None = None,
         tls: TLS | None = None,
     ) -> None:
-        """Serve peers; `overrides` are addresses of some, in place of the topology's, and `tls` is
-        what those are shown who are asked whether they live."""
+        """Create the service.
+
+        `overrides` replaces the topology's addresses of some peers. `tls` holds the credentials for
+        probing which incarnation answers at a peer's address.
+        """
         self.identity = identity
         self.codec = codec
         self.limits = limits
@@ -146,14 +150,14 @@ class PeerService:
         self._streams: dict[tuple[NodeNumber, str], InboundLink] = {}
         self.is_draining = False
         self.streams: dict[str, StreamMethod] = {LINK: self._link, BULK: self._bulk}
-        """The methods of the service."""
+        """The service's streaming methods, by name."""
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Return the gRPC handlers."""
         return handlers(SERVICE, streams=self.streams)
 
     def reply(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
-        """Send replies to a node; dropped if it has no stream here."""
+        """Send replies to a node. They are dropped if it has no open stream."""
         if self._pump.tracing.open:
             self._pump.tracing.end(-node, messages)
         bulk = self._streams.get((node, BULK))
@@ -166,20 +170,23 @@ class PeerService:
             link.push(messages)
 
     def end_streams(self) -> None:
-        """End every accepted stream: what waits in them is of unknown age."""
+        """End every accepted stream, because the requests buffered in them may be arbitrarily
+        old.
+        """
         for accepted in list(self._streams.values()):
             accepted.end()
 
     def tell_topology(self) -> None:
-        """Another topology is in force: have every peer hear of it now, and before anything else
-        that comes by it."""
+        """Send the new topology to every peer now, ahead of any reply that depends on it."""
         for accepted in self._streams.values():
             accepted.owes_topology = True
             if not accepted.is_bulk:
                 accepted.answer_heartbeat()
 
     def drain(self) -> None:
-        """Coordinate nothing new for other nodes from here on, and tell them to go around us."""
+        """Stop accepting forwarded writes, and notify the peers so that they route around this
+        node.
+        """
         self.is_draining = True
         for accepted in self._streams.values():
             if not accepted.is_bulk:
@@ -194,10 +201,10 @@ class PeerService:
     async def _serve(self, kind: str, stream: Stream) -> None:
         self._require_room()
         accepted = await self._meet(kind, stream)
-        self._require_room()  # still: whoever is let in now is not turned away any more
+        self._require_room()  # again, because the store may have blocked during the handshake
         place = (accepted.number, kind)
         for earlier in self._of(accepted.number):
-            # Of an earlier stream, or an earlier life: whatever still comes on it is not to be had.
+            # End the streams that this one replaces, and those of an earlier incarnation.
             if earlier.is_bulk == accepted.is_bulk or earlier.incarnation != accepted.incarnation:
                 earlier.end()
             elif accepted.is_bulk:
@@ -214,7 +221,8 @@ class PeerService:
             )
         except BadFrame as exc:
             refused = str(exc)
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+        # noqa: BLE001 (passed on: it stops the node)
+        except Exception as exc:  # noqa: BLE001
             self._pump.fail(exc)
         finally:
             accepted.outgoing.close()
@@ -225,21 +233,21 @@ class PeerService:
             raise StreamEnded(Code.INVALID_ARGUMENT, refused)
 
     def _require_room(self) -> None:
-        """Raises: StreamEnded, while nothing can be stored here."""
+        """Raise StreamEnded if the store cannot accept writes."""
         if self._pump.is_blocked:
             raise StreamEnded(Code.UNAVAILABLE, BLOCKED)
 
     async def _meet(self, kind: str, stream: Stream) -> InboundLink:
-        """Exchange hellos. Whoever does not get that far is refused."""
+        """Run the handshake with a timeout. Raise StreamEnded if it fails."""
         try:
             async with asyncio.timeout(_HELLO_S):
                 return await self._greet(kind, stream)
         except TimeoutError:
-            raise StreamEnded(Code.DEADLINE_EXCEEDED, "no hello came") from None
+            raise StreamEnded(Code.DEADLINE_EXCEEDED, "timed out waiting for a hello") from None
         except BadFrame as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from None
         except StreamEnded:
-            raise  # refused already, or gone
+            raise  # already rejected or disconnected
         except Exception as exc:
             self._pump.fail(exc)
             raise
@@ -252,7 +260,8 @@ class PeerService:
             raise StreamEnded(Code.PERMISSION_DENIED, text)
         _require_own(frame.hello.node)
         self.identity.take(frame)
-        # With the topology, if it goes by none: so a stranger learns that its cluster lives.
+        # Attach the topology if the sender's is older, so that a new node learns that the cluster
+        # is running.
         reply = self.identity.begin_frame(with_topology=self.identity.is_news_to(frame))
         member = self.identity.topology.member(frame.hello.node)
         refused = await self._refusal(member, frame)
@@ -272,9 +281,11 @@ class PeerService:
     async def _refusal(
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
-        """Return why a claimant is not let in, if it is not."""
+        """Return the rejection for a peer's hello, or None if the peer is accepted."""
         if member is None:
-            return incarnations.ClaimRefusal(f"{frame.hello.node!r} is no member", is_final=False)
+            return incarnations.ClaimRefusal(
+                f"{frame.hello.node!r} is not a member", is_final=False
+            )
         if why := self.identity.outdated(frame.hello):
             return incarnations.ClaimRefusal(why, is_final=True)
         if dissent := self.identity.dissent(frame):
@@ -284,7 +295,7 @@ class PeerService:
             if hello.incarnation == self.identity.incarnation:
                 return None
             return incarnations.ClaimRefusal(
-                f"{hello.node} is this node, and it is alive", is_final=False
+                f"{hello.node} is this node's own id, and this node is running", is_final=False
             )
         known = self.identity.known_life(hello.node)
         is_beside = bool(self._others(number, hello))
@@ -299,16 +310,16 @@ class PeerService:
         )
 
     def _heard_beside(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
-        """Return the incarnation of another life of a peer that was heard lately; 0: none was."""
+        """Return another incarnation of the peer that sent a frame recently, or 0."""
         others = self._others(number, hello)
-        # Bulk may be silent for hours: what counts is when the peer was last heard at all.
+        # The bulk stream may be idle for hours, so use the latest frame on either stream.
         heard_us = max((one.heard_us for one in others), default=Instant(0))
         if not others or now_us() - heard_us > 1_000 * self.limits.silence_ms:
             return 0
         return others[0].incarnation
 
     def _others(self, number: NodeNumber, hello: peer_pb2.Hello) -> list[InboundLink]:
-        """Return the streams of other lives of a peer."""
+        """Return the streams of the peer's other incarnations."""
         return [one for one in self._of(number) if one.incarnation != hello.incarnation]
 
     def _of(self, number: NodeNumber) -> list[InboundLink]:
@@ -323,7 +334,11 @@ class PeerService:
             await self._pump.has_room()
 
     def _take_frame(self, accepted: InboundLink, frame: peer_pb2.PeerFrame) -> None:
-        """Raises: BadFrame."""
+        """Decode a frame and submit its requests to the core.
+
+        Raises:
+            BadFrame: The frame is malformed.
+        """
         accepted.heard_us = now_us()
         self.identity.take(frame)
         accepted.owes_topology |= self.identity.is_older(frame)
@@ -349,7 +364,7 @@ class PeerService:
         if (asks := self.codec.asks(accepted.number, frame)) is not None:
             self._take_asks(accepted, asks, frame)
         for letter in self.codec.letters(accepted.number, frame):
-            self._pump.submit(letter)  # each names the epoch that it is about
+            self._pump.submit(letter)  # these carry their own epoch
 
     def _take_asks(
         self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
@@ -362,10 +377,10 @@ class PeerService:
 
 
 def _require_own(node: str) -> None:
-    """See that whoever calls itself so has the certificate for it. Raises: StreamEnded."""
+    """Raise StreamEnded unless the caller's certificate is that of the node it claims to be."""
     visitor = HERE.get()
     if not visitor.is_free and visitor.node != node:
-        text = f"this certificate is {visitor.node}'s, and not {node}'s"
+        text = f"this certificate belongs to {visitor.node}, not to {node}"
         log.warning("peer_refused from=%s why=%s", visitor.address, text)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
 
@@ -373,10 +388,16 @@ def _require_own(node: str) -> None:
 def refused_by_epoch(
     requests: PeerRequests, frame: peer_pb2.PeerFrame, epoch: int
 ) -> list[PeerMessage]:
-    """Return the answers to requests of a frame that this node does not decide by."""
+    """Return rejections for requests that were made under a topology that this node does not
+    use.
+    """
     refused, nothing = Status.REFUSED_EPOCH, Encoded(b"")
-    is_stale = frame.epoch < epoch  # else this node goes by none yet
-    text = f"epoch {frame.epoch} is older than {epoch}" if is_stale else "this node is new"
+    is_stale = frame.epoch < epoch  # otherwise this node has no topology yet
+    text = (
+        f"epoch {frame.epoch} is older than {epoch}"
+        if is_stale
+        else ("this node has not joined the cluster yet")
+    )
     stale, none = ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED
     return [
         *(ReplicaWriteReply(one.id, refused, nothing) for one in requests.writes if one.id),
@@ -386,7 +407,7 @@ def refused_by_epoch(
 
 
 def _shortened(message: PeerMessage) -> PeerMessage:
-    """Return what to say in the place of a reply that finds no room."""
+    """Return a short rejection to send instead of a reply that does not fit in the queue."""
     if isinstance(message, SliceResponse):
         return refuse_slice(message, Status.REFUSED_LOAD)
     if not isinstance(message, ReplicaReadReply):

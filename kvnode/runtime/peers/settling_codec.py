@@ -1,8 +1,7 @@
-"""What owners say to one another in settling: messages of the core to the wire and back.
+"""Encodes and decodes the messages with which replicas settle conflicts.
 
-Each kind of message has rows of its own, which protobuf lists in order.
-Law: what is decoded is what was encoded. Tests: tests/unit/runtime/peers/test_settling_codec.py.
-Source: docs/internals/storage-format.md.
+Each kind of message has its own repeated field, with one row per message. See
+docs/internals/storage-format.md.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ _RULE_MAX = 1_000
 
 
 class BadSettling(Exception):
-    """These rows are nothing that a peer may ask or tell."""
+    """A peer sent a malformed message for settling conflicts."""
 
 
 def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> None:
-    """Put asks into a frame."""
+    """Add settling requests to a frame."""
     for ask in asks:
         match ask:
             case StateRequest(number, key, epoch, digest):
@@ -60,10 +59,10 @@ def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> 
 
 
 def decode_settle_asks(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
-    """Return the asks of a frame.
+    """Return the settling requests of a frame.
 
     Raises:
-        BadSettling: keys, dots or rules that cannot be.
+        BadSettling: A key, dot or rule is invalid.
     """
     asks: list[SettleAsk] = [
         StateRequest(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
@@ -78,7 +77,7 @@ def decode_settle_asks(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
 
 
 def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell]) -> None:
-    """Put tells into a frame."""
+    """Add settling responses to a frame."""
     for tell in tells:
         match tell:
             case StateResponse():
@@ -98,7 +97,7 @@ def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell])
 
 
 def decode_settle_tells(rows: peer_pb2.SettleTells) -> list[SettleTell]:
-    """Return the tells of a frame."""
+    """Return the settling responses of a frame."""
     tells: list[SettleTell] = [
         StateResponse(row.id, row.known, row.incarnation, row.same, row.record)
         for row in rows.states
@@ -109,7 +108,7 @@ def decode_settle_tells(rows: peer_pb2.SettleTells) -> list[SettleTell]:
 
 
 def payload(message: SettleAsk | SettleTell) -> int:
-    """Return about how many bytes a message takes in a frame."""
+    """Return the approximate size of a message in a frame, in bytes."""
     match message:
         case StateRequest():
             return len(message.key)
@@ -128,7 +127,7 @@ def payload(message: SettleAsk | SettleTell) -> int:
 def _decode_log(row: peer_pb2.LogLosers) -> LogLosers:
     winner = _decode_dots(row.winner)
     if len(winner) != 1 or len(row.rule) > _RULE_MAX:
-        raise BadSettling("not one winner, or a rule that is too long")
+        raise BadSettling("a conflict must have exactly one winner and a rule of limited length")
     return LogLosers(
         row.id,
         _key(row.key),
@@ -147,13 +146,16 @@ def _decode_keep(row: peer_pb2.KeepLosers) -> KeepLosers:
         or len(names) > LOG_HANDOFF_ENTRIES
         or names != sorted({*names})
     ):
-        raise BadSettling(f"{len(names)} names of {len(row.value)} entries, or out of order")
+        raise BadSettling(
+            f"invalid conflict log entries: {len(names)} names for {len(row.value)} values, too "
+            "many, or out of order"
+        )
     return KeepLosers(row.id, tuple(zip(names, row.value, strict=True)))
 
 
 def _key(data: bytes) -> StorageKey:
     if not is_storage_key(data):
-        raise BadSettling("a key that is no storage key")
+        raise BadSettling("invalid storage key")
     return StorageKey(data)
 
 

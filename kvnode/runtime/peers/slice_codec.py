@@ -1,9 +1,8 @@
-"""What owners tell of ranges for clients' listings: messages of the core to columns and back.
+"""Encodes and decodes the requests for slices of a key range, from which scan pages are built.
 
-An ask for a slice is one for keys with more to say: a node that knows of no slices answers the ask
-that it understands, which tells whoever asked that it is an older one.
-Law: what is decoded is what was encoded. Tests: tests/unit/runtime/peers/test_slice_codec.py.
-Source: docs/internals/storage-format.md.
+A slice request is sent as an anti-entropy keys request with extra fields. A node too old to know
+slices answers it as a keys request, which shows the sender that the node is old. See
+docs/internals/storage-format.md.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ _STATUSES = tuple(Status)
 
 
 def encode_slice_ask(row: peer_pb2.AskKeys, ask: SliceRequest) -> None:
-    """Fill a row with an ask."""
+    """Encode a slice request into a row."""
     span = ask.span
     row.id, row.partition, row.start, row.end = ask.id, ask.partition, span.start, span.end
-    row.limit = 1  # for who takes it for an ask for keys
+    row.limit = 1  # for older nodes, which treat this as a keys request
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
     row.slice.limit, row.slice.room = ask.limit, ask.room
     row.slice.records, row.slice.alone = ask.with_records, ask.is_alone
@@ -30,7 +29,7 @@ def encode_slice_ask(row: peer_pb2.AskKeys, ask: SliceRequest) -> None:
 
 
 def decode_slice_ask(row: peer_pb2.AskKeys) -> SliceRequest:
-    """Return the ask of a row."""
+    """Decode the slice request in a row."""
     said = row.slice
     span = KeyRange(
         row.start,
@@ -53,7 +52,7 @@ def decode_slice_ask(row: peer_pb2.AskKeys) -> SliceRequest:
 
 
 def encode_slice(row: peer_pb2.TellSlice, tell: SliceResponse) -> None:
-    """Fill a row with what an owner tells."""
+    """Encode a slice response into a row."""
     row.id, row.status, row.place, row.looked = tell.id, tell.status, tell.place, tell.looked
     row.key.extend(tell.keys)
     row.state.extend(tell.states)
@@ -64,19 +63,19 @@ def encode_slice(row: peer_pb2.TellSlice, tell: SliceResponse) -> None:
 
 
 def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:
-    """Return what a row tells.
+    """Decode the slice response in a row.
 
     Raises:
-        ValueError: columns that do not fit one another, or say what there is not.
+        ValueError: The columns are inconsistent or hold invalid values.
     """
     count = len(row.key)
     lasts = tuple(row.lasts) or (FOREVER,) * count
     if not (len(row.state) == len(lasts) == count <= SLICE_KEYS):
-        raise ValueError("columns of different lengths, or too long ones, in a slice")
+        raise ValueError("a slice has columns that are too long or of different lengths")
     if len(row.record) not in (0, count) or not all(map(is_storage_key, row.key)):
-        raise ValueError("records without keys, or keys that are none, in a slice")
+        raise ValueError("a slice has invalid keys, or records that do not match its keys")
     if row.status >= len(_STATUSES):
-        raise ValueError(f"{row.status} is no status of a slice")
+        raise ValueError(f"a slice has the unknown status {row.status}")
     keys = tuple(map(StorageKey, row.key))
     return SliceResponse(
         row.id,

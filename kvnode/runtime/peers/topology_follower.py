@@ -1,12 +1,14 @@
-"""Which topology this node goes by: it is put in force here, whoever tells of it.
+"""Installs new topologies on a node, whether they come from a peer or from a Paxos decision.
 
-Laws: none is followed before it is durable here; none that is older, or of another cluster; a
-process is one member for as long as it lives: where a topology has its node under another number,
-or with other partitions, it begins anew by that, as one that was removed and added again; what a
-node must forget when it comes to own a partition, it finds by the topology, also after a crash
-(kvnode.core.replica). Tests: tests/unit/runtime/peers/test_topology_follower.py,
-tests/unit/runtime/peers/test_identity.py. Left out: whether this node is of a cluster at all
-(kvnode.runtime.peers.membership), how the next topology is agreed on (kvnode.core.paxos).
+Invariants:
+- A topology is durable on this node before it is used.
+- A topology that is older than the current one, or of another cluster, is never installed.
+- A process keeps its member number and partition count. If a topology changes either, as when the
+  node was removed and added again, the process restarts with that topology.
+- The topology alone determines what a node must discard when it gains a partition, also after a
+  crash (kvnode.core.replica).
+
+kvnode.runtime.peers.membership decides on a node's first topology.
 """
 
 from __future__ import annotations
@@ -40,31 +42,31 @@ from kvproto import kv_pb2, peer_pb2
 log = logging.getLogger(__name__)
 
 TOPOLOGY = b"topology"
-"""In Family.META: the one that is in force."""
+"""The key of the current topology in Family.META."""
 RETRY_S = 0.05
 _BEHIND_S = 1.0
-"""For a topology that somebody knows of already."""
+"""How long `wait_for` waits for a topology that another node or a client already knows."""
 
 
 def on_loop(delay_s: float, act: Callable[[], None]) -> object:
-    """Do something later on the running loop."""
+    """Schedule a callback on the running event loop."""
     return asyncio.get_running_loop().call_later(delay_s, act)
 
 
 class Turns(Protocol):
-    """What runs the node's turns (kvnode.runtime.pump)."""
+    """The interface to the pump, which runs the core's turns (kvnode.runtime.pump)."""
 
     on_decided: Callable[[bytes], None]
 
     def submit(self, event: Event) -> None:
-        """Have the next turn take this event."""
+        """Queue an event for the next turn."""
 
     def fail(self, exc: BaseException) -> None:
-        """End the node, loudly."""
+        """Stop the node with an error."""
 
 
 class TopologyFollower:
-    """The topology of one node."""
+    """Tracks and installs the topology of one node."""
 
     def __init__(
         self, node: Node, node_id: NodeId, engine: Engine, *, meant: Collection[str], later: Later
@@ -72,13 +74,13 @@ class TopologyFollower:
         """Args: `meant` is as kvnode.core.ring.bootstrap says; `later` does something later."""
         self.id = node_id
         self.follow: Callable[[], None] = lambda: None
-        """Called when a newer topology is in force."""
+        """Called after a newer topology has been installed."""
         self.pump: Turns | None = None
         self._node = node
         self._engine = engine
         self._call_later = later
         self._membership: Membership | None = None
-        """While no topology is in force."""
+        """Set only until the first topology is installed."""
         if node.topology.is_planned:
             self._membership = Membership(
                 node_id, node.topology, meant=meant, begin_by=self._begin_by
@@ -87,35 +89,41 @@ class TopologyFollower:
         self._told_apart = ""
         self._begins_anew = False
         self._followed = asyncio.Event()
-        """Set whenever a newer topology is in force."""
+        """Set whenever a newer topology has been installed."""
 
     @property
     def topology(self) -> Topology:
-        """The topology in force."""
+        """The current topology."""
         return self._node.topology
 
     @property
     def why_apart(self) -> str:
-        """Why this node is of no living cluster, and serves nobody; empty: it is of one."""
+        """Why this node is not part of a live cluster and serves no requests, or "" if it is."""
         if self._membership is not None:
             return self._membership.why_apart
-        return f"{self.id} was removed by epoch {self.topology.epoch}" if self.is_removed else ""
+        return (
+            (f"{self.id} was removed from the cluster in epoch {self.topology.epoch}")
+            if self.is_removed
+            else ""
+        )
 
     @property
     def is_removed(self) -> bool:
-        """Whether its cluster has given this node up: it ends once the others know."""
+        """Whether this node has been removed from the cluster. It stops once the others know."""
         return self._membership is None and self.topology.member(self.id) is None
 
     @property
     def is_outside(self) -> bool:
-        """Whether its cluster lives without this node."""
+        """Whether this is a new node that the running cluster does not list as a member."""
         return self._membership is not None and self._membership.is_outside
 
     def _later(self, delay_s: float, act: Callable[[], None]) -> None:
         self._call_later(delay_s, partial(self._try, act))
 
     def _try(self, act: Callable[[], None]) -> None:
-        """Do what had to wait. Nobody else hears what it fails with: that ends the node."""
+        """Run a deferred action. It has no caller to raise to, so a storage error stops the
+        node.
+        """
         try:
             act()
         except StorageError as exc:
@@ -123,40 +131,46 @@ class TopologyFollower:
             self.pump.fail(exc)
 
     def attach(self, pump: Turns) -> None:
-        """Have turns hear of what happens here, and put in force what members agree on."""
+        """Connect to the pump, in order to submit events and receive Paxos decisions."""
         self.pump = pump
         pump.on_decided = self.on_decided
 
     def begin_founding(self) -> None:
-        """Links are being made: who is not heard soon need not agree that the cluster is new."""
+        """Start the bootstrap timeout. Call this when the node starts connecting to its peers."""
         if self._membership is not None:
             self._membership.begin(self._later)
 
     def take(self, frame: peer_pb2.PeerFrame) -> None:
-        """Take note of the clock, and of the topology, that a frame brings. Raises: BadFrame."""
+        """Process the hybrid clock and the topology that a frame carries.
+
+        Raises:
+            BadFrame: The topology is invalid for this cluster.
+        """
         self.observe(frame.hlc)
         if frame.HasField("topology") and frame.topology.epoch > self._node.topology.epoch:
             try:
                 self.install(frame.topology)
             except (ValueError, AssertionError) as exc:
-                raise BadFrame("a topology that this cluster cannot have") from exc
+                raise BadFrame("the topology is not valid for this cluster") from exc
             except (StorageStalled, StorageFull) as exc:
-                # It comes again with the next frame that answers one of the older epoch.
+                # Peers send it again in their next reply to a frame with the older epoch.
                 log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
         if self._membership is not None and frame.HasField("hello"):
             self._membership.on_hello(frame.hello.node, frame.epoch)
 
     def is_older(self, frame: peer_pb2.PeerFrame) -> bool:
-        """Say whether a frame is of an older epoch than this node's: its sender is told so."""
+        """Return whether a frame's epoch is older than this node's."""
         return frame.epoch < self._node.topology.epoch
 
     def refuse_void(
         self, frame: peer_pb2.PeerFrame, asks: BackgroundRequests
     ) -> list[BackgroundResponse]:
-        """Take out of a frame's asks what is void, and return what is said to that: whatever is of
-        a partition with other owners since a later epoch."""
+        """Remove the stale background requests of a frame, and return their rejections.
+
+        A request is stale if its partition's owners have changed since the frame's epoch.
+        """
         if self._membership is None and not self.is_older(frame):
-            return []  # nearly always
+            return []  # the usual case
         void = [ask for ask in asks.asks if self._is_void(ask, frame.epoch)]
         asks.asks = [ask for ask in asks.asks if ask not in void]
         return [tell for ask in void if (tell := refuse(ask)) is not None]
@@ -165,13 +179,16 @@ class TopologyFollower:
         if self._membership is not None:
             return True
         if isinstance(ask, SETTLE_REQUESTS):
-            return False  # it names its own epoch, or holds in any
+            return False  # it carries its own epoch, or is valid in any
         lines = ask.lines if isinstance(ask, RootsRequest) else (ask,)
         return any(self._rows.since(line.partition) > epoch for line in lines)
 
     def refuses(self, frame: peer_pb2.PeerFrame) -> bool:
-        """Say whether the requests of a frame are refused: its sender decides by an older topology,
-        or this node has none in force, and would say of what others hold that there is nothing."""
+        """Return whether the reads and writes of a frame must be rejected.
+
+        That is so if the sender uses an older topology, or if this node has none yet and would
+        wrongly answer that keys do not exist.
+        """
         return self.is_older(frame) or self._membership is not None
 
     def observe(self, hlc: int) -> None:
@@ -179,14 +196,14 @@ class TopologyFollower:
         raise NotImplementedError
 
     def install(self, message: kv_pb2.Topology) -> None:
-        """Put a newer topology in force: durable first, then followed by core and links.
+        """Install a newer topology: store it durably, then apply it to the core and the links.
 
         Raises:
-            ValueError, AssertionError: it is no topology of this cluster, or not a newer one.
+            ValueError, AssertionError: The topology is invalid, of another cluster, or not newer.
         """
         topology = decode_topology(message)
         if topology.cluster_id != self._node.topology.cluster_id:
-            raise ValueError("a topology of another cluster")
+            raise ValueError("the topology belongs to another cluster")
         if topology.epoch <= self._node.topology.epoch:
             raise ValueError(f"epoch {topology.epoch} is not newer")
         if self._membership is None:
@@ -197,7 +214,7 @@ class TopologyFollower:
             self._tell_apart()
 
     async def wait_for(self, epoch: int) -> None:
-        """Return once a topology of this epoch, or a later one, is in force; or a moment later."""
+        """Wait until this epoch or a later one is installed, but at most `_BEHIND_S`."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_BEHIND_S):
                 while self.topology.epoch < epoch:
@@ -205,7 +222,7 @@ class TopologyFollower:
                     await self._followed.wait()
 
     def on_decided(self, data: bytes) -> None:
-        """Members have agreed on the next topology: put it in force, unless a newer one is."""
+        """Install a topology that the members have agreed on, unless it is already outdated."""
         message = kv_pb2.Topology.FromString(data)
         if message.epoch <= self.topology.epoch:
             return
@@ -215,7 +232,7 @@ class TopologyFollower:
             self._later(RETRY_S, partial(self.on_decided, data))
 
     def _begin_by(self, topology: Topology) -> None:
-        """Go by a first topology, unless one is in force by now."""
+        """Install the first topology, unless one has been installed in the meantime."""
         if self._membership is None:
             return
         try:
@@ -224,9 +241,9 @@ class TopologyFollower:
             self._later(RETRY_S, self._membership.consider)
 
     def _go_by(self, topology: Topology) -> None:
-        """Put a topology in force, here or in the next process on this store."""
+        """Apply a topology in this process, or store it and restart if that is not possible."""
         if self._begins_anew:
-            return  # which hears of anything newer
+            return  # the restarted process will receive anything newer
         member, partitions = topology.member(self.id), self.topology.partitions
         if member is None or (member.number, topology.partitions) == (
             self._node.number,
@@ -240,7 +257,7 @@ class TopologyFollower:
         self.pump.fail(RestartRequired(f"{self.id} joins {topology.name}"))
 
     def _keep(self, topology: Topology) -> None:
-        """Have the store know what its node goes by."""
+        """Store the topology durably."""
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())
         self._engine.write(batch)
@@ -258,7 +275,7 @@ class TopologyFollower:
         self.follow()
 
     def _tell_apart(self) -> None:
-        """Log why nobody is served; the same again says nothing new."""
+        """Log why this node serves no requests, unless the reason is the same as last time."""
         if self._told_apart != self.why_apart:
             self._told_apart = self.why_apart
             log.error("alarm apart why=%s", self.why_apart)
