@@ -1,5 +1,5 @@
-# Alerts on kvnode, for Prometheus: name this file under `rule_files`, and the nodes' job `kvnode`.
-# "page": clients notice. "ticket": they will, unless somebody acts within the day.
+# Prometheus alerts for kvnode. List this file under `rule_files`, and name the nodes' scrape job `kvnode`.
+# Severity "page" means that clients are affected now. "ticket" needs action within a day.
 groups:
   - name: kvnode
     rules:
@@ -8,16 +8,16 @@ groups:
         for: 2m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} is down; the others serve its keys"
-          action: Start it again. If its disk or machine is lost for good, `kvnode replace ID NEW HOST:PORT --lost`.
+          summary: "{{ $labels.instance }} is down; the other replicas serve its keys"
+          action: Restart the node. If its disk or machine is permanently lost, run `kvnode replace ID NEW HOST:PORT --lost`.
 
       - alert: KvnodeRefuses
         expr: kvnode_up == 0
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} runs and takes no requests"
-          action: Its page /ready says why.
+          summary: "{{ $labels.instance }} is running but rejects requests"
+          action: GET /ready on the node's HTTP port returns the reason.
 
       - alert: KvnodeFails
         expr: |
@@ -26,8 +26,8 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of clients' operations fail"
-          action: Any node's page shows which nodes are away or full. Start those first.
+          summary: "{{ $value | humanizePercentage }} of client operations are failing"
+          action: Check the web UI of any node for nodes that are down or have a full disk, and fix those first.
 
       - alert: KvnodeSlow
         expr: |
@@ -35,18 +35,18 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "One operation in a hundred takes longer than {{ $value | humanizeDuration }}"
-          action: Look for the node whose load or disk stands out on any node's page.
+          summary: "The p99 latency of gets and puts is {{ $value | humanizeDuration }}"
+          action: Check the web UI of any node for a node with unusually high load or disk usage.
 
-      # What all do together has to fit into all but one.
+      # The cluster must be able to carry its total load with one node down.
       - alert: KvnodeNoHeadroom
         expr: |
           sum by (job) (rate(kvnode_busy_seconds_total[10m])) / ((count by (job) (kvnode_up == 1) > 1) - 1) > 0.8
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "If a node dies, the others are at {{ $value | humanizePercentage }} of what they can do"
-          action: Add a node (`kvnode add`), or have clients ask less.
+          summary: "If one node fails, the others will run at {{ $value | humanizePercentage }} of their capacity"
+          action: Add a node (`kvnode add`), or reduce the client load.
 
       - alert: KvnodeDiskFills
         expr: |
@@ -55,23 +55,23 @@ groups:
         for: 30m
         labels: {severity: ticket}
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full soon; it then takes no writes"
-          action: Give it a larger disk, add a node, or delete keys.
+          summary: "The disk of {{ $labels.instance }} will be full soon, and the node will then reject writes"
+          action: Enlarge the disk, add a node, or delete keys.
 
       - alert: KvnodeBehind
         expr: kvnode_hints_pending > 0 or kvnode_partitions_unproven > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has kept writes for others, or compared copies, for an hour"
-          action: Some node is away. `kvnode hints` names whom writes are kept for.
+          summary: "{{ $labels.instance }} has had undelivered hints or partitions awaiting repair for an hour"
+          action: A node is probably down. `kvnode hints` shows which nodes the hints are for.
 
       - alert: KvnodeCertificateEnds
         expr: kvnode_certificate_seconds_left < 14 * 86400
         labels: {severity: ticket}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          action: Run `kvnode certs` where the authority is, and copy the new files. No restart is needed.
+          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          action: Run `kvnode certs` on the machine that has ca.key, and copy the new files to the node. No restart is needed.
 
       - alert: KvnodeAuthorityEnds
         expr: kvnode_authority_seconds_left < 30 * 86400
@@ -99,5 +99,5 @@ groups:
         expr: increase(kvnode_alarms_total[15m]) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $labels.instance }} has logged what somebody should read"
+          summary: "{{ $labels.instance }} has logged an alarm"
           action: Look for lines with `alarm` in its log.

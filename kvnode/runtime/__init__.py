@@ -1,1 +1,3 @@
-"""What acts: gRPC services, peer streams, clocks, the pump that drives the core."""
+"""The I/O side of a node: gRPC services, peer streams, clocks, and the pump that drives the
+core.
+"""

@@ -1,9 +1,8 @@
-"""The node's two clocks: the only place where it reads time.
+"""The node's monotonic clock and wall clock.
 
-Laws: `now_us` never goes back and measures durations; `wall_ms` is what people call the time, may
-jump, and orders nothing by itself (the hybrid clock in the core does). Tests may set it off by an
-amount, in one node at a time: kvnode/runtime/lifecycle/faults.py.
-Tests: tests/contract/test_clock_contract.py, tests/unit/runtime/test_clock.py.
+`now_us` never goes back and is for measuring durations. `wall_ms` may jump, so it never orders
+events by itself; the core's hybrid clock does that. Tests can skew one node's wall clock
+(kvnode.runtime.lifecycle.faults).
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ class _Wall:
 
 
 def now_us() -> Instant:
-    """Return the monotonic instant."""
+    """Return the monotonic time in microseconds."""
     return Instant(time.monotonic_ns() // 1_000)
 
 
 def wall_ms() -> int:
-    """Return physical time in ms since 1970."""
+    """Return the wall-clock time in milliseconds since 1970."""
     return time.time_ns() // 1_000_000 + _Wall.offset_ms
 
 
 def set_wall_offset(offset_ms: int) -> None:
-    """Set this process's wall clock off by so many milliseconds; 0 makes it right again."""
+    """Skew this process's wall clock by `offset_ms`. 0 removes the skew."""
     _Wall.offset_ms = offset_ms

@@ -1,11 +1,12 @@
-"""One accepted stream: hearing and speaking at the same time, and how the two end together.
+"""Runs the reader and the writer of an accepted stream concurrently, and ends them together.
 
-gRPC leaves a write that is cancelled halfway under way, and the status that should end the stream
-then waits for ever. So here the last write ends by itself, or the stream's end is not told.
+If a gRPC write is cancelled halfway, it stays pending, and the stream's final status then waits
+forever. The last write is therefore allowed to finish by itself, within a timeout.
 
-Laws: when one side ends, so does the other; what either raises is raised as it is, once nothing is
-being written any more; that the other side is gone is no error.
-Tests: tests/cluster/test_bad_input.py, tests/cluster/test_bad_peers.py.
+Invariants:
+- When the reader or the writer ends, so does the other.
+- An exception from either is raised unchanged, after writing has stopped.
+- A disconnect of the other side is not an error.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any
 from kvproto.status import StreamEnded
 
 _LAST_WRITE_S = 2.0
-"""Who does not read the answers is not waited for any longer."""
+"""How long the last write may take if the other side does not read."""
 
 
 async def converse(
@@ -26,12 +27,12 @@ async def converse(
     speak: Coroutine[Any, Any, None],
     hush: Callable[[], None],
 ) -> None:
-    """Hear and speak until one of them ends; raise what it raised.
+    """Run a reader and a writer until either ends, and raise its exception if it failed.
 
     Args:
-        hear: reads until the other side has said all.
-        speak: writes until it is hushed.
-        hush: lets `speak` end after the message that it is writing.
+        reader: Reads until the other side closes the stream.
+        writer: Writes until `stop_writer` is called.
+        stop_writer: Makes `writer` end after the message that it is writing.
     """
     tasks = (asyncio.create_task(hear), asyncio.create_task(speak))
     try:

@@ -1,8 +1,6 @@
-"""Messages of a node as the events that they are for whoever receives them.
+"""Groups peer messages into the core's events, and limits the size of a turn.
 
-Laws: each message is in one event, in the order of its kind; a frame makes one event of each kind
-at most. Tests: tests/unit/runtime/test_events.py. Left out: how frames are read
-(kvnode.runtime.peers.codec).
+Each message goes into exactly one event, and messages of one kind keep their order.
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import SliceRequest, SliceResponse
 
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut)
-"""In the order of PeerRequests' fields."""
+"""In the order of the fields of `PeerRequests`."""
 _ACKS = {ReplicaWriteReply}
 _REPLIES = (ReplicaWriteReply, ReplicaReadReply, PutResult, Failure)
 
 
-def size_of(event: Any) -> int:  # any Event: of so many kinds mypy takes its time
-    """Return how many operations an event brings."""
+def size_of(event: Any) -> int:  # any Event; mypy is slow on such a large union
+    """Return the number of operations in an event."""
     kind = type(event)
     if kind is ClientOps:
         return len(event.gets) + len(event.puts) + len(event.digests)
@@ -59,7 +57,7 @@ def size_of(event: Any) -> int:  # any Event: of so many kinds mypy takes its ti
 
 
 def for_a_turn(events: list[Event]) -> tuple[list[Event], list[Event]]:
-    """Return those that the next turn may hold, in order, or one; and the rest."""
+    """Split events into those for the next turn, at least one, and the rest."""
     size = 0
     for count, event in enumerate(events[:-1], 1):
         size += size_of(event)
@@ -69,11 +67,11 @@ def for_a_turn(events: list[Event]) -> tuple[list[Event], list[Event]]:
 
 
 def as_events(sender: NodeNumber, messages: Iterable[PeerMessage]) -> list[Event]:
-    """Return messages of a node as the events that they are for their receiver."""
+    """Convert the messages from one node into the events that their receiver handles."""
     boxes: dict[type, list[Any]] = {}
     for message in messages:
         boxes.setdefault(type(message), []).append(message)
-    if boxes.keys() == _ACKS:  # nearly always, of a node to itself
+    if boxes.keys() == _ACKS:  # the usual case for a node's messages to itself
         return [PeerReplies(sender, boxes[ReplicaWriteReply])]
     events: list[Event] = []
     if not boxes.keys().isdisjoint(_REQUESTS):

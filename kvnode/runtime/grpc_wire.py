@@ -1,8 +1,7 @@
-"""gRPC as this project uses it: options, and method handlers on raw bytes.
+"""The node's gRPC server options, and method handlers that work on raw bytes.
 
-Handlers get bytes and parse them themselves: a deserializer that raises makes grpc.aio answer
-UNKNOWN with a Python repr, where a client deserves INVALID_ARGUMENT.
-Tests: tests/unit/runtime/test_grpc_wire.py, tests/cluster/test_bad_input.py.
+Handlers parse their requests themselves. If a deserializer raised, grpc.aio would answer UNKNOWN
+with a Python repr instead of INVALID_ARGUMENT.
 """
 
 from __future__ import annotations
@@ -23,22 +22,22 @@ from kvproto.status import Code, StreamEnded
 Options = list[tuple[str, Any]]
 
 QUIET_MS = 60_000
-"""After so long without a byte a client is asked whether it is there."""
+"""An idle client is pinged after this long without a byte."""
 _BESIDE_BYTES = 1 << 20
-"""Of a request beside its values: keys, contexts, ids."""
+"""The space allowed in a request in addition to its values, for keys, contexts and ids."""
 _LONG_S = 86_400
 _IDENTITY_ONLY = 1
-"""Compression is off: a bomb of 400 MiB once cost that much memory."""
+"""Disables compression, because a small compressed message can expand to hundreds of MiB."""
 
 
 def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
-    """Return the options of a node's server.
+    """Return the options of a node's grpcio server.
 
     Args:
-        limits: say how large a message may be, which gRPC refuses unread, and how many streams one
-            connection may have.
-        quiet_ms: after so long without a byte a client is asked whether it is there. gRPC itself
-            asks after two hours: until then the streams of those that vanished would be counted.
+        limits: Sets the largest message, above which gRPC rejects it unread, and the number of
+            streams per connection.
+        quiet_ms: An idle client is pinged after this long. With gRPC's default of two hours, the
+            streams of dead clients would count towards the limits for that long.
     """
     return [
         ("grpc.keepalive_time_ms", quiet_ms),
@@ -52,14 +51,14 @@ def server_options(limits: Limits, *, quiet_ms: int = QUIET_MS) -> Options:
         ("grpc.http2.max_ping_strikes", 0),
         ("grpc.server.max_pending_requests", CALLS_PENDING_MAX),
         ("grpc.server.max_pending_requests_hard_limit", CALLS_PENDING_MAX),
-        # A call ends by its own deadline, and not for having waited 30 s.
+        # A queued call ends at its own deadline, and not after gRPC's default of 30 s.
         ("grpc.server_max_unrequested_time_in_server", _LONG_S),
-        ("grpc.http2.bdp_probe", 0),  # else a thousand calls have sent all before one is taken
+        ("grpc.http2.bdp_probe", 0),  # else a thousand calls are buffered before one is handled
     ]
 
 
 def _request_bytes_max(limits: Limits) -> int:
-    """Return how large a request may be: as a node's own frames, or a single value."""
+    """Return the size limit of a request, which must fit a full frame or the largest value."""
     return max(limits.value_bytes, limits.frame_bytes) + _BESIDE_BYTES
 
 
@@ -67,39 +66,41 @@ OTHER_CLUSTER = "this node belongs to another cluster"
 
 
 class Stream(Protocol):
-    """A client's stream, as a method that serves it sees it."""
+    """The server side of a client's stream."""
 
     @property
     def is_free(self) -> bool:
-        """Whether `say` may be called."""
+        """Whether `say` can be called now."""
 
     def say(self, message: bytes) -> None:
-        """Send a message at once."""
+        """Send a message without waiting."""
 
     async def read(self) -> bytes | None:
-        """Return the next message, None after the last. Raises: StreamEnded."""
+        """Return the next message, or None after the last. Raise StreamEnded if the stream
+        broke.
+        """
 
     async def write(self, message: bytes) -> None:
-        """Send a message; one at a time. Raises: StreamEnded."""
+        """Send a message; calls must not overlap. Raise StreamEnded if the stream broke."""
 
 
 UnaryMethod = Callable[[bytes, "grpc.aio.ServicerContext[bytes, bytes]"], Awaitable[bytes]]
 StreamMethod = Callable[[Stream], Awaitable[None]]
-"""Raises StreamEnded to refuse; to return is to end well."""
+"""Serves one stream. It returns for the status OK, or raises StreamEnded for an error status."""
 
 
 class _Gone(StreamEnded):
-    """The client has ended the stream: nobody is there to be told how it ends."""
+    """The client has disconnected, so no status can be sent."""
 
     def __init__(self) -> None:
-        super().__init__(Code.CANCELLED, "the client is gone")
+        super().__init__(Code.CANCELLED, "the client has disconnected")
 
 
 class _Foreign:
-    """A stream of a client that speaks through gRPC's own implementation."""
+    """Adapts a stream of the grpcio server to the `Stream` protocol."""
 
     is_free = False
-    """gRPC's own implementation has every message waited for."""
+    """grpcio requires every write to be awaited."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
@@ -172,7 +173,7 @@ def handlers(
 
 
 async def parsed(kind: Any, data: bytes, context: Any) -> Any:
-    """Return the message of this kind in `data`; end the call with INVALID_ARGUMENT if none is."""
+    """Parse a protobuf message of type `kind`, or abort the call with INVALID_ARGUMENT."""
     try:
         return kind.FromString(data)
     except DecodeError:

@@ -1,18 +1,19 @@
-"""A node's one port: who comes for a single stream is served here, everybody else by gRPC.
+"""A node's main port. It serves single-stream connections itself and relays the rest to grpcio.
 
-The Python client and other nodes announce in their first bytes that their connection carries one
-stream (kvproto.http2). All others, in whatever language, are handed through to gRPC's own server,
-which listens on a loopback port that nobody is told.
+The Python client and other nodes announce in their first bytes that their connection carries a
+single stream (kvproto.http2). All other connections are relayed to the grpcio server, which listens
+on an unadvertised loopback port. With a gate, every connection starts with a TLS handshake, and
+only authorized callers are served.
 
-With a gate both sides meet by TLS first, and nobody is served whom it does not admit.
+Invariants:
+- Every connection has a ticket (kvnode.runtime.access.unauthenticated) from the moment it is
+  accepted until it has authenticated, or, without a gate, until its protocol is known.
+- When file descriptors run low, unauthenticated connections are evicted or the new one is refused,
+  because a store that cannot open a file stops the node.
+- Every connection ends with the listener, after GOAWAY.
+- A caller that uses TLS with a plaintext node, or the reverse, gets an error that says so.
 
-Invariants: every connection has a ticket (kvnode.runtime.access.unauthenticated) from the moment it
-is accepted until it has authenticated, or, without a gate, until its protocol is known. When few
-files are left to open, unauthenticated connections are evicted or the new one is refused, because a
-store that cannot open a file ends the node. Every connection ends with the listener, after GOAWAY.
-A caller that speaks TLS to a plaintext node, or the reverse, gets an error that says so.
-Tests: tests/unit/runtime/test_listener.py, tests/cluster/test_services.py.
-Source: docs/decisions/0018-streams.md.
+See docs/decisions/0018-streams.md.
 """
 
 from __future__ import annotations
@@ -41,20 +42,24 @@ from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
 log = logging.getLogger(__name__)
 
 _HEARD_S = 0.2
-"""For one who speaks in clear to hear that nobody does."""
+"""How long a plaintext connection to a TLS node stays open, so that the error reaches the
+caller.
+"""
 _EARLY_BYTES = 32 << 10
 """The part of a single stream that is parsed before its caller is known. The headers must fit."""
 _PARSED_COST = 8
 """Parsed input may take this many times its size, as tiny messages or as answers to pings."""
 _BACKLOG = 1_024
-"""Connections that may wait to be taken."""
+"""Connections that may wait to be accepted."""
 _SPARE_FILES = 320
-"""Of those that a process may open, left to the store, which holds up to 256 open, and to logs."""
+"""File descriptors reserved for the store, which keeps up to 256 open, and for logs."""
 _OWN_FILES = 128
-"""Besides, left to single streams: other nodes come on some. A client that leaks gRPC's connections
-would shut the nodes out."""
+"""Further descriptors reserved for single streams, which peers use.
+
+Otherwise a client that leaks gRPC connections could lock out the other nodes.
+"""
 _THROUGH_FILES = 3
-"""Of a connection to gRPC's own server: its own, and both ends of the way through."""
+"""Descriptors per relayed connection: the client's socket and both ends of the loopback one."""
 _TELL_AGAIN_S = 60.0
 _CLOSED = "the connection was closed before its caller was admitted"
 
@@ -63,12 +68,12 @@ class Listener:
     """Listens on a node's port.
 
     Args:
-        streams: the methods that are served here, by path.
-        behind: the loopback port of gRPC's own server.
-        quiet_s: after so long without a byte a client is asked whether it is there.
-        on_crash: told what a method raised; only bugs do.
-        gate: has everybody speak TLS, and knows who may come in; None: whoever comes may.
-        unauthenticated: the node's account of connections that have not authenticated.
+        streams: The streaming methods that are served directly, by path.
+        behind: The loopback port of the grpcio server.
+        quiet_s: An idle client is pinged after this long without a byte.
+        on_crash: Called with an unexpected exception from a method, which is always a bug.
+        gate: Requires TLS and authorizes callers. None admits everyone in plaintext.
+        unauthenticated: The node's account of connections that have not authenticated.
         limits: `clients_bytes` bounds the incomplete messages of all clients together.
     """
 
@@ -93,20 +98,26 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: dict[asyncio.Transport, int] = {}
-        """With the files that each takes, or will; those of a way through count with who came."""
+        """The open connections, each with its descriptor count. A relay's count is on its
+        client.
+        """
         self._through: dict[asyncio.Transport, Relay] = {}
-        """Of those, the ones that were handed through to gRPC's own server."""
+        """The open connections that are relayed to the grpcio server."""
         self._single: dict[asyncio.Transport, ServerEnd] = {}
-        """Of those, the ones that carry a single stream."""
+        """The open connections that carry a single stream."""
         self._is_shut = False
         self._parting: set[asyncio.Transport] = set()
-        """Of those, the ones that close once the other side has heard all."""
+        """The open connections that will close once their output is sent."""
         self._has_less = asyncio.Event()
         self._servers: list[asyncio.Server] = []
         self._told_at = -_TELL_AGAIN_S
 
     async def open(self, address: str) -> None:
-        """Listen. Raises: OSError."""
+        """Start listening.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
         for own in listen(address, backlog=_BACKLOG):
             server = await self._loop.create_server(
                 lambda: _Knock(self), sock=own, backlog=_BACKLOG
@@ -114,10 +125,11 @@ class Listener:
             self._servers.append(server)
 
     def shut(self) -> None:
-        """Let nobody in any more, and no call through.
+        """Stop accepting connections and relaying new calls.
 
-        gRPC's own server would cancel a call that arrives while it stops, which tells the caller
-        nothing. Such a call is held back here, and GOAWAY says that it may be repeated elsewhere.
+        The grpcio server would cancel a call that arrives while it stops, leaving the caller unsure
+        of the outcome. Such a call is held back here, and GOAWAY tells the caller that it can retry
+        elsewhere.
         """
         if self._is_shut:
             return
@@ -130,7 +142,9 @@ class Listener:
             stream.go_away()
 
     async def close(self, *, grace_s: float = 0.0) -> None:
-        """End whatever is left; what is ending already has so long for its last words."""
+        """Close all connections. Those that are already closing get `grace_s` to send their
+        output.
+        """
         self.shut()
         for relay in list(self._through.values()):
             relay.end()
@@ -146,11 +160,11 @@ class Listener:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def enter(self, transport: asyncio.Transport, *, files: int = 1) -> None:
-        """A connection is there."""
+        """Record a new connection that uses `files` descriptors."""
         self._open.setdefault(transport, files)
 
     def leave(self, transport: asyncio.Transport) -> None:
-        """A connection has ended."""
+        """Record that a connection has ended."""
         self._open.pop(transport, None)
         self._through.pop(transport, None)
         self._single.pop(transport, None)
@@ -160,13 +174,13 @@ class Listener:
     def turn_away(
         self, transport: asyncio.Transport, ticket: Ticket, *, spare: int, files: int = 1
     ) -> bool:
-        """End a connection if it leaves fewer than `spare` files; say whether.
+        """Abort a connection if it leaves fewer than `spare` descriptors. Return whether it did.
 
         If unauthenticated connections can free the `files` that it adds, they are evicted instead.
         """
         most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        # A new file gets the lowest number that is free: all below it were taken when it came. Who
-        # has come since, and what a way through has still to open, is known here alone.
+        # A new descriptor is the lowest free one, so all below it were in use. The listener's own
+        # count also covers later connections and the sockets that relays have yet to open.
         newest = transport.get_extra_info("socket").fileno()
         taken = max(newest, sum(self._open.values()))
         if most == resource.RLIM_INFINITY or taken < most - min(spare, most // 2):
@@ -175,14 +189,14 @@ class Listener:
         if all(evict(reason, keep=ticket) for _ in range(files)):
             return False
         transport.abort()
-        self._open.pop(transport, None)  # what it leaves is the next one's
+        self._open.pop(transport, None)  # free its share for the next connection
         if self._loop.time() - self._told_at >= _TELL_AGAIN_S:
             self._told_at = self._loop.time()
             log.error("connections_refused open_files=%d may_open=%d", taken, most)
         return True
 
     def part(self, transport: asyncio.Transport) -> None:
-        """All is said on a connection, and it is still open."""
+        """Record that a connection will close once its output is sent."""
         if transport in self._open:
             self._parting.add(transport)
 
@@ -206,7 +220,7 @@ class Listener:
         yield "counter", "partial_message_evictions", text, parts.evictions
 
     def meet(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
-        """Speak TLS from here on with one whose first bytes have come."""
+        """Start TLS on a connection, of which `first` has been read."""
         assert self.gate is not None
         self.leave(transport)
         secured = TlsTransport(_Knock(self, ticket), self.gate.context(), host=None)
@@ -215,7 +229,7 @@ class Listener:
         secured.data_received(first)
 
     def serve(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
-        """Serve a single stream, whose first bytes have come."""
+        """Serve a single-stream connection, of which `first` has been read."""
         stream = self._single[transport] = _Stream(self, quiet_s=self.quiet_s)
         stream.connection_made(transport)
         waiting = _WaitingStream(self, stream, transport, ticket)
@@ -224,7 +238,7 @@ class Listener:
         self._spawn(self._run(stream, transport, ticket, waiting))
 
     def hand_through(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
-        """Have gRPC's own server take over."""
+        """Relay a connection to the grpcio server."""
         self._open[transport] = _THROUGH_FILES
         spare = _SPARE_FILES + _OWN_FILES
         if self.turn_away(transport, ticket, spare=spare, files=_THROUGH_FILES - 1):
@@ -247,27 +261,28 @@ class Listener:
                 await self._admit(self.gate, stream, transport, ticket, path)
             method = self._streams.get(path)
             if method is None:
-                raise StreamEnded(Code.UNIMPLEMENTED, f"no stream is called {path!r}")
+                raise StreamEnded(Code.UNIMPLEMENTED, f"unknown streaming method {path!r}")
             if not HERE.get().node:  # A link between nodes is never evicted for a client's sake.
                 stream.on_partial = stream.account
             waiting.let_in()
             await method(stream)
         except StreamEnded as ended:
             status = ended.status
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
-            status = Status(Code.UNKNOWN, "this node met a bug")
+        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
+            status = Status(Code.UNKNOWN, "internal error in the node")
             self._on_crash(exc)
         finally:
             stream.end(status)
             waiting.discard()
             self.part(transport)
             if self.gate is not None and not isinstance(transport, TlsTransport):
-                self._loop.call_later(_HEARD_S, transport.close)  # nobody would answer another call
+                # no further call would be answered
+                self._loop.call_later(_HEARD_S, transport.close)
 
     async def _admit(
         self, gate: Gate, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, path: str
     ) -> None:
-        """Learn who is calling. Raises: StreamEnded."""
+        """Authenticate and authorize the caller. Raise StreamEnded if it is denied."""
         if not isinstance(transport, TlsTransport):
             raise StreamEnded(Code.UNAUTHENTICATED, PLAIN)
         if transport.is_closing():
@@ -279,7 +294,7 @@ class Listener:
         finally:
             stream.admission = None
         gate.admit(visitor, path)
-        HERE.set(visitor)  # for the task that serves it, and whatever that begins
+        HERE.set(visitor)  # for the serving task and the tasks that it starts
 
     async def _join(self, relay: Relay, way: Way) -> None:
         try:
@@ -309,8 +324,8 @@ class _Knock(asyncio.Protocol):
     """A connection whose protocol is not known yet.
 
     Args:
-        listener: the port that accepted it.
-        ticket: the one that it got when it was accepted, if it is now inside TLS.
+        listener: The port that accepted it.
+        ticket: The ticket of the outer connection, if this one is inside TLS.
     """
 
     def __init__(self, listener: Listener, ticket: Ticket | None = None) -> None:
@@ -367,14 +382,14 @@ class _Knock(asyncio.Protocol):
         if self._listener.gate is not None:
             self._listener.meet(transport, first, self._ticket)
             return
-        why = "they speak TLS, and this cluster does not: see `kvnode certs`"
+        why = "the client uses TLS, but this cluster does not: see `kvnode certs`"
         log.warning("connection_refused from=%s why=%s", host_of(transport), why)
         transport.write(NO_TLS)
         transport.close()
 
     def _refuse_plain(self, transport: asyncio.Transport, first: bytes) -> None:
-        """Say what is missing, if they would understand."""
-        self._listener.note_refusal(transport, "they speak no TLS")
+        """Reject a plaintext connection. An HTTP/2 client gets an error that asks for TLS."""
+        self._listener.note_refusal(transport, "the client does not use TLS")
         if first.startswith(frames.PREFACE):
             self._listener.serve(transport, first, self._ticket)
         else:
@@ -382,7 +397,7 @@ class _Knock(asyncio.Protocol):
 
 
 class _Stream(ServerEnd):
-    """A single stream."""
+    """The server end of a single-stream connection."""
 
     def __init__(self, listener: Listener, *, quiet_s: float) -> None:
         super().__init__(quiet_s=quiet_s)
@@ -407,11 +422,11 @@ class _Stream(ServerEnd):
 
 
 class _WaitingStream(asyncio.Protocol):
-    """Stands between a connection and its single stream until the caller is admitted.
+    """Sits between a connection and its single stream until the caller is admitted.
 
-    The first bytes are parsed, so that the headers arrive and pings are answered. Beyond them one
-    read is held back and the socket is left alone. Afterwards the stream reads the connection
-    directly, so an authenticated caller pays nothing for this.
+    The first bytes are parsed, so that the headers arrive and pings are answered. After that, one
+    read is held back and reading pauses. Once the caller is admitted, the stream reads the
+    connection directly, so this adds no cost for an authenticated caller.
     """
 
     def __init__(
@@ -454,7 +469,7 @@ class _WaitingStream(asyncio.Protocol):
         self._stream.connection_lost(exc)
 
     def let_in(self) -> None:
-        """Connect the stream to its connection. Raises: StreamEnded, if that was evicted."""
+        """Connect the stream directly to its connection. Raise StreamEnded if that was evicted."""
         self._ticket.release()
         if not self._ticket.is_released or self._transport.is_closing():
             raise StreamEnded(Code.UNAVAILABLE, _CLOSED)
@@ -477,10 +492,10 @@ class _WaitingStream(asyncio.Protocol):
 
 
 def host_of(transport: asyncio.Transport) -> str:
-    """Return where the other side is, for people."""
+    """Return the remote host of a connection, for messages."""
     return str((transport.get_extra_info("peername") or ("somewhere",))[0])
 
 
 def way_of(transport: asyncio.Transport, ticket: Ticket) -> Way:
-    """Return by what it may be known who is there."""
+    """Return the gate's view of a connection: its certificate, address and ticket."""
     return Way(transport.get_extra_info("peercert"), host_of(transport), transport.close, ticket)

@@ -1,10 +1,11 @@
-"""How busy a node is, and how much memory it has: what the system tells of this process.
+"""Reads the load and memory use of the node's process from the operating system.
 
-Busy is the time in which the node's own thread had work, of the time that passed. All that a node
-decides runs in that one thread, so it is what a node runs out of first. Its waiting for a
-processor counts as well: on a machine that has none to spare, nobody else will find one either.
-Law: a reading costs some microseconds, and never goes back. Tests:
-tests/unit/runtime/test_load.py. Left out: disks, which show as latency.
+Load is the share of time in which the node's main thread had work. All of the core runs in that
+thread, so it is usually the first resource to run out. Time spent waiting for a CPU counts as busy,
+because a machine without a free CPU has no capacity to spare either. Disk load is not included, and
+shows up as latency.
+
+A reading costs a few microseconds, and the times never decrease.
 """
 
 from __future__ import annotations
@@ -17,18 +18,21 @@ from contextlib import suppress
 from pathlib import Path
 
 _SCHEDULED = Path("/proc/self/schedstat")
-"""Of the first thread, where the node's loop runs: nanoseconds on a processor, and nanoseconds of
-waiting for one."""
+"""The main thread's nanoseconds on a CPU and nanoseconds waiting for one. The event loop runs
+there.
+"""
 
 
 def busy_seconds(scheduled: Path = _SCHEDULED) -> float:
-    """Return for how long the node's thread has had work so far; where the system does not tell,
-    how long all threads of the process have run."""
+    """Return the total time that the main thread has run or waited for a CPU.
+
+    On systems without schedstat, return the CPU time of the whole process.
+    """
     return sum(_ran_and_waited(scheduled))
 
 
 def waited_seconds(scheduled: Path = _SCHEDULED) -> float:
-    """Return for how much of that it has waited for a processor; 0: the system does not tell."""
+    """Return the total time that the main thread has waited for a CPU, or 0 if it is unknown."""
     return _ran_and_waited(scheduled)[1]
 
 
@@ -41,7 +45,7 @@ def _ran_and_waited(scheduled: Path) -> tuple[float, float]:
 
 
 def memory_bytes() -> int:
-    """Return how much memory this process has; where the system does not tell, the most it had."""
+    """Return the process's resident memory, or its peak on systems without /proc."""
     with suppress(OSError, ValueError):
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGESIZE")
@@ -50,7 +54,7 @@ def memory_bytes() -> int:
 
 
 def free_memory_bytes(told: Path = Path("/proc/meminfo")) -> int:
-    """Return how much memory this machine can still give; 0: it does not say."""
+    """Return the machine's available memory, or 0 if it is unknown."""
     with suppress(OSError, ValueError, IndexError):
         return 1_024 * int(told.read_text().partition("MemAvailable:")[2].split()[0])
     return 0

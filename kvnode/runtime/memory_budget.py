@@ -1,13 +1,11 @@
-"""Memory that many share: whoever comes first cannot have it all.
+"""Limits on memory that is shared by many clients, so that no one client can take all of it.
 
-Each holder may have as much as is left free: one alone half, the next half of what is left. Holders
-that give back and take again come to equal parts.
+Each holder may use at most as much as remains free. A single holder gets half of the budget, the
+next gets half of the rest, and holders that keep releasing and taking converge on equal shares.
+This follows Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
+switches" (1998).
 
-Laws: what is taken is given back once; of holders that ask before they take, none has more than all
-others leave free.
-Tests: tests/unit/runtime/test_memory_budget.py.
-Source: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches"
-(1998). Left out: what is said to who finds no room, and what he may have all the same.
+The caller must release exactly what it took, and decides what happens when there is no space.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from typing import Protocol
 
 
 class MemoryBudget:
-    """Bytes that some holders share; each keeps count of its own."""
+    """A shared budget of bytes. Each holder keeps track of its own usage."""
 
     def __init__(self, size: float) -> None:
         self._size = size
@@ -24,19 +22,19 @@ class MemoryBudget:
 
     @property
     def free(self) -> float:
-        """How much is left; less than nothing where more was taken than there was."""
+        """The remaining bytes. Negative if more was taken than the budget allows."""
         return self._size - self._taken
 
     def has_room(self, size: int, *, beside: int = 0) -> bool:
-        """Return whether who holds so much `beside` may take `size`."""
+        """Return whether a holder that already has `beside` bytes may take `size` more."""
         return beside + size <= self.free - size
 
     def take(self, size: int) -> None:
-        """Take bytes, be there room or not."""
+        """Take bytes from the budget, even if that exceeds it."""
         self._taken += size
 
     def give_back(self, size: int) -> None:
-        """Give back what was taken."""
+        """Return bytes to the budget."""
         self._taken -= size
         assert self._taken >= 0, "more was given back than was taken"
 

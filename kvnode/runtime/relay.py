@@ -1,13 +1,12 @@
-"""Relays one connection between the node's port and gRPC's own server on loopback.
+"""Relays one connection between the node's port and the grpcio server on loopback.
 
 Until the caller has authenticated, only as many frames are passed on as fit into an allowance. The
 rest is held back and the socket is not read, so a legitimate first request of any size only waits
 for its password to be checked. Anonymous health checks give their share back when they end.
 
-Invariants: the bytes of both sides arrive unchanged and in order, and the only addition is GOAWAY.
-No call is passed on after a GOAWAY that excludes it, so a client may safely repeat such a call.
-
-Tests: tests/unit/runtime/test_listener.py, tests/unit/runtime/access/test_limits.py.
+Invariants:
+- The bytes of both sides arrive unchanged and in order, and the only addition is GOAWAY.
+- No call is passed on after a GOAWAY that excludes it, so a client may safely repeat such a call.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _FLUSH_S = 0.05
 
 
 class Port(Protocol):
-    """The listener, as a relay needs it."""
+    """The part of the listener that a relay uses."""
 
     quiet_s: float
     partial_messages: PartialMessages

@@ -1,11 +1,9 @@
-"""Follows the HTTP/2 frames of a connection that is relayed to gRPC's own server, without any I/O.
+"""Follows the HTTP/2 frames of a connection that is relayed to the grpcio server, without any I/O.
 
 That server does not report what a connection costs it, and cannot be asked to send GOAWAY on one
-connection. Frame heads are enough to know both: which calls are open, how much of a message has
-arrived, and where a frame of our own can be inserted. Payloads are not kept, and it is left to the
-server to reject invalid frames.
-
-Tests: tests/unit/runtime/test_relayed_calls.py. Source: RFC 9113; gRPC over HTTP/2.
+connection. The frame headers are enough to do both: they show which calls are open, how much of a
+message has arrived, and where the node can insert a frame. Payloads are not kept, and it is left to
+the server to reject invalid frames. See RFC 9113 and the specification "gRPC over HTTP/2".
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Sockets that listen at an address, for each of a node's two ports.
+"""Opens the listening sockets for a node's ports.
 
-Laws: a name is listened at on every address of this machine that it stands for, one of which is
-enough: a hosts file gives localhost a `::1` also where IPv6 is off, as in most containers.
-Tests: tests/unit/runtime/test_sockets.py.
+A host name is bound on every local address that it resolves to, and one success is enough. A hosts
+file maps localhost to `::1` even where IPv6 is disabled, as in most containers.
 """
 
 from __future__ import annotations
@@ -12,15 +11,18 @@ import os
 import socket
 
 _ABSENT = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""This machine has no such address, or none of its kind."""
+"""The errors for an address, or an address family, that this machine does not have."""
 
 
 def listen(address: str, *, backlog: int) -> list[socket.socket]:
-    """Return the sockets that listen at `host:port`, at least one. Raises: OSError.
+    """Return one or more sockets that listen at `host:port`.
 
     Args:
-        address: an IPv6 host is in brackets; `[::]` means IPv4 too, where the system can do both.
-        backlog: how many connections may wait to be taken.
+        address: An IPv6 host is in brackets. `[::]` includes IPv4 on dual-stack systems.
+        backlog: How many connections may wait to be accepted.
+
+    Raises:
+        OSError: The address cannot be bound.
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")

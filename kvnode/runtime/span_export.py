@@ -2,8 +2,7 @@
 
 The SDK is loaded only if the environment names an OTLP endpoint, and its other environment
 variables apply as well. If the SDK is not installed, the node logs a warning and serves without it.
-Tests: tests/unit/runtime/test_tracing.py, tests/cluster/test_opentelemetry.py.
-Source: https://opentelemetry.io/docs/specs/otel/protocol/exporter/
+See https://opentelemetry.io/docs/specs/otel/protocol/exporter/.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
-"""Topologies between their frozen value and the wire.
+"""Converts topologies to and from their protobuf messages.
 
-Laws: decoding inverts encoding; a node hands on, and keeps, what a newer one has said that it does
-not know itself, also in a topology that it has changed.
-
-Tests: tests/unit/runtime/test_topology_codec.py.
+Decoding inverts encoding. Fields added by a newer version are preserved when this version stores or
+forwards a topology, even after it has changed that topology.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ _Message = TypeVar("_Message", bound=Any)
 
 
 class _Latest:
-    """What was encoded last: every stream is told the same topology, and encoding is slow."""
+    """Caches the last encoded topology. Encoding is slow, and every stream sends the same one."""
 
     topology: Topology | None = None
     data = b""
 
 
 def encode_topology(topology: Topology) -> kv_pb2.Topology:
-    """Return the message, with whatever a newer version has said in the one that it came in."""
+    """Encode a topology, including the unknown fields of the message that it was decoded from."""
     if _Latest.topology is not topology:
         _Latest.data = _encoded(topology).SerializeToString()
         _Latest.topology = topology
@@ -51,7 +49,7 @@ def encode_topology(topology: Topology) -> kv_pb2.Topology:
 
 
 def encode_for_clients(topology: Topology) -> kv_pb2.Topology:
-    """Return the message for who is no member: without the users."""
+    """Encode a topology for clients, without the users."""
     message = encode_topology(topology)
     message.ClearField("users")
     return message
@@ -92,7 +90,7 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
 
 
 def _with_more(known: _Message, told: _Message | None) -> _Message:
-    """Return what is known, and the fields of `told` that this version does not know."""
+    """Return `known` together with the fields of `original` that this version does not know."""
     if told is None:
         return known
     for each in told.DESCRIPTOR.fields:
@@ -102,17 +100,17 @@ def _with_more(known: _Message, told: _Message | None) -> _Message:
 
 
 def decode_topology(message: kv_pb2.Topology) -> Topology:
-    """Return the value.
+    """Decode a topology.
 
     Raises:
-        ValueError, AssertionError: the message is no topology.
+        ValueError, AssertionError: The message is not a valid topology.
     """
     width = message.walk_length
     walk = tuple(message.walk)
     if width < 1 or len(walk) != width * message.partitions:
-        raise ValueError("a topology's owners do not fit its partitions")
+        raise ValueError("the topology's preference lists do not match its number of partitions")
     if message.epoch < FIRST_EPOCH:
-        raise ValueError("a topology that nobody goes by is nobody's to tell")
+        raise ValueError("the topology is only planned: its cluster has not bootstrapped")
     return Topology(
         cluster_id=message.cluster_id,
         name=message.name,
@@ -148,8 +146,10 @@ def decode_topology(message: kv_pb2.Topology) -> Topology:
 
 
 def digest_of_owners(topology: Topology) -> int:
-    """Return 64 bits, never 0, that two topologies share if they name the same owners, by the same
-    names. Costs 0.1 ms for 256 partitions."""
+    """Return a non-zero 64-bit digest of the member ids, preference lists and replication factors.
+
+    Costs 0.1 ms for 256 partitions.
+    """
     names = [(member.number, member.id) for member in topology.members]
     copies = [(keyspace.name, keyspace.n) for keyspace in topology.keyspaces]
     told = repr((topology.owner_numbers, names, sorted(copies))).encode()
@@ -204,7 +204,7 @@ def _decode_keyspace(message: kv_pb2.Keyspace) -> Keyspace:
 
 
 def encode_user(user: User) -> kv_pb2.User:
-    """Return the message of a user, with what their password is known by."""
+    """Encode a user, including the password hash."""
     return kv_pb2.User(
         name=user.name,
         password=user.password,
@@ -214,11 +214,11 @@ def encode_user(user: User) -> kv_pb2.User:
 
 
 def decode_user(message: kv_pb2.User) -> User:
-    """Return the value. Raises: ValueError."""
+    """Decode a user. Raise ValueError if a role is unknown."""
     rights = decode_rights(message.rights)
     return User(name=message.name, password=message.password, rights=rights, since=message.since)
 
 
 def decode_rights(messages: Iterable[kv_pb2.Right]) -> tuple[Right, ...]:
-    """Return what somebody may do. Raises: ValueError, for a role that is not known here."""
+    """Decode a user's permissions. Raise ValueError if a role is unknown."""
     return tuple(Right(Role(one.role), one.keyspace, one.prefix) for one in messages)

@@ -1,12 +1,16 @@
-"""Which operations of this node are traced, and by whom: so that the nodes that it asks for them
-hear of it, and spans are told where somebody collects them.
+"""Tracks traced operations, propagates their trace context to peers, and creates their spans.
 
-    client --trace of an operation--> this node --its own span as parent--> owners of the key
+    client --trace context--> this node --its own span as parent--> replicas of the key
 
-An operation is known by whose it is (a client's session; or a node, by its negative number) and its
-id there. Laws: nothing is done, and nothing kept, while nobody traces; what is kept is bounded, and
-gone with the answer or its asker. Tests: tests/unit/runtime/test_tracing.py.
-Source: https://www.w3.org/TR/trace-context/. Left out: exporting (kvnode.runtime.span_export).
+An operation is identified by its origin and its id. The origin is a client's session number, or the
+negated number of a peer.
+
+Invariants:
+- Nothing is done or stored unless a request carries a trace context.
+- The number of tracked operations is bounded, and each is dropped when it is answered or its origin
+  disconnects.
+
+See https://www.w3.org/TR/trace-context/. kvnode.runtime.span_export exports the spans.
 """
 
 from __future__ import annotations
@@ -28,23 +32,23 @@ from kvproto import kv_pb2, peer_pb2
 from kvproto.traces import Carrier, Trace, extract, inject, of_header
 
 OPEN_MAX = 4_096
-"""Operations that are traced at a time; more are done untraced."""
+"""The most operations that are traced at a time. Further ones run untraced."""
 _ASKS = (ReplicaWrite, ReplicaRead, ClientPut)
 AnswerT = TypeVar("AnswerT")
 
 
 class Span(Protocol):
-    """A step of a trace, as this node tells of it."""
+    """A span that this node records."""
 
     trace: Trace
-    """For what is done within it."""
+    """The trace context for work done within this span."""
 
     def end(self, error: str) -> None:
-        """It is over; `error`: how it failed, or empty."""
+        """End the span. `error` names the failure, and is empty on success."""
 
 
 class Open(NamedTuple):
-    """An operation that is traced and not answered yet."""
+    """A traced operation that has not been answered yet."""
 
     trace: Trace
     span: Span | None
@@ -53,30 +57,30 @@ class Open(NamedTuple):
 class Tracing:
     """The traced operations of one node.
 
-    `asked_by` returns whose operation a request to other nodes is for, and its id there.
+    `asked_by` maps the id of a request to a peer to the origin and id of its operation.
     """
 
     def __init__(self, asked_by: Callable[[int], tuple[int, int] | None]) -> None:
         self.open: dict[tuple[int, int], Open] = {}
-        """What others look at first: while it is empty there is nothing to do."""
+        """The traced operations by origin and id. Callers skip tracing while this is empty."""
         self._asked_by = asked_by
         self.begin_span: Callable[[str, Trace], Span] | None = None
-        """Begins a step of a trace, by a name; None: nobody collects them."""
+        """Starts a named span. None if spans are not exported."""
 
     def hear_client(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
-        """A client's frame says that some of it is traced."""
+        """Start tracking the traced operations in a client's frame."""
         names = dict.fromkeys(frame.gets.id, "get") | dict.fromkeys(frame.puts.id, "put")
         self._hear(session, frame, names)
 
     def hear_node(self, node: int, frame: peer_pb2.PeerFrame) -> None:
-        """Another node's frame says that some of what it asks for is traced."""
+        """Start tracking the traced requests in a peer's frame."""
         names = dict.fromkeys(frame.reads.id, "replica get")
         names |= dict.fromkeys(frame.writes.id, "replica put")
         names |= dict.fromkeys(frame.forwards.puts.id, "put")
         self._hear(-node, frame, names)
 
     def hear_call(self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps) -> None:
-        """A unary call for one operation may be traced."""
+        """Start tracking a unary call if its metadata has a trace context."""
         if (trace := trace_of(metadata)) is not None:
             number = ops.gets[0].id if ops.gets else ops.puts[0].id
             self.begin(session, number, "get" if ops.gets else "put", trace)
@@ -87,7 +91,7 @@ class Tracing:
                 self.begin(origin, number, names[number], trace)
 
     def begin(self, origin: int, number: int, name: str, trace: Trace) -> None:
-        """An operation is traced."""
+        """Start tracking one operation, unless too many are tracked already."""
         if len(self.open) < OPEN_MAX:
             span = self._begin_span(name, trace)
             self.open[origin, number] = Open(trace if span is None else span.trace, span)
@@ -109,11 +113,11 @@ class Tracing:
                     found.span.end(_error_of(answer))
 
     def end_call(self, session: int, answer: Any) -> None:
-        """A unary call was answered: that is for all that is traced of it."""
+        """End all spans of a unary call that has been answered."""
         self._end_all(session, _error_of(answer))
 
     def forget(self, origin: int) -> None:
-        """Nobody is there to be answered any more."""
+        """End the spans of an origin that has disconnected."""
         self._end_all(origin, "gone")
 
     def close(self) -> None:
@@ -128,7 +132,7 @@ class Tracing:
                 span.end(error)
 
     async def step(self, name: str, trace: Trace | None, work: Awaitable[AnswerT]) -> AnswerT:
-        """Return what comes of work that is no operation, and tell of it if it is traced."""
+        """Await `work`, within a span if `trace` is given. This is for work such as scans."""
         span = None if trace is None else self._begin_span(name, trace)
         error = "gone"
         try:
@@ -144,7 +148,7 @@ class Tracing:
 
 
 def trace_of(metadata: Iterable[tuple[str, Any]]) -> Trace | None:
-    """Return the trace to which a unary call belongs, as W3C has it in HTTP."""
+    """Return the trace context in a call's W3C `traceparent` and `tracestate` headers, if any."""
     parents, states = [], []
     for name, value in metadata:
         if name == "traceparent":

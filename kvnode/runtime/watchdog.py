@@ -1,11 +1,11 @@
-"""Whether the node's loop turns, and whether the whole process was away.
+"""Detects a stalled event loop, and a pause of the whole process.
 
-A process that was stopped for a while (SIGSTOP, a starved or suspended machine) finds its sockets
-full of frames of unknown age. Deadlines travel as what is left of them, so such frames would pass
-for fresh ones. Laws: an absence longer than `away_s` is reported before anything is read that came
-meanwhile; a loop that was merely busy is not called away.
-Tests: tests/unit/runtime/test_watchdog.py. Source: docs/internals/architecture.md; failures 25 and
-33.
+A process that was paused (by SIGSTOP, or on a starved or suspended machine) finds its sockets full
+of old frames. Deadlines are sent as the time remaining, so those frames would look fresh.
+
+Invariants:
+- A pause longer than `away_s` is reported before any input that arrived during it is read.
+- A loop that was only busy is not reported as paused.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _LIVE_S = 5.0
 
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""On Linux the monotonic clock stands still while the machine is suspended."""
+"""CLOCK_BOOTTIME where available, because Linux's monotonic clock stops during a suspend."""
 
 
 def _now_s() -> float:
@@ -27,7 +27,7 @@ def _now_s() -> float:
 
 
 class Watchdog:
-    """Beats on the loop; may be looked at from any thread."""
+    """Ticks on the event loop. `is_alive` may be read from any thread."""
 
     def __init__(
         self,
@@ -37,13 +37,13 @@ class Watchdog:
         now: Callable[[], float] = _now_s,
         busy: Callable[[], float] = time.process_time,
     ) -> None:
-        """Begin as alive; `start` sets it beating.
+        """Create the watchdog. It does not tick until `start` is called.
 
         Args:
-            on_away: called with the seconds that the process was away.
-            away_s: absences up to this do not count.
-            now: the time that passes.
-            busy: the time that this process ran.
+            on_away: Called with the length of a pause in seconds.
+            away_s: Pauses up to this long are ignored.
+            now: Returns the elapsed time.
+            busy: Returns the CPU time of this process.
         """
         self._on_away = on_away
         self._away_s = away_s
@@ -55,21 +55,21 @@ class Watchdog:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the loop has turned lately."""
+        """Whether the event loop has run recently."""
         return self._now() - self._last < _LIVE_S
 
     def start(self) -> None:
-        """Beat from here on."""
+        """Start ticking."""
         self._last, self._last_busy = self._now(), self._busy()
         self._arm()
 
     def stop(self) -> None:
-        """Beat no more."""
+        """Stop ticking."""
         if self._timer is not None:
             self._timer.cancel()
 
     def beat(self) -> None:
-        """Look at how long it has been."""
+        """Check the time since the last tick, and report a pause."""
         now, busy = self._now(), self._busy()
         gone, ran = now - self._last, busy - self._last_busy
         self._last, self._last_busy = now, busy
@@ -77,7 +77,7 @@ class Watchdog:
             self._on_away(gone)
 
     def _arm(self) -> None:
-        # A timer and not a task: it runs before the tasks that would read what has come.
+        # Use a timer, because it runs before the tasks that would read the buffered input.
         self._timer = asyncio.get_running_loop().call_later(PERIOD_S, self._on_timer)
 
     def _on_timer(self) -> None:

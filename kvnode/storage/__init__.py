@@ -1,1 +1,1 @@
-"""The local store of one node: an engine port, two engines, the data folder, the storage thread."""
+"""A node's local storage: the engine interface, RocksDB, the data directory and group commit."""

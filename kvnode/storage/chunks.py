@@ -1,29 +1,31 @@
-"""Large values in chunks, most of which are written before the batch that stores their entry.
+"""Stores large values in chunks, most of which are written before the batch that stores the entry.
 
-    staged, chunk by chunk --an entry that ends so is stored--> held --replaced, deleted--> gone
-              '--it never comes, or a crash does---------------------------------------------^
+    staged chunk by chunk --the entry is stored--> referenced --replaced or deleted--> removed
+              '--the entry never arrives, or the node crashes------------------------------^
 
-A write holds the interpreter's lock, and of a megabyte that takes milliseconds in which a node
-neither hears nor speaks. So the end of a record that is to come, or of a hint, is staged in chunks,
-and small operations run between them. The batch that brings the entry then stores its beginning,
-and where the rest is.
+A RocksDB write holds the GIL. For a megabyte that takes milliseconds, during which the node does no
+network I/O. The tail of a large record or hint is therefore *staged* in chunks beforehand, and
+small operations run between them. The entry's own batch then stores only its beginning and a
+reference.
 
-    mark       00 | u64 number               -> u16 chunks | their title; while they are staged
-    title      01 | entry's key | u64 number -> u16 chunks; a hint's begins with 02
-    chunk      title | u16 place             -> bytes
-    reference  FF "chunks1" | u64 number | u16 chunks | beginning of the entry: in its own place
+    mark       00 | u64 number               -> u16 chunk count | title; exists while staged
+    title      01 | entry's key | u64 number -> u16 chunk count; a hint's title starts with 02
+    chunk      title | u16 index             -> bytes
+    reference  FF "chunks1" | u64 number | u16 chunk count | beginning of the entry;
+               stored as the entry's value
 
-A batch takes along the chunks of what it replaces, as far as these are known: whoever writes over
-an entry has read it, as a rule just before. All others are found by a sweep, which asks for each
-title whether its entry names it: once in each life of a store, some titles at a time, and again
-whenever something may have been missed. All of this is in one log, in order: a reference is there
-only with its chunks, and what has a mark has no reference.
+A batch deletes the chunks of the entries that it replaces, if it knows of them. It usually does,
+because a writer reads an entry just before overwriting it. A sweep finds all others by checking
+whether each title's entry still refers to it. It runs in small steps, once after the store is
+opened and again whenever chunks may have been missed. All these writes go through one log in order,
+so a reference never exists without its chunks, and marked chunks have no reference.
 
-Laws (tests/unit/storage/test_chunks.py): what is read is what was written, whole, whatever was
-staged; no chunk outlives its entry for good, whatever was forgotten and wherever a crash came; to
-open a store costs what was under way; where a chunk is missing a record's own checksum refuses what
-is left, and nobody takes it for absent. A store that never had a large value has nothing of this.
-Left out: what is staged, and when the next chunk is due (kvnode.runtime.disk.staging).
+Invariants:
+- A read returns exactly what was written, whatever was staged.
+- Every chunk without an entry is eventually removed, wherever a crash happened.
+- The cost of opening a store depends only on the values that were being staged.
+- If a chunk is missing, the record's checksum fails. The record is never treated as absent.
+- A store that never held a large value has no chunks column family.
 """
 
 from __future__ import annotations
@@ -40,26 +42,26 @@ from kvnode.storage.rocks import CHUNKS, UNKNOWN, RocksStore
 
 CHUNK_BYTES = 64 << 10
 _MET_MAX = 4_096
-"""Far more than a turn reads."""
+"""How many recently used chunked entries are remembered: far more than one turn reads."""
 _SWEPT = 128
-"""Titles that are looked at together: some milliseconds."""
+"""Titles checked per step of the sweep, which takes a few milliseconds."""
 _MARK, _FIRST_TITLE = b"\x00", b"\x01"
 _SPACES = {Family.RECORDS: b"\x01", Family.HINTS: b"\x02"}
-"""What may be in chunks, and how the titles of these begin."""
+"""The column families whose values can be chunked, with the first byte of their titles."""
 _FAMILIES = {space[0]: family for family, space in _SPACES.items()}
 _BEHIND = b"\xff" * 3
-"""Behind a title this is past all its chunks."""
+"""Appended to a title, this sorts after all of its chunks."""
 _END = b"\x00\x01"
-"""Of a key within another, where 00 is written as 00 FF: so their order is that of the records."""
+"""Ends an entry's key inside a title. 00 in the key is escaped as 00 FF, which keeps key order."""
 _FIRST = CHUNK_REFERENCE[0]
 _WHERE = Struct("<QH")
 _HEAD = len(CHUNK_REFERENCE) + _WHERE.size
 _Place = tuple[Family, bytes]
-"""Of an entry."""
+"""The column family and key of an entry."""
 
 
 class _Chunks(NamedTuple):
-    """The end of an entry."""
+    """The chunks that hold the tail of one entry."""
 
     number: int
     total: int
@@ -67,22 +69,22 @@ class _Chunks(NamedTuple):
 
     @property
     def names(self) -> list[bytes]:
-        """Their keys, in order."""
+        """The keys of the chunks, in order."""
         return [self.title + place.to_bytes(2) for place in range(self.total)]
 
     @property
     def mark(self) -> Change:
-        """What says that they are staged."""
+        """The change that marks the chunks as staged."""
         return (CHUNKS, _MARK + self.number.to_bytes(8), self.total.to_bytes(2) + self.title)
 
     @property
     def begin(self) -> list[Change]:
-        """What is written with the first of them."""
+        """The changes that are written with the first chunk: the mark and the title."""
         return [self.mark, (CHUNKS, self.title, self.total.to_bytes(2))]
 
     @property
     def removal(self) -> list[Change]:
-        """What removes them, their title and their mark."""
+        """The changes that delete the chunks, their title and their mark."""
         return [(CHUNKS, name, None) for name in (self.mark[1], self.title, *self.names)]
 
 
@@ -92,37 +94,38 @@ class _Staged(NamedTuple):
 
 
 class ChunkedStore(RocksStore):
-    """A store whose large values may be in chunks; whoever uses it sees them whole."""
+    """A store that keeps large values in chunks, and returns them reassembled."""
 
     __slots__ = (
         "_emptied", "_has_missed", "_left", "_met", "_met_before", "_staged", "_swept", "_waiting",
     )  # fmt: skip
 
     def __init__(self, *where: Any, read_only: bool = False, **how: Any) -> None:
-        """Open the store as `RocksStore` does, and remove chunks of what never came."""
+        """Open the store like `RocksStore`, and remove staged chunks whose entry never arrived."""
         super().__init__(*where, read_only=read_only, **how)
         self._staged: dict[_Place, _Staged] = {}
-        """By their entries. Who takes one out decides what becomes of it."""
+        """Staged values by entry. The thread that pops one owns it."""
         self._waiting: set[int] = set()
-        """Numbers of those that `let_go` has seen."""
+        """The numbers of the values that were staged at the last `drop_unclaimed`."""
         self._left: list[_Chunks] = []
-        """What the next batch removes."""
+        """Chunks that the next batch deletes."""
         self._met: dict[bytes, None] = {}
         self._met_before: dict[bytes, None] = {}
-        """Keys of entries in chunks that were read or written lately."""
+        """The keys of chunked entries that were recently read or written, in two generations."""
         self._swept: bytes | None = _FIRST_TITLE
-        """Up to where titles were looked at; None: all were."""
+        """The title at which the sweep continues, or None if it has finished."""
         self._has_missed = False
-        """Chunks may be left of what was replaced: there is to be another sweep."""
+        """Whether chunks of replaced entries may have been missed, so that another sweep is due."""
         self._emptied = 0
-        """How often ranges of entries were emptied."""
+        """The number of range deletions so far."""
         if self.has_chunks and not read_only:
             self._remove_staged()
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Write the end of what will be stored under a key, a chunk at each step.
+        """Write the tail of a future entry, one chunk per step of the iterator.
 
-        Raises: StorageError. It is stored whole then.
+        Raises:
+            StorageError: A chunk could not be written. The entry is then stored unchunked.
         """
         if not end:
             return
@@ -137,16 +140,20 @@ class ChunkedStore(RocksStore):
                 has_begun = True
                 yield
                 if emptied != self._emptied:
-                    return  # some may be gone with the range
+                    return  # the range deletion may have removed some chunks
             self._let_go((family, key))
             self._staged[family, key] = _Staged(end, chunks)
             is_staged = True
         finally:
-            if has_begun and not is_staged:  # else the next to begin may have the same number
+            # with nothing written, the next value may reuse the number
+            if has_begun and not is_staged:
                 self._left.append(chunks)
 
     def let_go(self) -> None:
-        """Forget what was staged before the last call and has not come. For any one thread."""
+        """Abandon the values staged before the previous call whose entries have not arrived.
+
+        Any thread may call this, but only one.
+        """
         for place, staged in [*self._staged.items()]:
             if staged.chunks.number in self._waiting:
                 self._let_go(place)
@@ -156,10 +163,15 @@ class ChunkedStore(RocksStore):
             self._met_before, self._met = self._met, {}
 
     def sweep(self) -> None:
-        """Look at some titles more, if it is time, and remove the chunks that no entry names. For
-        any one thread. Raises: StorageError, and the next call goes on from there."""
+        """Run one step of the sweep, if one is due, deleting the chunks that no entry refers to.
+
+        Any thread may call this, but only one.
+
+        Raises:
+            StorageError: A read or write failed. The next call continues from the same title.
+        """
         if not self.has_chunks:
-            self._swept = None  # whatever comes from here on is known
+            self._swept = None  # all future chunks will be tracked from the start
         elif self._swept is None and self._has_missed:
             self._swept, self._has_missed = _FIRST_TITLE, False
         for _ in range(_SWEPT):
@@ -173,11 +185,11 @@ class ChunkedStore(RocksStore):
             self._swept = title + _BEHIND
 
     def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
-        """As `RocksStore`; chunks come and go with their entries."""
+        """Like `RocksStore.write`, but also link staged chunks and delete replaced ones."""
         if not self.has_chunks or not self._concerns(changes, ranges):
-            super().write(changes, ranges)  # nearly always
+            super().write(changes, ranges)  # the usual case
             return
-        # Of several changes of a key the last one wins.
+        # If a key is changed several times, the last change wins.
         entries = {(family, key): value for family, key, value in changes if family in _SPACES}
         if any(family in _SPACES for family, _, _ in ranges):
             self._emptied += 1
@@ -196,7 +208,7 @@ class ChunkedStore(RocksStore):
         try:
             super().write(now, [*ranges, *_of_chunks(ranges)])
         except StorageError:
-            self._staged |= staged  # the same batch may come again
+            self._staged |= staged  # the same batch may be retried
             self._left += left
             raise
         for _, key in entries:
@@ -205,7 +217,7 @@ class ChunkedStore(RocksStore):
         self._met.update((key, None) for _, key in staged)
 
     def get(self, family: Family, keys: list[bytes]) -> list[Found]:
-        """As `RocksStore`."""
+        """Like `RocksStore.get`, but reassemble chunked values."""
         found: list[Any] = super().get(family, keys)
         if family in _SPACES and self.has_chunks:
             for at in [at for at, value in enumerate(found) if value and value[0] == _FIRST]:
@@ -213,7 +225,7 @@ class ChunkedStore(RocksStore):
         return found
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """As `RocksStore`. What is in chunks is taken to be on the disk."""
+        """Like `RocksStore.cold`. A chunked record always counts as cold."""
         if family is not Family.RECORDS or not self.has_chunks:
             return super().cold(family, keys)
         look: Any = self._families[family].key_may_exist
@@ -221,7 +233,7 @@ class ChunkedStore(RocksStore):
         return [key for key, it in seen if it == UNKNOWN or (it[1] and it[1][0] == _FIRST)]
 
     def known_large(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those of `keys` of which it is known that what is stored is in chunks."""
+        """Return those of `keys` whose values are known to be chunked."""
         if not self.has_chunks:
             return []
         return [key for key in keys if key in self._met or key in self._met_before]
@@ -235,7 +247,7 @@ class ChunkedStore(RocksStore):
         *,
         is_reverse: bool = False,
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
-        """As `RocksStore`."""
+        """Like `RocksStore.scan_readable`, but reassemble chunked values."""
         pairs, error = super().scan_what_reads(family, start, end, limit, is_reverse=is_reverse)
         if family not in _SPACES or not self.has_chunks:
             return pairs, error
@@ -252,7 +264,7 @@ class ChunkedStore(RocksStore):
         return whole, error
 
     def _whole(self, family: Family, key: bytes, value: bytes) -> bytes:
-        """Return the entry that is stored so. Raises: StorageError."""
+        """Return the full entry for a stored value. Raise StorageError if a chunk is unreadable."""
         if (chunks := _chunks_in(family, key, value)) is None:
             return value
         self._met[key] = None
@@ -260,7 +272,7 @@ class ChunkedStore(RocksStore):
         return b"".join([value[_HEAD:], *filter(None, found)])
 
     def _concerns(self, changes: list[Change], ranges: Sequence[Range]) -> bool:
-        """Say whether a batch may have to do with chunks."""
+        """Return whether a batch may affect any chunks."""
         if self._staged or self._left or ranges:
             return True
         keys = [key for _, key, _ in changes]
@@ -268,7 +280,7 @@ class ChunkedStore(RocksStore):
         return not is_new
 
     def _take(self, entries: Mapping[_Place, bytes | None]) -> dict[_Place, _Staged]:
-        """Take out what is staged of these very entries."""
+        """Remove and return the staged values that match these entries."""
         taken = {}
         for place, staged in [*self._staged.items()]:
             value = entries.get(place)
@@ -278,7 +290,7 @@ class ChunkedStore(RocksStore):
         return taken
 
     def _take_left(self) -> list[_Chunks]:
-        """Take out what is to be removed: once, though two threads write."""
+        """Remove and return the chunks to delete. Each is returned once, even with two threads."""
         left: list[_Chunks] = []
         with suppress(IndexError):
             while True:
@@ -290,22 +302,26 @@ class ChunkedStore(RocksStore):
             self._left.append(staged.chunks)
 
     def _replaced(self, entries: Mapping[_Place, bytes | None]) -> Iterator[_Chunks]:
-        """Yield the chunks of what is stored there, as far as they are known."""
+        """Yield the known chunks of the values that these entries replace."""
         for family, key in entries:
             if key not in self._met and key not in self._met_before:
                 continue
             try:
                 (value,) = super().get(family, [key])
-            except StorageError:  # whoever has read it was told
+            except StorageError:  # the caller that read the entry already got this error
                 self._has_missed = True
                 continue
             if isinstance(value, bytes) and (chunks := _chunks_in(family, key, value)) is not None:
                 yield chunks
 
     def _is_named(self, title: bytes) -> bool:
-        """Say whether an entry is in these chunks, or may yet be. Raises: StorageError."""
+        """Return whether an entry refers to these chunks, or they are still staged.
+
+        Raises:
+            StorageError: The mark or the entry is unreadable.
+        """
         family, key, number = _split(title)
-        # In this order: a batch that stores the entry takes the mark away.
+        # Check the mark first, because the batch that stores the entry removes it.
         if super().get(CHUNKS, [_MARK + number]) != [None]:
             return True
         (value,) = super().get(family, [key])
@@ -313,7 +329,7 @@ class ChunkedStore(RocksStore):
         return chunks is not None and chunks.title == title
 
     def _remove_staged(self) -> None:
-        """Remove all that has a mark."""
+        """Delete all chunks that are still marked as staged."""
         while marks := super().scan(CHUNKS, _MARK, _FIRST_TITLE, 100):
             for name, value in marks:
                 number, total = int.from_bytes(name[1:]), int.from_bytes(value[:2])
@@ -326,32 +342,32 @@ def _chunks_of(family: Family, key: bytes, number: int, total: int) -> _Chunks:
 
 
 def _chunks_in(family: Family, key: bytes, value: bytes) -> _Chunks | None:
-    """Return where the end is of what is stored under a key; None: it is stored whole."""
+    """Return the chunks that a stored value refers to, or None if it is not chunked."""
     if not value.startswith(CHUNK_REFERENCE):
         return None
     return _chunks_of(family, key, *_WHERE.unpack_from(value, len(CHUNK_REFERENCE)))
 
 
 def _title_in(name: bytes) -> bytes:
-    """Return the title that a chunk's key begins with, or is."""
+    """Return the title at the start of a chunk's or a title's key."""
     return name[: name.index(_END) + len(_END) + 8]
 
 
 def _split(title: bytes) -> tuple[Family, bytes, bytes]:
-    """Return whose title it is, and its number."""
+    """Split a title into the entry's column family, its key and the number."""
     end = title.index(_END)
     key = title[1:end].replace(b"\x00\xff", b"\x00")
     return _FAMILIES[title[0]], key, title[end + len(_END) :]
 
 
 def _reference(staged: _Staged, entry: bytes) -> bytes:
-    """Return what is stored in the place of an entry."""
+    """Return the value to store for an entry whose tail is staged."""
     number, total, _ = staged.chunks
     return CHUNK_REFERENCE + _WHERE.pack(number, total) + entry[: -len(staged.end)]
 
 
 def _of_chunks(ranges: Sequence[Range]) -> Iterator[Range]:
-    """Yield where the chunks of emptied ranges are."""
+    """Yield the chunk key ranges that correspond to deleted entry ranges."""
     for family, start, end in ranges:
         if (space := _SPACES.get(family)) is not None:
             last = bytes([space[0] + 1]) if end is None else space + _escaped(end)

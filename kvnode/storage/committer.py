@@ -1,16 +1,16 @@
-"""Group commit: one thread that flushes the engine for everyone who waits.
+"""Group commit: one thread that syncs the engine for all waiting writes.
 
-It decides when to flush. While a flush is under way requests gather, and the next flush serves them
-all; so under load the disk is never idle and never asked twice for the same bytes.
+Requests that arrive during a flush are all served by the next one. Under load, the disk is
+therefore never idle and never syncs the same bytes twice.
 
-Laws (tests/unit/storage/test_committer.py):
-  1. `notify(p)` comes after a flush that began after every write up to p was applied.
-  2. A request that comes during a flush is served by a later one.
-  3. After a failure nothing is notified any more.
-  4. The engine is tidied now and then, also where nothing is written any more.
+Invariants:
+- `notify(p)` follows a flush that began after every write up to position p was applied.
+- A request that arrives during a flush is served by a later flush.
+- After a failure, `notify` is never called again.
+- The engine's `tidy` is called periodically, even if nothing is written.
 
-`notify` and `on_failure` run on the storage thread. The thread sets nothing global; how soon it
-gets the interpreter lock back after a flush is up to `sys.setswitchinterval`: the process's choice.
+`notify` and `on_failure` run on the storage thread. How soon that thread regains the GIL after a
+flush depends on `sys.setswitchinterval`, which this module leaves to the process.
 """
 
 from __future__ import annotations
@@ -25,22 +25,21 @@ from kvnode.storage.port import Position
 
 _START = Position(0)
 _TIDY_S = 5.0
-"""Between two looks at the store while nothing is written."""
+"""The interval between calls of `tidy` while nothing is written."""
 
 
 class Flushes(Protocol):
-    """An engine, as far as it is used here."""
+    """The part of an engine that the committer uses."""
 
     def flush(self) -> Position:
-        """Make all that was written durable; return up to where that is."""
+        """Make all writes durable, and return the position reached."""
 
     def tidy(self) -> None:
-        """Do what can wait until the flush was told, or is due though nothing is written. Never
-        raises."""
+        """Do housekeeping, after a flush has been reported or while idle. This never raises."""
 
 
 class Committer:
-    """Flushes one engine on a thread of its own."""
+    """Flushes one engine on a dedicated thread."""
 
     def __init__(
         self,
@@ -52,8 +51,11 @@ class Committer:
     ) -> None:
         """Start the thread.
 
-        `notify` gets each position that became durable, rising. `on_failure` is called once, with
-        what ended the thread. `periodic_s` bounds how long `request_later` may wait, in seconds.
+        Args:
+            engine: The store to flush.
+            notify: Called with each position that has become durable, in increasing order.
+            on_failure: Called once, with the exception that ended the thread.
+            periodic_s: The longest that `request_later` may wait, in seconds.
         """
         self._engine = engine
         self._notify = notify
@@ -65,15 +67,15 @@ class Committer:
         self._later_due: float | None = None
         self._is_idle = False
         self._is_closing = False
-        # Wakes the thread; what it carries means nothing, and one ring too many is harmless.
+        # Wakes the thread. The items carry no information, and an extra wake-up is harmless.
         self._bell: SimpleQueue[None] = SimpleQueue()
         self._thread = Thread(target=self._run, name="storage", daemon=True)
         self._thread.start()
 
     def request(self, position: Position) -> None:
-        """Have everything up to `position` flushed as soon as possible.
+        """Request a flush up to `position` as soon as possible.
 
-        Cost: a comparison while a flush is pending, else about a microsecond.
+        This costs one comparison while a flush is pending, and otherwise about a microsecond.
         """
         if position > self._wanted:
             self._wanted = position
@@ -81,22 +83,22 @@ class Committer:
                 self._ring()
 
     def request_later(self, position: Position) -> None:
-        """Have everything up to `position` flushed within the period, or with an earlier flush."""
+        """Request a flush up to `position` within `periodic_s`."""
         if position > self._wanted_later:
             self._wanted_later = position
-            # With an instant set the thread wakes by itself. Idle is read after the line above is
-            # done, and the thread looks once more after it has become idle: no request is missed.
+            # If a deadline is set, the thread wakes by itself. No request is missed: the flag is
+            # read after the assignment above, and the thread checks again after setting the flag.
             if self._is_idle and self._later_due is None:
                 self._ring()
 
     def close(self) -> None:
-        """Flush what was requested, now or later, and end the thread. Close the engine after."""
+        """Flush all requested writes and stop the thread. Call this before closing the engine."""
         self._is_closing = True
         self._bell.put(None)
         self._thread.join()
 
     def _ring(self) -> None:
-        # Lowered by whoever rings, so that a burst of requests rings once.
+        # Clear the flag here, so that a burst of requests wakes the thread only once.
         self._is_idle = False
         self._bell.put(None)
 
@@ -104,7 +106,7 @@ class Committer:
         try:
             while self._wait_for_work():
                 self._durable = self._engine.flush()
-                # What came during the flush begins a period of its own.
+                # Requests that arrived during the flush start a new period.
                 self._later_due = None
                 self._notify(self._durable)
                 self._engine.tidy()
@@ -117,7 +119,7 @@ class Committer:
             if self._is_closing:
                 return False
             self._is_idle = True
-            # Looked at again only now: a request before this line did not ring.
+            # Check again, because a request made before the flag was set sent no wake-up.
             if not self._is_due() and not self._is_closing:
                 self._sleep()
             self._is_idle = False
@@ -138,5 +140,5 @@ class Committer:
         try:
             self._bell.get(timeout=_TIDY_S if due is None else max(0.0, due - time.monotonic()))
         except Empty:
-            if due is None:  # else the period is over
+            if due is None:  # otherwise the periodic flush is due
                 self._engine.tidy()

@@ -1,9 +1,8 @@
-"""Having a store give back the room of what was deleted or replaced: the calls for it.
+"""Triggers RocksDB compactions that reclaim the space of deleted and overwritten data.
 
-Looked at every few seconds, also while nobody writes. When it is worth what it costs is decided in
-kvnode.storage.compaction_policy. Laws: nothing here waits for the disk; nothing of what is stored
-changes.
-Tests: tests/unit/storage/test_compaction.py. Left out: RocksDB itself (kvnode.storage.rocks).
+The compactor is polled every few seconds, even while nothing is written.
+kvnode.storage.compaction_policy decides when a compaction is worth its cost. Nothing here waits for
+the disk or changes the stored data.
 """
 
 from __future__ import annotations
@@ -18,11 +17,13 @@ from kvnode.storage import compaction_policy
 from kvnode.storage.port import BEHIND_ALL, StorageStalled
 
 MERGED_FROM = 4
-"""New files that are merged together, as a rule."""
+"""The usual number of level-0 files that triggers a compaction."""
 CALM_LOOKS = 12
-"""Ranges are emptied one after another while copies move. So many looks after the last of them, a
-minute or so, they give their room back, unless it is needed before: to have RocksDB merge, and to
-end that, takes some 50 ms each, in which the whole node stands still."""
+"""Polls to wait after the last range deletion before compacting: about a minute.
+
+Rebalancing deletes many ranges in a row, and starting or ending a forced compaction stalls the node
+for about 50 ms each. The wait is skipped if disk space is low.
+"""
 _UNDER_WAY = (
     "mem-table-flush-pending", "num-running-flushes", "compaction-pending",
     "num-running-compactions",
@@ -30,70 +31,74 @@ _UNDER_WAY = (
 
 
 class CompactableStore(Protocol):
-    """What is tidied: see kvnode.storage.rocks."""
+    """The part of `RocksStore` that the compactor uses."""
 
     @property
     def families(self) -> Sequence[Family]:
-        """All that it has."""
+        """All column families of the store."""
 
     def figure(self, family: Family, name: str) -> int:
-        """Return one of its figures of a family."""
+        """Return an integer RocksDB property of a column family."""
 
     def last_write(self) -> int:
-        """Return the number of the latest change."""
+        """Return the sequence number of the latest change."""
 
     def count(self) -> int:
-        """Return about how many records there are."""
+        """Return the approximate number of records."""
 
     def size_bytes(self) -> int:
-        """Return about how many bytes all take."""
+        """Return the approximate size of the store in bytes."""
 
     def set_options(self, family: Family, options: dict[str, str]) -> None:
-        """Change how a family is kept."""
+        """Change the options of a column family."""
 
     def write_out(self, family: Family) -> None:
-        """Have what is in memory written into files, soon."""
+        """Start flushing the memtables to files."""
 
     def write(self, changes: list[Change]) -> None:
         """Apply changes."""
 
 
 class Compactor:
-    """What was begun to give a store's room back."""
+    """Starts and stops the forced compactions of one store."""
 
     __slots__ = ("_calm", "_collected", "_merges_each", "_path", "_written", "has_emptied")
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._written = 0
-        """The latest change at the last look."""
+        """The sequence number at the last poll."""
         self._merges_each = False
-        """Whether each new file of records is merged at once."""
+        """Whether every new level-0 file of records is compacted immediately."""
         self._collected: set[Family] = set()
-        """Whose merges collect superseded large records."""
+        """The column families in which blob garbage collection is enabled."""
         self.has_emptied = False
-        """A range of records was emptied since the last look: nobody knows how much that frees."""
+        """Whether a range of records, of unknown size, was deleted since the last poll."""
         self._calm: int | None = None
-        """How many looks ago that was; None: its room was asked for."""
+        """Polls since the last range deletion, or None if its compaction has been requested."""
 
     def look(self, store: CompactableStore) -> None:
-        """Begin and end what is due. Raises: StorageError."""
+        """Start and stop compactions as needed.
+
+        Raises:
+            StorageError: A RocksDB call failed.
+        """
         free = compaction_policy.free_bytes(self._path)
         self._write_out_changes(store, free)
         for family in store.families:
             self._collect(store, family, free)
 
     def _write_out_changes(self, store: CompactableStore, free: int) -> None:
-        """Have what is in memory meet what it deletes or replaces, once that frees much."""
+        """Flush and compact the memtables if their deletes and overwrites would free much space."""
         written = store.last_write()
-        # Where writes go on, files come by themselves, and new records are no reason for more.
+        # While writes continue, memtables flush by themselves, so only deletes count.
         what = "entries" if written == self._written else "deletes"
         changed = store.figure(Family.RECORDS, f"num-{what}-active-mem-table")
         size = store.size_bytes()
         is_due = self._is_emptied_due(is_needed=free < size) or compaction_policy.are_changes_due(
             changed, records=store.count(), size=size, free=free
         )
-        # Records, and what the large ones are in.
+        # The records, and the chunks of large ones.
         families = [Family.RECORDS, *store.families[len(Family) :]]
         is_under_way = any(store.figure(each, name) for each in families for name in _UNDER_WAY)
         merges_each = is_due or (self._merges_each and is_under_way)
@@ -103,11 +108,11 @@ class Compactor:
                 store.set_options(each, {"level0_file_num_compaction_trigger": str(most)})
         self._written, self._merges_each = written, merges_each
         if is_due:
-            for each in reversed(families):  # no record before what it is in
+            for each in reversed(families):  # chunks before the records that refer to them
                 store.write_out(each)
 
     def _is_emptied_due(self, *, is_needed: bool) -> bool:
-        """Say whether ranges that were emptied are to give their room back now."""
+        """Return whether the deleted ranges should be compacted now."""
         if self.has_emptied:
             self.has_emptied, self._calm = False, 0
         elif self._calm is not None:
@@ -118,9 +123,9 @@ class Compactor:
         return True
 
     def _collect(self, store: CompactableStore, family: Family, free: int) -> None:
-        """Have superseded large records collected, where they are much."""
-        # Not always: each merge of the tables, however small these are, then writes the oldest of
-        # all large records anew.
+        """Enable blob garbage collection while a column family has much garbage."""
+        # It is not always on, because every compaction, however small, then rewrites the oldest
+        # blob files.
         size = store.figure(family, "live-blob-file-size")
         superseded = store.figure(family, "live-blob-file-garbage-size")
         is_on = family in self._collected
@@ -136,7 +141,7 @@ class Compactor:
             }
             store.set_options(family, options)
         if family in self._collected and compaction_policy.is_short(size=size, free=free):
-            # A merge of all tables of a level: a file of deletions from end to end brings it.
-            with suppress(StorageStalled):  # the next look tries again
+            # Force a compaction of a whole level, with a file whose deletes span all keys.
+            with suppress(StorageStalled):  # the next poll retries
                 store.write([(family, b"", None), (family, BEHIND_ALL, None)])
                 store.write_out(family)

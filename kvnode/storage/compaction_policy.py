@@ -1,14 +1,13 @@
-"""When what was deleted or superseded gives back its room, and how much a merge may take.
+"""Decides when to force a compaction, and how much disk space it may use.
 
-RocksDB frees nothing by a delete: that must be written out, and meet what it deletes in a merge;
-and large records go only once no table names them. All of that happens by itself while much is
-written. Where nothing more comes, or the disk is short, it is asked for, and this says when.
+In RocksDB a delete frees nothing until it is flushed and compacted with the data that it deletes. A
+blob file is removed only once no table refers to it. Both happen by themselves under steady writes.
+On an idle node or a nearly full disk they must be forced.
 
-Laws: whoever deletes all has all room back, on an idle node too; a merge never needs more than half
-of what is free; a few deletes now and then cost no merges of their own.
-Tests: tests/unit/storage/test_compaction_policy.py; on small disks:
-tests/unit/storage/test_rocks.py.
-Left out: the calls (kvnode.storage.rocks), when a disk counts as full (kvnode.storage.engine).
+Invariants:
+- Deleting all data frees all its space, even on an idle node.
+- A compaction never needs more than half of the free space.
+- Occasional deletes do not trigger compactions of their own.
 """
 
 from __future__ import annotations
@@ -17,60 +16,67 @@ import os
 from pathlib import Path
 
 _BUFFERS_A_DISK, _BUFFER_LEAST = 64, 4 << 20
-"""A disk holds at least so many write buffers, for merging takes the room of some ten for a while;
-smaller ones than this would be full after a few large values, and writes stall."""
+"""The fewest write buffers that a disk must be able to hold, and the smallest write buffer.
+
+A compaction temporarily needs the space of about ten buffers. A smaller buffer would be full after
+a few large values, and stall writes.
+"""
 COLLECT_OLDEST = 0.5
-"""Share of the files of large records that a merge collects, where there is room."""
+"""The share of the blob files, oldest first, that a compaction rewrites if there is space."""
 COLLECT_LEAST = 1 / 16
-"""Share that is superseded below which collecting costs more than it yields."""
+"""Below this share of garbage, collecting blob files costs more than it gains."""
 _MUCH = 0.5
 _FREES_FROM, _FREES_LEAST = 1 / 8, 1 << 20
 
 
 def write_buffer(disk_bytes: int) -> int:
-    """Return how large one may be on a disk of this size."""
+    """Return the largest write buffer that suits a disk of this size."""
     return max(_BUFFER_LEAST, disk_bytes // _BUFFERS_A_DISK)
 
 
 def are_changes_due(changed: int, *, records: int, size: int, free: int) -> bool:
-    """Say whether entries that are in memory, and may delete or replace others, are worth a file,
-    and a merge, of their own.
+    """Return whether the deletes and overwrites in the memtable justify a flush and compaction.
 
     Args:
-        changed: how many there are.
-        records: how many records there are, about.
-        size: bytes that all take.
-        free: bytes that the disk has left.
+        changed: The number of such entries in the memtable.
+        records: The approximate number of records in the store.
+        size: The size of the store in bytes.
+        free: The free disk space in bytes.
     """
     frees = changed * size // max(1, records + changed)
     return frees >= max(_FREES_LEAST, _FREES_FROM * min(size, free))
 
 
 def is_collecting_due(superseded: int, *, size: int, free: int, is_on: bool) -> bool:
-    """Say whether superseded large records are to be collected: while they are half of all, or half
-    as much as is free; once that has begun, until half of that is left."""
+    """Return whether blob garbage collection should be on.
+
+    It starts when the garbage exceeds half of the blob files or half of the free space, and stops
+    when the garbage has fallen to half of that threshold.
+    """
     much = max(2 * size * COLLECT_LEAST, min(size * _MUCH, free * _MUCH))
     return superseded > (much / 2 if is_on else much)
 
 
 def collected_share(*, size: int, free: int) -> float:
-    """Return of which share of their files, the oldest, a merge collects them: what is still valid
-    in these is written anew before anything goes."""
+    """Return the share of the blob files, oldest first, that a compaction may rewrite.
+
+    Their live data is copied before they are deleted, so the share is limited by the free space.
+    """
     return min(COLLECT_OLDEST, free / 2 / max(1, size))
 
 
 def is_short(*, size: int, free: int) -> bool:
-    """Say whether collecting cannot wait for the merges that writes bring about."""
+    """Return whether space is too low to wait for the compactions that writes trigger."""
     return free < size * _MUCH
 
 
 def free_bytes(path: Path) -> int:
-    """Return how much room the disk of a folder has left."""
+    """Return the free bytes on the file system that holds `path`."""
     space = os.statvfs(path)
     return space.f_bavail * space.f_frsize
 
 
 def disk_bytes(path: Path) -> int:
-    """Return how large the disk of a folder is."""
+    """Return the size in bytes of the file system that holds `path`."""
     space = os.statvfs(path)
     return space.f_blocks * space.f_frsize

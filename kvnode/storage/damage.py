@@ -1,9 +1,8 @@
-"""What is known to be wrong with a store, in a file beside its tables.
+"""Records the known damage of a store in a file next to its tables.
 
-The dropped part of a log leaves no other trace, so a crash right after would hide it. What is noted
-here is told by every opening of the store until it is forgotten. Tests:
-tests/unit/storage/test_engine.py, test_rebuild.py. What damage means:
-kvnode.runtime.lifecycle.store_completeness.
+Dropping a corrupt part of the log leaves no other trace, so a crash right afterwards would hide the
+loss. Every opening of the store reports the recorded damage until it is cleared.
+kvnode.runtime.lifecycle.store_completeness acts on it.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ _FILE = "kvnode-damage"
 
 
 def note_damage(path: Path, damage: Sequence[str]) -> None:
-    """Have every opening of the store at `path` tell this damage, and no other."""
+    """Replace the recorded damage of the store at `path`."""
     write_file(path / _FILE, "".join(f"{' '.join(line.split())}\n" for line in damage))
 
 
 def add_damage(path: Path, what: str) -> None:
-    """Have every opening of the store at `path` tell this damage too."""
+    """Add a line to the recorded damage of the store at `path`."""
     note_damage(path, (*known_damage(path), what))
 
 
 def known_damage(path: Path) -> tuple[str, ...]:
-    """Return the damage that openings of the store at `path` tell."""
+    """Return the recorded damage of the store at `path`."""
     try:
         return tuple((path / _FILE).read_text(encoding="utf-8").splitlines())
     except FileNotFoundError:
@@ -35,5 +34,5 @@ def known_damage(path: Path) -> tuple[str, ...]:
 
 
 def forget_damage(path: Path) -> None:
-    """It has been told to whom it concerns."""
+    """Clear the recorded damage, after the node has acted on it."""
     remove_file(path / _FILE)

@@ -1,25 +1,24 @@
-"""The data folder of one node: whose it is, who uses it now, and how it was last left.
+"""A node's data directory: its owner, its lock, and how it was last shut down.
 
-    identity.json    cluster, node, format version; written once, before anything else
-    lock             held with flock by the process that uses the folder; names its pid
-    clean-stop       exists only between a clean stop and the next start; holds the store's seal
-    rebuild          exists while the store is known to be damaged: why
-    begun            exists once there is a store: one that is missing after that is lost
-    store/           the engine's files; store.old, store.new: see kvnode.storage.rebuild
+    identity.json    cluster, node and format version; written once, before anything else
+    lock             locked with flock by the process that uses the directory; holds its pid
+    clean-stop       exists only between a clean stop and the next start; holds the seal
+    rebuild          exists while the store is known to be damaged; holds the reason
+    begun            exists once a store was created, so that a missing store is noticed
+    store/           the engine's files (store.old, store.new: see kvnode.storage.rebuild)
 
-The *seal* says what a clean stop left: each file of the store that matters, its length, and its
-digest unless it is a table. It is there for what RocksDB does not notice: a manifest that lost its
-end tells of an older store, in good order, and the newer tables are removed as nobody's.
+The *seal* lists the store's files at a clean stop, each with its length and, except for tables, its
+digest. It detects damage that RocksDB misses: a truncated manifest describes a valid older store,
+and RocksDB would delete the newer tables as unused.
 
-Laws (tests/unit/storage/test_data_directory.py):
-  1. At most one process uses a folder, and a folder serves one node of one cluster for good.
-  2. What is refused is refused in one line that says what to do, before anything was changed.
-  3. A file of ours is there in full or not at all, also after a power cut.
-  4. A seal that is broken is told until `break_seal`; what a start itself does breaks none.
+Invariants:
+- At most one process uses a directory, and it permanently belongs to one node of one cluster.
+- An unusable directory is rejected with a one-line message before anything in it is changed.
+- The files above are written atomically, even across a power failure.
+- A mismatch with the seal is reported until `break_seal`. A start itself never causes one.
 
-A node's log may lie in the same folder, and the folder may be a mount: files that logging and
-file systems leave (`*.log*`, `*.pid`, dot files, lost+found) do not make it somebody else's.
-Left out: reading older formats; there are none yet.
+The directory may also hold the node's log and may be a mount point, so `*.log*`, `*.pid`, dot files
+and lost+found are ignored when deciding whether it is empty.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from pathlib import Path
 from kvnode.storage.durable import make_folder, remove_file, write_file
 
 FORMAT_VERSION = 1
-"""Raised whenever an older kvnode could misread the folder."""
+"""Incremented whenever an older kvnode could misread the directory."""
 
 _IDENTITY = "identity.json"
 _LOCK = "lock"
@@ -48,18 +47,18 @@ _OURS_OR_NOBODYS = (_LOCK, "*.log*", "*.pid", ".*", "lost+found", "*.tmp")
 
 
 _PUT_BACK = (
-    "put it back from a copy of the folder, and keep the store beside it, which may hold what no"
-    " other node has"
+    "restore it from a copy of the data directory, and keep the store, which may hold data "
+    "that no other node has"
 )
 
 
 class DataDirectoryError(Exception):
-    """The data folder cannot be used. The text is one line for the person who started the node."""
+    """The data directory cannot be used. The message is one line for the operator."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DirectoryIdentity:
-    """Whose folder it is."""
+    """The cluster and node that a data directory belongs to."""
 
     cluster_id: str
     cluster_name: str
@@ -68,10 +67,10 @@ class DirectoryIdentity:
 
 
 class DataDirectory:
-    """An open data folder: locked for this process until `close`."""
+    """An open data directory, locked for this process until `close`."""
 
     def __init__(self, path: Path, identity: DirectoryIdentity, lock: int) -> None:
-        """Hold the folder by the locked descriptor `lock`; `open` makes one."""
+        """Take ownership of the locked descriptor `lock`. Use `open` to create an instance."""
         self.path = path
         self.identity = identity
         self._lock: int | None = lock
@@ -80,13 +79,13 @@ class DataDirectory:
     def open(
         cls, path: Path, *, cluster_id: str, node_id: str, cluster_name: str = ""
     ) -> DataDirectory:
-        """Lock the folder at `path` for this node; create it when missing or empty.
+        """Lock the data directory for this node, initializing it if it is missing or empty.
 
-        The lock is not inherited by child processes, and ends with this one however it ends.
+        Child processes do not inherit the lock, and it is released however this process ends.
 
         Raises:
-            DataDirectoryError: it is in use, not writable, not a folder, somebody else's, or too
-            new.
+            DataDirectoryError: The path is in use, not writable or not a directory, or it belongs
+                to another node or has a newer format.
         """
         wanted = DirectoryIdentity(
             cluster_id=cluster_id, cluster_name=cluster_name, node_id=node_id
@@ -97,16 +96,18 @@ class DataDirectory:
             _refuse_strangers(path, known, wanted)
             lock = _acquire(path)
         except OSError as error:
-            raise DataDirectoryError(f"cannot use data folder {path}: {error.strerror}") from error
+            raise DataDirectoryError(
+                f"cannot use data directory {path}: {error.strerror}"
+            ) from error
         try:
-            # Once more under the lock: two starts may have found the folder empty.
+            # Check again under the lock, because two processes may both have found it empty.
             known = _read_identity(path)
             _refuse_strangers(path, known, wanted)
             return cls(path, known or _create(path, wanted), lock)
         except OSError as error:
             os.close(lock)
             raise DataDirectoryError(
-                f"cannot write to data folder {path}: {error.strerror}"
+                f"cannot write to data directory {path}: {error.strerror}"
             ) from error
         except DataDirectoryError:
             os.close(lock)
@@ -114,17 +115,17 @@ class DataDirectory:
 
     @property
     def store_path(self) -> Path:
-        """Where the engine's files are."""
+        """The directory of the engine's files."""
         return self.path / _STORE
 
     def mark_clean_stop(self) -> None:
-        """Note that everything is durable and nothing will be written any more."""
+        """Record a clean stop and seal the store, which must be synced and closed."""
         write_file(self.path / _CLEAN_STOP, json.dumps(_seal_of(self.store_path), indent=0) + "\n")
 
     def check_seal(self) -> str:
-        """Compare the store with the seal of its clean stop, before it is opened.
+        """Compare the store's files with the seal of its clean stop, before the store is opened.
 
-        Returns what is wrong in one line; nothing if all is well, or nothing was sealed.
+        Return a one-line description of any mismatch, or "" if they match or there is no seal.
         """
         try:
             sealed = json.loads((self.path / _CLEAN_STOP).read_text(encoding="utf-8") or "{}")
@@ -140,52 +141,54 @@ class DataDirectory:
             for name in {**sealed, **found}
             if sealed.get(name) != found.get(name) or found[name] == _UNREADABLE
         ]
-        return f"not as the clean stop left it: {', '.join(sorted(wrong))}" if wrong else ""
+        return f"files changed since the clean stop: {', '.join(sorted(wrong))}" if wrong else ""
 
     def break_seal(self) -> None:
-        """The store is about to be opened, and what was found is noted: the seal is over.
+        """Discard the seal before the store is opened, once any mismatch has been recorded.
 
-        The marker stays: a crash right after this was preceded by a clean stop all the same.
+        The empty marker stays, because the last stop was still clean if the node crashes right now.
         """
         if (marker := self.path / _CLEAN_STOP).exists():
             write_file(marker, "")
 
     def note_begun(self) -> None:
-        """Note that a life has begun on the store."""
+        """Record that a node has started on the store."""
         if not (self.path / _BEGUN).exists():
             write_file(self.path / _BEGUN, "")
 
     def lost_store(self) -> str:
-        """Return that the store is lost, if there was one; nothing if it is there, or never was."""
+        """Return a description of the loss if a store once existed and is now missing, else ""."""
         is_lost = (self.path / _BEGUN).exists() and not (self.store_path / "CURRENT").exists()
-        return "the store is gone" if is_lost else ""
+        return "the store is missing" if is_lost else ""
 
     def take_clean_stop(self) -> bool:
-        """Return whether the last stop was clean, and forget it: the next one has to say so anew.
+        """Return whether the last stop was clean, and remove the marker.
 
-        The marker is gone from the disk before this returns, so that a crash right after a start
-        is not taken for a clean stop.
+        The removal is durable before this returns, so that a crash right after a start is not
+        mistaken for a clean stop.
         """
         return remove_file(self.path / _CLEAN_STOP)
 
     def ask_rebuild(self, why: str) -> None:
-        """Note, durably, that the store is damaged: the next start rebuilds it."""
+        """Durably record that the store is damaged, so that the next start rebuilds it."""
         write_file(self.path / _REBUILD, " ".join(why.split()) + "\n")
 
     def rebuild_asked(self) -> str:
-        """Return why the store is to be rebuilt; empty: it is not."""
+        """Return the reason for a requested rebuild, or "" if none was requested."""
         try:
             return (self.path / _REBUILD).read_text(encoding="utf-8").strip()
         except FileNotFoundError:
             return ""
 
     def rebuild_done(self) -> None:
-        """Forget that a rebuild was asked for."""
+        """Clear the rebuild request."""
         remove_file(self.path / _REBUILD)
 
     def check_there(self) -> None:
-        """Raise DataDirectoryError once the folder is no longer at its path: what is acknowledged
-        from then on would be nowhere. Costs one look at a file."""
+        """Raise DataDirectoryError if the directory was moved or deleted. Costs one stat call.
+
+        Writes acknowledged after that would be lost.
+        """
         assert self._lock is not None
         try:
             is_ours = os.path.samestat((self.path / _LOCK).stat(), os.fstat(self._lock))
@@ -193,35 +196,35 @@ class DataDirectory:
             is_ours = False
         if not is_ours:
             raise DataDirectoryError(
-                f"data folder {self.path} was removed or moved while it was in use"
+                f"data directory {self.path} was removed or moved while it was in use"
             )
 
     def close(self) -> None:
-        """Unlock the folder. Closing twice is allowed."""
+        """Unlock the directory. Closing twice is allowed."""
         lock, self._lock = self._lock, None
         if lock is not None:
             os.close(lock)
 
 
 def read_identity(path: Path) -> DirectoryIdentity:
-    """Return whose folder `path` is, without locking it: for a look from outside.
+    """Return the owner of a data directory without locking it.
 
     Raises:
-        DataDirectoryError: it is no data folder, or not one that this version reads.
+        DataDirectoryError: The path is not a data directory that this version can read.
     """
     try:
         known = _read_identity(path)
     except OSError as error:
-        raise DataDirectoryError(f"cannot read data folder {path}: {error.strerror}") from error
+        raise DataDirectoryError(f"cannot read data directory {path}: {error.strerror}") from error
     if known is None:
-        raise DataDirectoryError(f"{path} is not a data folder: it has no {_IDENTITY}")
+        raise DataDirectoryError(f"{path} is not a data directory: it has no {_IDENTITY}")
     return known
 
 
 def is_left(path: Path) -> bool:
-    """Say whether a process has used the data folder at `path`, and none does now.
+    """Return whether the data directory has been used before and is not in use now.
 
-    To be asked only where none can be about to start: it would find the folder in use.
+    This takes the lock briefly, so a node that starts at that moment would find it in use.
     """
     try:
         lock = os.open(path / _LOCK, os.O_RDONLY | os.O_CLOEXEC)
@@ -238,7 +241,7 @@ def is_left(path: Path) -> bool:
 
 def _ensure_folder(path: Path) -> None:
     if path.exists() and not path.is_dir():
-        raise DataDirectoryError(f"data folder {path} is a file; name a folder")
+        raise DataDirectoryError(f"data directory {path} is a file, not a directory")
     make_folder(path)
 
 
@@ -252,8 +255,8 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
         version = int(fields["format_version"])
         if version > FORMAT_VERSION:
             raise DataDirectoryError(
-                f"data folder {path} has format {version}; this kvnode reads up to"
-                f" {FORMAT_VERSION}: use a newer kvnode"
+                f"data directory {path} has format {version}; this kvnode reads up to "
+                f"{FORMAT_VERSION}: use a newer kvnode"
             )
         return DirectoryIdentity(
             cluster_id=str(fields["cluster_id"]),
@@ -270,21 +273,21 @@ def _refuse_strangers(
 ) -> None:
     if known is None:
         if (path / _STORE).exists():
-            raise DataDirectoryError(f"data folder {path} has lost its {_IDENTITY}: {_PUT_BACK}")
+            raise DataDirectoryError(f"data directory {path} has lost its {_IDENTITY}: {_PUT_BACK}")
         for entry in sorted(path.iterdir()):
             if not any(entry.match(pattern) for pattern in _OURS_OR_NOBODYS):
                 raise DataDirectoryError(
-                    f"data folder {path} holds {entry.name} but no {_IDENTITY}: not a kvnode"
-                    " folder, name an empty one"
+                    f"data directory {path} contains {entry.name} but no {_IDENTITY}, so it "
+                    "does not belong to kvnode: use an empty directory"
                 )
     elif known.cluster_id != wanted.cluster_id:
         raise DataDirectoryError(
-            f"data folder {path} belongs to another cluster:"
-            f" {known.cluster_name or known.cluster_id}, node {known.node_id}"
+            f"data directory {path} belongs to another cluster: "
+            f"{known.cluster_name or known.cluster_id}, node {known.node_id}"
         )
     elif known.node_id != wanted.node_id:
         raise DataDirectoryError(
-            f"data folder {path} belongs to node {known.node_id}, not {wanted.node_id}"
+            f"data directory {path} belongs to node {known.node_id}, not {wanted.node_id}"
         )
 
 
@@ -296,7 +299,7 @@ def _acquire(path: Path) -> int:
         holder = os.pread(lock, 32, 0).decode("ascii", "replace").strip()
         os.close(lock)
         raise DataDirectoryError(
-            f"data folder {path} is in use by process {holder or '?'}"
+            f"data directory {path} is in use by process {holder or '?'}"
         ) from error
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode("ascii"), 0)
@@ -309,7 +312,7 @@ def _create(path: Path, identity: DirectoryIdentity) -> DirectoryIdentity:
 
 
 def _seal_of(store: Path) -> dict[str, str]:
-    """Return what is to be found of each file that matters of a store that nobody has open."""
+    """Return the fingerprint of each relevant file of a closed store, by name."""
     found = sorted(file for pattern in _SEALED for file in store.glob(pattern))
     return {file.name: _fingerprint(file) for file in found}
 
@@ -317,7 +320,7 @@ def _seal_of(store: Path) -> dict[str, str]:
 def _fingerprint(file: Path) -> str:
     try:
         length = file.stat().st_size
-        if file.suffix in {".sst", ".blob"}:  # they check themselves, block by block
+        if file.suffix in {".sst", ".blob"}:  # RocksDB checksums each of their blocks
             return str(length)
         with file.open("rb") as content:
             return f"{length} {hashlib.file_digest(content, 'sha256').hexdigest()}"

@@ -26,17 +26,17 @@ from typing import BinaryIO
 AnyPath = str | bytes | Path
 
 FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
-"""Only macOS has it, and needs it."""
+"""The fcntl command for a real sync on macOS. Other systems neither have nor need it."""
 _UNKNOWN = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL}
-"""From a file system that cannot do that, as on a network."""
+"""The errors of file systems without F_FULLFSYNC, such as network file systems."""
 _NO_HARD_LINKS = (errno.EPERM, errno.ENOTSUP)
 """The errors of file systems without hard links (vfat, some network shares)."""
 
 
 def sync_open(descriptor: int) -> None:
-    """Put an open file or folder on the disk; on macOS also all that its drive holds in a cache.
+    """Sync an open file or directory. On macOS, also flush the drive's cache.
 
-    There fsync hands over to the drive, which may write later, and in another order.
+    There, fsync only passes the data to the drive, which may write it later and out of order.
     """
     if FULL_SYNC is not None:
         try:
@@ -161,7 +161,7 @@ def _copy_permissions(status: os.stat_result, descriptor: int) -> None:
 
 
 def _link(draft: Path, target: Path) -> None:
-    """Give the draft its name, unless another file has it."""
+    """Give the temporary file its final name, unless another file has that name."""
     try:
         os.link(draft, target)
     except OSError as error:
@@ -173,7 +173,7 @@ def _link(draft: Path, target: Path) -> None:
 
 
 def remove_file(path: Path) -> bool:
-    """Remove `path`; return whether it was there."""
+    """Remove a file durably, and return whether it existed."""
     try:
         path.unlink()
     except FileNotFoundError:
@@ -183,7 +183,7 @@ def remove_file(path: Path) -> bool:
 
 
 def sync_folder(path: Path) -> None:
-    """Put the names in the folder `path` on the disk."""
+    """Sync the entries of a directory."""
     folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_open(folder)
@@ -195,6 +195,6 @@ def sync_folder(path: Path) -> None:
 
 
 def empty_drive(path: Path) -> None:
-    """Have what others have synced below `path` leave the drive's cache, where fsync ends there."""
+    """Flush the cache of the drive that holds `path`, on systems where fsync does not."""
     if FULL_SYNC is not None:
         sync_folder(path)

@@ -1,20 +1,19 @@
-"""The engine on RocksDB: positions, the fence, the watermark of free space, damage at opening.
+"""The storage engine on RocksDB: write positions, fencing, free-space limits and log recovery.
 
-It decides what a fault means for later writes. `kvnode.storage.rocks` makes the calls.
+This module decides what a fault means for later writes. kvnode.storage.rocks makes the calls.
 
-Laws (tests/unit/storage/test_engine.py, besides those of the port):
-  1. After a failed sync, or a write that failed other than by a stall, the engine is fenced for
-     good: it never calls a later sync a success, because what the kernel dropped it does not retry.
-  2. Below half the watermark of free space a write is refused before RocksDB sees it, since a disk
-     that is really full keeps the store from writing until it is opened anew.
-  3. A torn end of the log is dropped silently (nothing there was acknowledged); damage before the
-     end is dropped loudly, in `damage`, which later openings repeat until it is forgotten: the
-     dropped part leaves no other trace, so a crash right after would hide it.
-  4. A store whose files are there without the one that names them is damaged, never new.
+Invariants, in addition to those of kvnode.storage.port:
+- After a failed sync, or a write that failed other than by a stall, the engine is *fenced*: it
+  accepts no more writes or syncs. The kernel does not retry the pages that it dropped, so a later
+  sync could falsely succeed (Rebello et al., "Can Applications Recover from fsync Failures?", ATC
+  2020).
+- Below half of the free-space watermark, a write is rejected before RocksDB sees it, because a
+  really full disk blocks RocksDB's writes until it is reopened.
+- A torn end of the log is dropped silently, because nothing in it was acknowledged. Corruption
+  before the end is reported in `damage`, at every opening until it is cleared.
+- A store that has tables but no CURRENT file is damaged, and is never treated as new.
 
-Sources: Rebello et al., "Can Applications Recover from fsync Failures?" (ATC 2020).
-Left out: rebuilding a store whose table files are damaged: kvnode.storage.rebuild; writes that are
-missing in the logs before others, which RocksDB opens around: kvnode.storage.wal_tail.
+kvnode.storage.rebuild handles damaged tables, and kvnode.storage.wal_tail gaps in the logs.
 """
 
 from __future__ import annotations
@@ -53,30 +52,30 @@ from kvnode.storage.rocks import Tuning
 
 _LOGS = "*.log"
 _LOOK_AT_CACHE_EVERY = 64
-"""Turns. Whether all fits into memory changes slowly, and to ask costs as much as some reads."""
+"""Turns between checks of whether the store fits in the cache, which changes slowly."""
 _TIDY_EVERY_S = 5.0
 _DONE = object()
 _UNREADABLE = "Input/output error"
-"""How the disk's own refusal to read ends an error's text."""
+"""The text of an error in which the disk itself failed a read."""
 
 
 class RocksReader:
-    """A store on disk, to be read: the offline view of a stopped node, or of one that runs."""
+    """Read-only access to a store on disk, whose node may be stopped or running."""
 
     def __init__(self, store: ChunkedStore, damage: tuple[str, ...] = ()) -> None:
-        """Read through `store`, which this object now owns."""
+        """Take ownership of an open store."""
         self._store: ChunkedStore | None = store
         self.damage = damage
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
+        """Return the value of each key; see `Reader.multi_get`."""
         store = self._open_store()
         check_keys(keys)
         wanted = keys if type(keys) is list else list(keys)
         try:
             return store.get(family, wanted)
         except StorageError:
-            # One bad key raises for all: ask for each alone.
+            # One unreadable key fails the whole call, so read each key separately.
             return [_get_one(store, family, key) for key in wanted]
 
     def scan(
@@ -89,19 +88,19 @@ class RocksReader:
         is_reverse: bool = False,
         keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
-        """Return a slice of `family`; see the port."""
+        """Return a range of a column family; see `Reader.scan`."""
         return self._open_store().scan(family, start, end, limit, is_reverse=is_reverse)
 
     def approximate_count(self) -> int:
-        """Return about how many records there are."""
+        """Return the approximate number of records."""
         return self._open_store().count()
 
     def size_bytes(self) -> int:
-        """Return about how many bytes the store takes."""
+        """Return the approximate size of the store in bytes."""
         return self._open_store().size_bytes()
 
     def close(self, clean: bool = True) -> None:
-        """Let go of the store."""
+        """Close the store."""
         store, self._store = self._store, None
         if store is not None:
             store.close()
@@ -113,7 +112,7 @@ class RocksReader:
 
 
 class RocksEngine(RocksReader):
-    """A node's store on disk."""
+    """A node's writable store on disk."""
 
     def __init__(
         self,
@@ -125,7 +124,7 @@ class RocksEngine(RocksReader):
         is_start: bool = False,
         sync_journal: Path | None = None,
     ) -> None:
-        """Drive an open store; `open_engine` makes one."""
+        """Wrap an open store. Use `open_engine` to create an instance."""
         super().__init__(store, damage)
         self.written = Position(0)
         self.durable = Position(0)
@@ -143,21 +142,21 @@ class RocksEngine(RocksReader):
 
     @property
     def free_bytes(self) -> int:
-        """What was free on the disk when last looked at."""
+        """The free disk space at the last check."""
         return self._free
 
     @property
     def is_full(self) -> bool:
-        """Whether free space was below the watermark when last looked at."""
+        """Whether the free space was below the watermark at the last check."""
         return self._is_below(self._watermark)
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether it was below half of that: no write is taken."""
+        """Whether the free space was below half the watermark, so that all writes are rejected."""
         return self._is_below(self._watermark // 2)
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those of `keys` that may have to come from the disk; see the port."""
+        """Return those of `keys` that may need a disk read; see `Engine.cold`."""
         store = self._open_store()
         check_keys(keys)
         if self._looks % _LOOK_AT_CACHE_EVERY == 0:
@@ -166,9 +165,9 @@ class RocksEngine(RocksReader):
         return store.known_large(keys) if self._is_resident else store.cold(family, keys)
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Read `keys` into the cache, or keep them beside it; see the port."""
+        """Load `keys` into the block cache or the read-ahead buffer; see `Engine.warm`."""
         check_warm(family, keys)
-        # Alone, each: together they would take the memory of all at once.
+        # Read one key at a time, so that the values are not all in memory at once.
         for key in keys:
             try:
                 found = self._ahead.read(key, partial(self._get_record, key))
@@ -178,7 +177,7 @@ class RocksEngine(RocksReader):
                 on_read(key, found)
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key; see the port."""
+        """Return the value of each key; see `Reader.multi_get`."""
         if not self._ahead.places or family is not Family.RECORDS:
             return super().multi_get(family, keys)
         found: dict[bytes, Found] = {key: self._ahead.take(key) for key in keys}
@@ -196,7 +195,7 @@ class RocksEngine(RocksReader):
         is_reverse: bool = False,
         keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
-        """Return a slice of `family`; see the port."""
+        """Return a range of a column family; see `Reader.scan`."""
         store = self._open_store()
         if is_reverse or family is not Family.RECORDS:
             return store.scan(family, start, end, limit, is_reverse=is_reverse)
@@ -207,7 +206,7 @@ class RocksEngine(RocksReader):
         return self._index.scan(self._scan_records, keyspace, start, end, limit, total=total)
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Write the end of what is to come, step by step; see the port."""
+        """Write the tail of a future entry in steps; see `Engine.stage`."""
         check_stage(family, key, end)
         store = self._store
         if store is None or self.fenced is not None or self.is_full:
@@ -225,12 +224,15 @@ class RocksEngine(RocksReader):
             yield
 
     def write(self, batch: WriteBatch) -> Position:
-        """Apply the batch at once, not yet durably; see the port."""
+        """Apply a batch atomically, without syncing it; see `Engine.write`."""
         check_changes(batch.changes, batch.ranges)
         if self.fenced is not None or self._store is None:
             raise StorageFenced(self.fenced or "the store is closed")
         if self.is_exhausted:
-            raise StorageFull(f"{self._free} bytes are free; the reserve is {self._watermark // 2}")
+            raise StorageFull(
+                f"the disk is full: {self._free} bytes are free, and the reserve is "
+                f"{self._watermark // 2}"
+            )
         # Before the write, because one that fails may still have been applied.
         records = Family.RECORDS
         self._index.mark([key for family, key, _ in batch.changes if family == records])
@@ -250,7 +252,7 @@ class RocksEngine(RocksReader):
         return position
 
     def flush(self) -> Position:
-        """Make everything written before the call durable; see the port."""
+        """Make all earlier writes durable; see `Engine.flush`."""
         store = self._store
         if self.fenced is not None or store is None:
             raise StorageFenced(self.fenced or "the store is closed")
@@ -268,32 +270,34 @@ class RocksEngine(RocksReader):
         return reached
 
     def tidy(self) -> None:
-        """See how much is free, and give back room that nothing needs, if it is time. Now and then
-        that takes some 50 ms."""
+        """Update the free space and, every few seconds, reclaim unused space.
+
+        This occasionally takes about 50 ms.
+        """
         with suppress(OSError):
             self._free = _free_bytes(self._path)
         if self._store is None or time.monotonic() - self._tidied_at <= _TIDY_EVERY_S:
             return
         self._tidied_at = time.monotonic()
-        self._ahead.places.clear()  # of whoever has not asked by now
+        self._ahead.places.clear()  # drop the records that no turn has claimed
         self._store.let_go()
-        # It is for later: a disk that fails has the next write or flush say so.
+        # This can wait. If the disk is failing, the next write or flush reports it.
         with suppress(StorageError):
             self._store.sweep()
             self._store.tidy()
 
     def end_start(self, min_free_bytes: int) -> None:
-        """Refuse from here on what would leave less free, and what would have to wait."""
+        """Leave startup mode: enforce the free-space watermark, and raise on write stalls."""
         self._watermark = _sensible_watermark(self._path, min_free_bytes)
         self._is_start = False
 
     def forget_damage(self) -> None:
-        """Forget what was lost; see the port."""
+        """Clear the recorded damage; see `Engine.forget_damage`."""
         forget_damage(self._path)
         self.damage = ()
 
     def close(self, clean: bool = True) -> None:
-        """Let go of the store, after a last flush when `clean`."""
+        """Close the store, after a final flush if `clean` is set."""
         if self._store is None:
             return
         self._ahead.places.clear()
@@ -304,7 +308,7 @@ class RocksEngine(RocksReader):
             try:
                 super().close(clean)
             except StorageError:
-                # A fenced store reports its old error again; the flush above has said it.
+                # A fenced store repeats its old error, which the flush above has already raised.
                 if clean and self.fenced is None:
                     raise
 
@@ -321,7 +325,7 @@ class RocksEngine(RocksReader):
     def _is_below(self, bound: int) -> bool:
         if self._free >= bound:
             return False
-        # Space may have been freed since; nothing else would look again while writes are refused.
+        # Check again, because nothing else notices freed space while writes are rejected.
         self._free = _free_bytes(self._path)
         return self._free < bound
 
@@ -342,16 +346,20 @@ def open_engine(
     is_start: bool = False,
     sync_journal: Path | None = None,
 ) -> RocksEngine:
-    """Open the store at `path` for writing, creating it when missing.
+    """Open the store at `path` for writing, creating it if it is missing.
 
-    `min_free_bytes` is the watermark of free space, at most a quarter of the disk. `is_start`: a
-    life begins on it, and nobody else waits: until `end_start` it may use what is kept free, and
-    writes wait while RocksDB has files to merge first, as after a kill under load. After every
-    completed flush `sync_journal` gets a line "file length" for each log: for power-cut tests.
+    Args:
+        path: The store's directory.
+        tuning: RocksDB's memory and disk limits.
+        min_free_bytes: The free-space watermark, capped at a quarter of the disk.
+        is_start: Startup mode, which lasts until `end_start`. Writes may use the reserved space,
+            and they wait out a write stall, such as follows a kill under load.
+        sync_journal: For power-failure tests, a file that gets a line "file length" for each log
+            after every completed flush.
 
     Raises:
-        StorageDamaged: more than the log is damaged.
-        StorageLocked: it is open elsewhere.
+        StorageDamaged: A file other than the log is damaged.
+        StorageLocked: Another process has the store open.
     """
     store, damage = _open_tolerantly(path, tuning=tuning or Tuning(), read_only=False)
     return RocksEngine(
@@ -365,11 +373,11 @@ def open_engine(
 
 
 def open_read_only(path: Path) -> RocksReader:
-    """Open the store at `path` for reading, beside its owner if that runs.
+    """Open the store at `path` for reading, even while its node is running.
 
     Raises:
-        FileNotFoundError: there is no store.
-        StorageDamaged: it cannot be read.
+        FileNotFoundError: There is no store.
+        StorageDamaged: The store cannot be read.
     """
     if not (path / "CURRENT").exists():
         raise FileNotFoundError(path)
@@ -380,17 +388,17 @@ def _open_tolerantly(
     path: Path, *, tuning: Tuning, read_only: bool
 ) -> tuple[ChunkedStore, tuple[str, ...]]:
     if not (path / "CURRENT").exists() and any(path.glob("*.sst")):
-        # RocksDB would make a new store here, and remove the tables.
-        raise StorageDamaged(f"{path} holds tables but no CURRENT, which says what they are")
+        # RocksDB would create a new store here and delete the tables.
+        raise StorageDamaged(f"{path} has table files but no CURRENT file")
     known = known_damage(path)
     try:
         return ChunkedStore(path, tuning=tuning, read_only=read_only), known
     except StorageDamaged as error:
-        refusal = " ".join(str(error).split())  # one line of the file
+        refusal = " ".join(str(error).split())  # the damage file has one line per entry
     logs = ", ".join(f"{name} ({length} bytes)" for name, length in _log_lengths(path))
-    damage = (*known, f"{refusal}; of {logs} only what precedes the damage was kept")
+    damage = (*known, f"{refusal}; only the part of {logs} before the damage was kept")
     if not read_only:
-        # Before the opening that drops it: a crash in between must not make it forgotten.
+        # Record it before the opening that drops the data, in case of a crash in between.
         note_damage(path, damage)
     store = ChunkedStore(path, tuning=tuning, read_only=read_only, keep_readable_prefix=True)
     return store, damage

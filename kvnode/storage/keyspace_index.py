@@ -12,7 +12,6 @@ holds because a record either existed when the bucket was read, or was written l
 then. Marks are never removed, so a deleted record can cost a needless read but never hides another.
 
 The index is used only by the thread that writes and scans.
-Tests: tests/unit/storage/test_keyspace_index.py, tests/contract/test_engine_contract.py.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _BUCKET_BITS = 18
 BUCKETS = 1 << _BUCKET_BITS
 """The number of buckets. A map of marks takes one byte for each."""
 _MAPS_MAX = 128
-"""So many keyspaces get a map of their own. Further ones share these maps, and skip less."""
+"""This many keyspaces get their own map. Further ones share these maps, and skip less."""
 _SEEK_RECORDS = 32
 """Starting another read costs about as much as reading this many records."""
 

@@ -1,23 +1,22 @@
-"""The engine port: what a node may ask of its local store, and what each failure means.
+"""The interface of a node's storage engine, and the meaning of each storage error.
 
-An engine keeps ordered spaces of keys, one per `Family`. A write is atomic, visible at once, and
-durable only after a later `flush`. Writes are numbered from 1 within one opening of the engine: the
-number is the write's *position*, and "durable up to position p" is what acknowledgements wait for.
+An engine holds one ordered key space per column `Family`. A write is atomic and visible at once,
+but durable only after a later `flush`. Writes are numbered from 1 each time the engine is opened.
+That number is the write's *position*, and an acknowledgement waits until its position is durable.
 
-Laws (tests/contract/test_engine_contract.py, for every engine):
-  1. A batch is applied in full or not at all, also across a crash.
-  2. What a crash keeps is a prefix of the writes, and it holds everything up to the last flush.
-  3. A key that cannot be read is a `ReadFailure` or an error, never an absence, never a short scan.
-  4. After a flush has failed no later flush succeeds, until the engine is opened anew.
-  5. A closed store raises `StorageFenced` for reads and writes. `warm` and `stage` do nothing.
+Invariants, which tests/contract/test_engine_contract.py checks for every engine:
+- A batch is applied completely or not at all, even across a crash.
+- A crash keeps a prefix of the writes, which includes everything up to the last flush.
+- An unreadable key gives a `ReadFailure` or an error, never an absent key or a short scan.
+- After a flush has failed, no later flush succeeds until the engine is reopened.
+- A closed store raises `StorageFenced` for reads and writes. `warm` and `stage` do nothing.
 
 The preconditions of the calls are the `check_*` functions below. Every engine calls them, including
 the ones that tests use, so a call that RocksDB cannot serve fails in the simulator too. A violation
 is a bug in the caller: it raises `AssertionError` and leaves the store unchanged and usable.
 
-Reads, `write` and `scan` are for one thread, the event loop's; `flush` is for the storage thread,
-`warm` for any other.
-Left out: transactions, snapshots, merge operators. Conflicts are decided in `kvnode.core`.
+Reads, `write` and `scan` run on the event loop's thread, `flush` on the storage thread, and `warm`
+on any other. There are no transactions, snapshots or merge operators; the core resolves conflicts.
 """
 
 from __future__ import annotations
@@ -29,40 +28,40 @@ from typing import NewType, Protocol, TypeAlias
 from kvnode.core.batch import Change, Family, Range, WriteBatch, is_end
 
 Position = NewType("Position", int)
-"""How many writes an engine has taken since it was opened; 0 is before the first."""
+"""The number of writes since the engine was opened. 0 is the position before the first."""
 
 
 class StorageError(Exception):
-    """A fault of the local store. Each kind says what became of the write that met it."""
+    """A fault of the local store. Each subclass defines whether a failed write was applied."""
 
 
 class StorageStalled(StorageError):
-    """The engine is behind with its background work. Nothing was applied; try again later."""
+    """Compaction has fallen behind. Nothing was applied, and the write can be retried later."""
 
 
 class StorageFull(StorageError):
-    """There is no room left on the disk. Nothing was applied."""
+    """The disk is full. Nothing was applied."""
 
 
 class StorageDamaged(StorageError):
-    """Bytes on the disk are not what was written. A write that met this may have happened."""
+    """Data on the disk is corrupt or unreadable. A failed write may have been applied."""
 
 
 class StorageFenced(StorageError):
-    """The engine no longer takes writes until it is opened anew. A write may have happened."""
+    """The engine accepts no writes until it is reopened. A failed write may have been applied."""
 
 
 class StorageLocked(StorageError):
-    """Another holder has the store open. Nothing happened."""
+    """The store is already open elsewhere. Nothing was changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadFailure:
-    """Stands where a value would: this key could not be read. It is not an absence."""
+    """Returned instead of a value for a key that could not be read. The key may well exist."""
 
     reason: str
     is_damage: bool = True
-    """False: it may be readable later (too many open files, say). True: it will not."""
+    """True if the failure is permanent, False if it may pass, such as too many open files."""
 
 
 _PAGE = 4_096
@@ -76,20 +75,20 @@ STAGED_FAMILIES = (Family.RECORDS, Family.HINTS)
 """The families whose values can be staged and stored in chunks."""
 
 Found: TypeAlias = bytes | ReadFailure | None
-"""What one key's read gave: a value, a failure, or nothing stored."""
+"""The result of reading one key: its value, a failure, or None if it is absent."""
 
 
 OnRead: TypeAlias = Callable[[bytes, bytes | None], None]
-"""Told of a key, and of what is stored under it."""
+"""Called with a key and its value, or None if it is absent."""
 
 
 class Reader(Protocol):
-    """What can be asked of a store without changing it."""
+    """The read-only operations of a store."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
-        """Return what is stored under each key, in the order asked; None where there is nothing.
+        """Return the value of each key in order, or None for an absent key.
 
-        Cost: about a microsecond a key from memory; the interpreter lock is free during disk reads.
+        A cached key costs about a microsecond. The GIL is released during disk reads.
         """
         ...
 
@@ -103,31 +102,33 @@ class Reader(Protocol):
         is_reverse: bool = False,
         keyspace: bytes = b"",
     ) -> list[tuple[bytes, bytes]]:
-        """Return up to `limit` pairs with start <= key < end in key order; None is past all keys.
-        Reverse: from the last one down. `limit` is at least 1. If start >= end the range is empty.
+        """Return up to `limit` pairs with start <= key < end, in ascending or reverse order.
 
-        It ends early, after at least one pair, once they hold SCAN_BYTES: the interpreter lock is
-        held throughout. `kvnode.core.batch.is_end` says whether that was all; else the caller goes
-        on from the last key returned plus a zero byte; in reverse, up to that key.
+        An `end` of None means no upper bound. `limit` is at least 1. If start >= end the range is
+        empty.
+
+        The scan holds the GIL, so it stops early, after at least one pair, once the pairs reach
+        SCAN_BYTES. `kvnode.core.batch.is_end` shows whether the range is exhausted. If not,
+        continue from the last key plus a zero byte, or in reverse with the last key as `end`.
 
         `keyspace` is a hint for scans of records: the caller needs only the records stored under
         this keyspace name. The engine may then leave out any other record, or return it.
 
         Raises:
-            StorageDamaged: a block in the range cannot be read. Nothing of the slice is returned.
+            StorageDamaged: A block in the range is unreadable. No pairs are returned.
         """
         ...
 
     def approximate_count(self) -> int:
-        """Return about how many records there are; overwritten ones may count more than once."""
+        """Return the approximate number of records. Overwritten ones may be counted repeatedly."""
         ...
 
     def size_bytes(self) -> int:
-        """Return about how many bytes the store takes, on disk and in write buffers."""
+        """Return the approximate size of the store in bytes, on disk and in write buffers."""
         ...
 
     def close(self, clean: bool = True) -> None:
-        """Let go of the store. With `clean` everything written is made durable first, or it raises.
+        """Close the store. With `clean`, first make all writes durable, or raise.
 
         Without `clean` it behaves as a crash of this process would. Closing twice is allowed. The
         store is closed even if the call raises, as a clean close of a fenced engine does.
@@ -136,7 +137,7 @@ class Reader(Protocol):
 
 
 class Engine(Reader, Protocol):
-    """A store that takes writes."""
+    """A writable store."""
 
     @property
     def written(self) -> Position:
@@ -145,80 +146,84 @@ class Engine(Reader, Protocol):
 
     @property
     def durable(self) -> Position:
-        """The position up to which the last completed flush made things durable."""
+        """The position that the last completed flush made durable."""
         ...
 
     @property
     def damage(self) -> tuple[str, ...]:
-        """What was lost before, at this opening or an earlier one, until `forget_damage`.
+        """The data losses found at this or an earlier opening, until `forget_damage` clears them.
 
-        When not empty, every partition is unproven.
+        If there are any, every partition is unproven.
         """
         ...
 
     @property
     def fenced(self) -> str | None:
-        """The fault after which no write is accepted, or None. Closing is not a fault."""
+        """The fault that made the engine stop accepting writes, or None. Closing is not a fault."""
         ...
 
     @property
     def is_full(self) -> bool:
-        """Whether free space is below the watermark: refuse puts at the edge, let deletes pass."""
+        """Whether free space is below the watermark. The node then rejects puts but not deletes."""
         ...
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the reserve below the watermark is used up, too: `write` takes nothing."""
+        """Whether the reserve below the watermark is used up too, so that every write fails."""
         ...
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those of `keys` for which `multi_get` might wait for the disk. Never waits itself.
+        """Return those of `keys` for which `multi_get` might wait for the disk. This never waits.
 
-        It may name keys that are not stored. Where what is stored fits into memory it names none,
-        but for those of large records, which take long from there, too.
+        The result may include absent keys. If the store fits in memory, it includes only the keys
+        of large records, which are slow to read even from memory.
         """
         ...
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Have what is stored under `keys` in memory, as far as there is room. Waits for the disk.
+        """Load the values of `keys` into memory, as far as there is space. This waits for the disk.
 
-        `on_read` is told of each that can be read. Raises nothing but what that raises: what cannot
-        be read is left for `multi_get` to tell.
+        `on_read` is called for each readable key, and only its exceptions are raised. An unreadable
+        key is skipped, and `multi_get` reports it later.
         """
         ...
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Write the end of a large record, or hint, ahead of the batch that will store it under
-        `key`, some of it at each step: that batch then takes no longer than one of small values.
+        """Write the tail of a large record or hint in steps, before the batch that stores it.
 
-        It may end at any step, and need not be used: whatever was staged, a batch stores what it
-        says. Raises: StorageDamaged, StorageFenced.
+        That batch then takes no longer than one with small values. Staging is only an optimization:
+        it may stop at any step, and a batch always stores its own values, whatever was staged.
+
+        Raises:
+            StorageDamaged, StorageFenced: The store has failed.
         """
         ...
 
     def write(self, batch: WriteBatch) -> Position:
-        """Apply the batch at once, not yet durably; return its position.
+        """Apply a batch atomically, without syncing it, and return its position.
 
-        Never waits for the disk and never for background work.
+        This never waits for the disk or for compaction.
 
         Raises:
-            StorageStalled: nothing was applied; the same batch may be written later.
-            StorageFull: nothing was applied.
-            StorageDamaged, StorageFenced: it may have been applied, and cannot become durable here.
+            StorageStalled: Nothing was applied, and the same batch may be retried.
+            StorageFull: Nothing was applied.
+            StorageDamaged, StorageFenced: The batch may have been applied, but cannot become
+                durable.
         """
         ...
 
     def forget_damage(self) -> None:
-        """Forget, durably, what was lost: every partition is proven again."""
+        """Durably clear `damage`, after the node has marked its partitions as unproven."""
         ...
 
     def flush(self) -> Position:
-        """Make everything written before the call durable; return the position reached.
+        """Make all earlier writes durable, and return the position reached.
 
-        Blocks for the disk with the interpreter lock free.
+        This waits for the disk with the GIL released.
 
         Raises:
-            StorageFenced: durability is unknown from the last durable position on, for good.
+            StorageFenced: It is permanently unknown whether writes after `durable` reached the
+                disk.
         """
         ...
 
@@ -269,7 +274,7 @@ def check_changes(changes: Sequence[Change], ranges: Sequence[Range] = ()) -> No
 
 
 def scan_all(store: Reader, family: Family) -> Iterator[tuple[bytes, bytes]]:
-    """Walk a family in slices. Raises: StorageDamaged, at what cannot be read."""
+    """Iterate over a whole column family. Raise StorageDamaged at an unreadable block."""
     start = b""
     while True:
         page = store.scan(family, start, None, _PAGE)

@@ -1,14 +1,14 @@
-"""Large records that threads have read, kept for the turn that asks for them.
+"""Buffers large records between the reader thread that loads them and the turn that uses them.
 
-    being read --there is room--> kept --asked for--> gone
-        '-----------'--the key is written-------------^
+    being read --there is space--> buffered --taken by a turn--> dropped
+         '----------------------------'--the key is written--------^
 
-Small records stay in RocksDB's cache once they were read; large ones (`BLOB_BYTES`) do not, and a
-turn that reads a megabyte from its file once more neither hears nor speaks for over a millisecond.
+RocksDB caches small records but not large ones (`BLOB_BYTES`). A turn that had to read a megabyte
+from its file again would block the node for over a millisecond.
 
-Laws: what is given is what the store holds at that moment, whatever was written while it was read;
-what is kept is bounded. Tests: tests/unit/storage/test_read_ahead.py.
-Left out: which records are read so (kvnode.runtime.disk.cold_reads).
+Invariants:
+- A returned record is the store's current value, even if its key was written during the read.
+- The buffer's size is bounded.
 """
 
 from __future__ import annotations
@@ -21,22 +21,24 @@ from kvnode.storage.port import Found
 from kvnode.storage.rocks import BLOB_BYTES
 
 _BYTES_MAX = COLD_READERS * TURN_BYTES
-"""Of all that is kept, but for what is being read as that is reached: a few turns' worth."""
+"""The size limit of the buffer, enough for a few turns. Concurrent reads may exceed it slightly."""
 
 
 class ReadAhead:
-    """Records by key. `read` is for any thread, `take` and `forget` for the one that writes."""
+    """Large records by key. Any thread may call `read`; only the writer `take` and `forget`."""
 
     __slots__ = ("places",)
 
     def __init__(self) -> None:
         self.places: dict[bytes, list[bytes]] = {}
-        """Where what is read will be. Whoever writes a key takes its place away, so that what a
-        thread is still reading ends up where nobody looks. Each step is one call of a dict's: no
-        thread sees half of it."""
+        """A slot per key, into which a reader thread puts the record.
+
+        A write removes the key's slot, so a read that is still running fills a slot that nobody
+        sees. Each step is a single dict operation and is therefore atomic.
+        """
 
     def read(self, key: bytes, get: Callable[[], Found]) -> Found:
-        """Return what `get` reads, and keep it if it is large. Raises what `get` does."""
+        """Return the result of `get`, and buffer it if it is large. Exceptions pass through."""
         place = self.places[key] = []
         try:
             found = get()
@@ -45,15 +47,15 @@ class ReadAhead:
             return found
         finally:
             if not place:
-                self.places.pop(key, None)  # be it another thread's: that one is read again
+                self.places.pop(key, None)  # if it is another thread's slot, the turn reads again
 
     def take(self, key: bytes) -> bytes | None:
-        """Return a record that is kept, and keep it no more; None: the store is to be asked."""
+        """Remove and return a buffered record, or return None if the store must be read."""
         place = self.places.pop(key, None)
         return place[0] if place else None
 
     def forget(self, batch: WriteBatch) -> None:
-        """This was written."""
+        """Drop the buffered records that a batch has changed."""
         if batch.ranges:
             self.places.clear()
         for family, key, _ in batch.changes:

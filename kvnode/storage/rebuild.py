@@ -1,26 +1,27 @@
-"""Rebuilding a damaged store beside the old one: what can be read of it, checked record by record.
+"""Rebuilds a damaged store by copying its readable, valid entries into a new one.
 
-    store      the damaged one              store.old  the damaged one, kept aside until proven
-    store.new  being filled: discarded      store      what could be read of it
-               if anything interrupts this  store.rebuilds  why, a line for each, until proven
+    store            the damaged store, and afterwards the rebuilt one
+    store.new        the copy in progress, which is discarded if it is interrupted
+    store.old        the damaged store, kept until the rebuilt one is proven
+    store.rebuilds   one line with the reason for each rebuild, until the store is proven
 
-It decides what of a damaged store is worth keeping: every pair that reads; of the records, those
-that their checksums vouch for. Not the floors, which would call lost records superseded, and not
-the trees, which would hide that they are lost. The index of open conflicts is made anew from the
-records; that of tombstones is, too, when the trees are (kvnode.core.antientropy.tree_rebuild). A
-store that cannot be opened at all is set aside whole, and an empty one begins.
+The rebuild keeps every readable entry, and every record whose checksum is valid. It drops the node
+clock, which would make lost records look superseded, and the Merkle trees, which would hide their
+loss. The index of open conflicts is recreated from the records. The tombstone index is recreated
+later with the trees (kvnode.core.antientropy.tree_rebuild). If the store cannot be opened at all,
+it is set aside and the new one is empty.
 
-Laws (tests/unit/storage/test_rebuild.py):
-  1. What comes out is what was written at some time, never a wrong byte, and it says that it is
-     damaged (`RocksEngine.damage`) until somebody has noted the doubt.
-  2. A crash at any instant leaves the old store in its place, or the finished new one.
-  3. At most one old store is kept, the latest; no more than `REBUILDS_MAX` rebuilds follow one
-     another without a proof in between: a disk that fails again and again is no place for data.
+Invariants:
+- Everything in the new store was really written at some time. The store reports itself as damaged
+  (`RocksEngine.damage`) until the node has marked it unproven.
+- A crash at any point leaves either the old store or the finished new one in place.
+- Only the latest old store is kept.
+- At most `REBUILDS_MAX` rebuilds run without the store being proven in between, because a disk that
+  keeps failing should not be used.
 
-Cost: some 20 us a record, and as much room on the disk as is kept. Nothing is served meanwhile:
-this runs before the node listens.
-Left out: tables of a level that is unreadable as a whole (RocksDB reads all of a range or nothing);
-what was in them comes from peers.
+A rebuild takes about 20 us per record, and as much disk space as the data that it keeps. It runs
+before the node serves. RocksDB reads all of a range or none of it, so a wholly unreadable table
+loses its range, which the peers then repair.
 """
 
 from __future__ import annotations
@@ -49,51 +50,51 @@ log = logging.getLogger(__name__)
 REBUILDS_MAX = 5
 _MARK = "rebuilt: "
 _SLICE = 64
-"""Pairs in memory at a time: each may hold the largest value."""
+"""Pairs read at a time. It is small because each may hold the largest value."""
 _BATCH_BYTES = 4 << 20
 _TELL_EVERY_S = 10.0
 _GAPS_MAX = 10_000
-"""Unreadable stretches of one family after which the rest of it counts as unreadable."""
+"""After this many unreadable ranges, the rest of a column family is given up."""
 _REACH_BYTES = 16
-"""Of a key, that is: how finely the end of an unreadable stretch is looked for."""
+"""The length of the key prefix that is searched for the end of an unreadable range."""
 _REACH = 1 << 8 * _REACH_BYTES
 _COPIED = (Family.META, Family.RECORDS, Family.HINTS, Family.CONFLICT_LOG)
 
 
 @dataclass(slots=True)
 class Salvage:
-    """What became of a damaged store."""
+    """The statistics of a rebuild."""
 
     kept: int = 0
-    """Pairs."""
+    """The number of entries copied."""
     damaged: int = 0
-    """Records that could be read and whose checksums are wrong."""
+    """The number of readable records with an invalid checksum."""
     gaps: int = 0
-    """Stretches of keys that could not be read."""
+    """The number of unreadable key ranges."""
     is_empty: bool = False
-    """Nothing at all could be read."""
+    """Whether the store could not be opened at all."""
 
     def __str__(self) -> str:
         if self.is_empty:
             return "nothing in it could be read"
         return (
-            f"{self.kept} entries kept, {self.damaged} damaged records dropped, "
-            f"{self.gaps} unreadable stretches"
+            f"{self.kept} entries kept, {self.damaged} damaged records dropped, {self.gaps} "
+            "unreadable ranges"
         )
 
 
 class SalvageSource(Protocol):
-    """A store some of which may not read."""
+    """A store that may be partly unreadable."""
 
     def scan_what_reads(
         self, family: Family, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
-        """Return the pairs up to the first that cannot be read, and why it cannot."""
+        """Return the pairs before the first unreadable one, and the error if there was one."""
         ...
 
 
 def old_store(store: Path) -> Path:
-    """Return where the damaged store is kept aside."""
+    """Return the path at which the damaged store is kept."""
     return store.with_name(f"{store.name}.old")
 
 
@@ -106,56 +107,58 @@ def _new_store(store: Path) -> Path:
 
 
 def finish_rebuild(store: Path) -> None:
-    """Finish what a crash interrupted: call this before the store is opened."""
+    """Complete or discard a rebuild that a crash interrupted. Call this before opening the
+    store.
+    """
     new = _new_store(store)
     if not new.exists():
         return
     if store.exists() or not known_damage(new):
-        shutil.rmtree(new)  # it is not finished, or was not put in place: the old one is there
+        shutil.rmtree(new)  # unfinished or not swapped in, so the old store is still in place
     else:
         new.rename(store)
     sync_folder(store.parent)
 
 
 def forget_old(store: Path) -> None:
-    """Remove the damaged store that was kept aside: the new one has been proven."""
+    """Delete the damaged store, once the rebuilt one is proven."""
     shutil.rmtree(old_store(store), ignore_errors=True)
     forget_rebuilds(store)
 
 
 def forget_rebuilds(store: Path) -> None:
-    """Note that the store has been proven: no rebuild that comes follows on an earlier one."""
+    """Reset the count of consecutive rebuilds, once the store is proven."""
     remove_file(_rebuilds(store))
 
 
 def is_rebuilt(store: Path, why: str) -> bool:
-    """Say whether this store was rebuilt for that reason and never begun on since."""
+    """Return whether the store was rebuilt for this reason, and no node has started on it since."""
     told = " ".join(f"{_MARK}{why};".split())
     return any(line.startswith(told) for line in known_damage(store))
 
 
 def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
-    """Put what can be read of the store at `store` in its place, closed and durable.
+    """Replace a store by a copy of its readable data, which is closed and durable on return.
 
     Args:
-        store: a store's folder that nobody has open.
-        why: what is wrong with it, for people; told by every opening until the store is proven.
-        tuning: of both stores.
+        store: The directory of a store that is not open.
+        why: A description of the damage, which the new store reports in `damage`.
+        tuning: The settings for both stores.
 
     Raises:
-        StorageDamaged: it has been rebuilt too often, and never proven in between.
-        StorageFull: there is no room for both; the old store is as it was.
+        StorageDamaged: The store was rebuilt too often without being proven in between.
+        StorageFull: There is no space for both stores. The old one is unchanged.
     """
     rebuilds = _rebuilds(store)
     before = rebuilds.read_text(encoding="utf-8") if rebuilds.exists() else ""
     if before.count("\n") >= REBUILDS_MAX:
         raise StorageDamaged(
             f"{store} has been rebuilt {REBUILDS_MAX} times and is damaged again ({why}): use "
-            f"another disk. Copy this node's folder there, without {rebuilds.name}, and keep this "
-            "one: it may hold what no other node has"
+            f"another disk. Copy this node's data directory there, without {rebuilds.name}, "
+            "and keep the original, which may hold data that no other node has"
         )
     if not before:
-        # It has been proven since: what was kept aside then only takes the room that this needs.
+        # The store was proven after the last rebuild, so the old one only takes up needed space.
         shutil.rmtree(old_store(store), ignore_errors=True)
     new = _new_store(store)
     shutil.rmtree(new, ignore_errors=True)
@@ -163,7 +166,7 @@ def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
         salvage = _fill(store, new, tuning)
         told = " ".join(f"{_MARK}{why}; {salvage}".split())
         write_file(rebuilds, f"{before}{told}\n")
-        # Last: a store without it is not finished.
+        # Write this last, because it marks the new store as finished.
         note_damage(new, (*known_damage(store), told))
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
@@ -199,7 +202,7 @@ def _fill(store: Path, new: Path, tuning: Tuning) -> Salvage:
 
 
 def _open_damaged(store: Path, tuning: Tuning) -> ChunkedStore | None:
-    """Open what is left, changing nothing; None if it cannot be opened by any means."""
+    """Open a damaged store read-only, or return None if that is impossible."""
     if not (store / "CURRENT").exists():
         return None
     try:
@@ -214,7 +217,7 @@ def _open_damaged(store: Path, tuning: Tuning) -> ChunkedStore | None:
 def copy_what_reads(
     source: SalvageSource, write: Callable[[WriteBatch], None], salvage: Salvage
 ) -> None:
-    """Write what is worth keeping of a damaged store, and count it."""
+    """Copy the usable entries of a damaged store, and count them in `salvage`."""
     batch = WriteBatch()
     size, told = 0, time.monotonic()
     for family in _COPIED:
@@ -223,7 +226,7 @@ def copy_what_reads(
                 salvage.damaged += 1
                 continue
             if family is Family.META and key == CLEANED:
-                continue  # what had been removed may be back: a lost table held its deletion
+                continue  # cleanup must run again, because a lost table may have held its deletes
             batch.put(family, key, value)
             salvage.kept += 1
             size += len(key) + len(value)
@@ -237,7 +240,7 @@ def copy_what_reads(
 
 
 def _index(batch: WriteBatch, name: bytes, value: bytes) -> bool:
-    """Index a sound record; say whether it is one."""
+    """Return whether a record is valid, and if it has an open conflict, add it to that index."""
     key = StorageKey(name)
     try:
         record = decode(key, value)
@@ -251,7 +254,7 @@ def _index(batch: WriteBatch, name: bytes, value: bytes) -> bool:
 def readable(
     source: SalvageSource, family: Family, salvage: Salvage
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Walk all pairs of a family that can be read, in order, around those that cannot."""
+    """Iterate in order over the readable pairs of a column family, skipping unreadable ranges."""
     start, gaps = b"", 0
     while True:
         pairs, error = source.scan_what_reads(family, start, None, _SLICE)
@@ -275,9 +278,9 @@ def _reads_at(source: SalvageSource, family: Family, start: bytes) -> bool:
 
 
 def _end_of_gap(reads_at: Callable[[bytes], bool], start: bytes) -> bytes | None:
-    """Return where reading can go on after a place that does not read; None: nowhere.
+    """Return the first readable position after an unreadable one, or None if there is none.
 
-    Ever longer strides until a place reads, then bisection: some 250 probes at most.
+    This uses exponential search and then bisection, with at most about 250 probes.
     """
     bad = int.from_bytes(start[:_REACH_BYTES].ljust(_REACH_BYTES, b"\x00"))
     first, stride = bad, 1

@@ -1,17 +1,13 @@
-"""A typed shim over rocksdict: how RocksDB is opened and called, and what its errors mean.
+"""A typed wrapper around rocksdict, and the only module that imports it.
 
-The only importer of rocksdict. It decides three things: the options (below, with their reasons),
-the calls that are safe (docs/internals/storage-engine.md lists the traps, each with its test), and
-which of the port's errors a text stands for, since rocksdict raises bare exceptions. What a failure
-means for later writes is decided in `kvnode.storage.engine`.
+It sets RocksDB's options, uses only the calls that are safe (docs/internals/storage-engine.md lists
+the pitfalls), and translates rocksdict's bare exceptions into storage errors by their text.
+kvnode.storage.engine decides what a failure means for later writes.
 
-Laws (tests/unit/storage/test_rocks.py):
-  1. The write-ahead log is never disabled, block checksums are never switched off, the store is
-     never "repaired".
-  2. Nothing that survives `close` keeps the folder locked: no iterator outlives its call.
-  3. A scan that ends early says so.
-
-Left out: checkpoints. Rebuilding a damaged store is kvnode.storage.rebuild.
+Invariants:
+- The write-ahead log and block checksums are never disabled, and RocksDB's repair is never run.
+- Nothing keeps the directory locked after `close`, because no iterator outlives its call.
+- A scan that ends early because of an error reports that error.
 """
 
 from __future__ import annotations
@@ -44,13 +40,13 @@ from kvnode.storage.wal_format import disarm
 
 _MIB = 1 << 20
 BLOB_BYTES = 32 << 10
-"""Records from this size on are kept in files of their own."""
+"""Records of at least this size are stored in blob files."""
 _AHEAD_BYTES = 16 << 10
-"""What a scan reads at once where it needs the disk: fifty usual records, which are four blocks."""
+"""The read-ahead of a scan: four blocks, or about fifty typical records."""
 _STALL_S = 0.01
-"""Between two tries of a write that waits."""
+"""The pause between attempts of a stalled write."""
 _DELETED_FROM = 0.5
-"""Share of a new file's entries that are deletes: it is merged at once, not once there are more."""
+"""A new file in which at least this share of the entries are deletes is compacted immediately."""
 
 _MEANINGS: tuple[tuple[str, type[StorageError]], ...] = (
     ("Result incomplete", StorageStalled),
@@ -64,7 +60,7 @@ _MEANINGS: tuple[tuple[str, type[StorageError]], ...] = (
 )
 
 UNKNOWN = (True, None)
-"""What rocksdict says of a key that may be on the disk, and is not in memory."""
+"""The result of `key_may_exist` for a key that is not in memory but may be on disk."""
 
 COLUMNS = {
     Family.RECORDS: "records",
@@ -76,19 +72,21 @@ COLUMNS = {
     Family.TREES: "trees",
     Family.CONFLICT_LOG: "conflict_log",
 }
-"""What each family is called in every store that there is: never to be changed."""
+"""The on-disk name of each column family. Existing stores use these, so they must never change."""
 CHUNKS: Any = len(Family)
-"""A family that the core does not know, and that few stores have: see kvnode.storage.chunks."""
+"""The column family for chunks (kvnode.storage.chunks). It is created on demand, unknown to the
+core.
+"""
 _CHUNKS = "chunks"
-"""Its name. What an older kvnode says to a store with it is `_NEWER`."""
+"""The on-disk name of `CHUNKS`. An older kvnode fails on such a store with `_NEWER`."""
 _NEWER = "Column families not opened"
-"""RocksDB's words for families of keys that we do not name."""
+"""RocksDB's error for a store with column families that this version does not know."""
 
 
 def translate(error: Exception) -> StorageError:
-    """Return the port's error for one of rocksdict's, by the prefix of its text.
+    """Translate a rocksdict exception into a storage error, by the prefix of its text.
 
-    What is not known is `StorageFenced`: the worst conclusion is the safe one.
+    An unknown error becomes `StorageFenced`, because assuming the worst is safe.
     """
     text = str(error)
     for prefix, meaning in _MEANINGS:
@@ -106,7 +104,7 @@ def _translated() -> Iterator[None]:
         raise
     except Exception as error:
         if _NEWER in str(error):
-            text = f"this store was written by a newer kvnode ({error}): use that one"
+            text = f"this store was written by a newer kvnode ({error}): upgrade kvnode to open it"
             raise StorageFenced(text) from error
         raise translate(error) from error
 
@@ -115,10 +113,10 @@ def _table_options(cache: rocksdict.Cache) -> rocksdict.BlockBasedOptions:
     table = rocksdict.BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(10, False)
-    # In the cache, so that the cache's capacity bounds them too.
+    # Keep these in the cache, so that its capacity bounds them too.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
-    # What differs from the key before: else the index of ten million records fills the cache.
+    # Delta-encode index keys. Otherwise the index of ten million records fills the cache.
     table.set_index_block_restart_interval(16)
     return table
 
@@ -131,31 +129,31 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_write_buffer_size(tuning.write_buffer)
-    # As many buffers as by RocksDB's own figures: so that a merge takes room in proportion to them.
+    # Keep RocksDB's default ratios, so that compaction space scales with the write buffer.
     options.set_level_zero_file_num_compaction_trigger(MERGED_FROM)
     options.set_target_file_size_base(2 * tuning.write_buffer)
     options.set_max_bytes_for_level_base(8 * tuning.write_buffer)
-    # Nothing is given back before a delete has met what it deletes.
+    # A delete frees no space until it is compacted with the data that it deletes.
     options.add_compact_on_deletion_collector_factory(0, 0, _DELETED_FROM)
     options.set_db_write_buffer_size(tuning.write_buffers_total)
     options.set_max_total_wal_size(tuning.log_total)
     options.set_level_zero_stop_writes_trigger(tuning.stop_at_files)
-    # Writes pass or are stopped, never slowed down: each attempt that is refused for being too fast
-    # counts as written, so that who tries again and again is refused for ever. Four buffers, or
-    # bytes that wait to be merged, would have RocksDB slow down too.
+    # Writes either pass or stall, and are never throttled. RocksDB counts each throttled attempt as
+    # written, so a caller that keeps retrying would be rejected forever. A fourth write buffer or a
+    # soft limit on pending compaction bytes would also enable throttling.
     options.set_level_zero_slowdown_writes_trigger(tuning.stop_at_files)
     options.set_max_write_buffer_number(3)
     options.set_soft_pending_compaction_bytes_limit(0)
-    # Families reach the disk together: after a damaged log, no family is ahead of another, so
-    # floors never cover records that were lost.
+    # Flush all column families together. After a damaged log none is then ahead of another, so the
+    # node clock never covers records that were lost.
     options.set_atomic_flush(True)
-    # Beside the tables: a block is at least a whole record, so that a megabyte among small records
-    # has each read of a neighbour read it too, and every compaction would write it again.
+    # Keep large values out of the tables. A block holds whole records, so reading a neighbor would
+    # read a large value too, and every compaction would rewrite it.
     options.set_enable_blob_files(True)
     options.set_min_blob_size(BLOB_BYTES)
     options.set_blob_file_size(2 * tuning.write_buffer)
     options.set_blob_compression_type(rocksdict.DBCompressionType.lz4())
-    # Which compactions collect them, and how much, is for `tidy` to say.
+    # `tidy` turns blob garbage collection on when it is needed.
     options.set_enable_blob_gc(False)
     options.set_blob_gc_age_cutoff(COLLECT_OLDEST)
     options.set_blob_gc_force_threshold(COLLECT_LEAST)
@@ -168,7 +166,7 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
 
 
 class RocksStore:
-    """An open RocksDB with one column family per `Family`; raises only the port's errors."""
+    """An open RocksDB with one column family per `Family`. It raises only `StorageError`s."""
 
     __slots__ = (
         "_ahead", "_cache", "_db", "_families", "_handles", "_options", "_tidying",
@@ -184,15 +182,15 @@ class RocksStore:
         keep_readable_prefix: bool = False,
         is_salvage: bool = False,
     ) -> None:
-        """Open the store at `path`, which is created when missing.
+        """Open the store at `path`, creating it if it is missing.
 
-        With `keep_readable_prefix` a damaged log is read up to the damage and cut there; without,
-        only a torn end is forgiven and damage before it is an error. With `is_salvage` table files
-        may be missing or cut: what was in them cannot be read, what is in others can.
+        With `keep_readable_prefix`, a corrupt log is replayed up to the corruption and truncated
+        there. Without it, only a torn end is tolerated. With `is_salvage`, table files may be
+        missing or truncated, and the remaining ones stay readable.
 
         Raises:
-            StorageDamaged: the log, the manifest or a table file is not what was written.
-            StorageLocked: it is open elsewhere.
+            StorageDamaged: The log, the manifest or a table file is corrupt.
+            StorageLocked: The store is already open elsewhere.
         """
         mode, access = rocksdict.DBRecoveryMode, rocksdict.AccessType
         self._cache = rocksdict.Cache(tuning.block_cache)
@@ -216,33 +214,33 @@ class RocksStore:
         self._families = [self._db.get_column_family(name) for name in columns]
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
         self._tidying = Compactor(path)
-        self._ahead = 0 if is_salvage else _AHEAD_BYTES  # what follows may not read
+        self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
-        # A stall raises instead of waiting: a waiting write would hold the interpreter lock.
+        # A stalled write raises instead of waiting, because it would wait with the GIL held.
         self._write_options.no_slowdown = True
 
     @property
     def families(self) -> Sequence[Family]:
-        """All that there are here: those of the core, and perhaps `CHUNKS`."""
+        """The core's column families, and `CHUNKS` if the store has it."""
         return [*Family, CHUNKS] if self.has_chunks else [*Family]
 
     @property
     def has_chunks(self) -> bool:
-        """Whether `CHUNKS` is there."""
+        """Whether the store has the `CHUNKS` column family."""
         return len(self._families) > len(Family)
 
     def add_chunks(self) -> None:
-        """Have it from here on. Costs some 80 ms, once in a store's life."""
+        """Create the `CHUNKS` column family. This takes about 80 ms, once per store."""
         with _translated():
             self._db.create_column_family(_CHUNKS, self._options)
             self._families.append(self._db.get_column_family(_CHUNKS))
             self._handles.append(self._db.get_column_family_handle(_CHUNKS))
 
     def get(self, family: Family, keys: list[bytes]) -> list[Found]:
-        """Return the values of `keys`; one that cannot be read raises for all of them."""
-        wanted: list[Any] = keys  # rocksdict's own type for them is a union in an invariant list
+        """Return the values of `keys`. One unreadable key makes the whole call raise."""
+        wanted: list[Any] = keys  # rocksdict types this as an invariant list of a union
         try:
-            # Always the list form: it frees the interpreter lock during disk reads.
+            # Always use the list form, which releases the GIL during disk reads.
             found: Any = self._families[family].get(wanted)
         except Exception as error:
             raise translate(error) from error
@@ -250,22 +248,25 @@ class RocksStore:
         return values
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those of `keys` of which neither buffers nor the cache hold a value, and of which
-        no filter in the cache says that they are absent. Cost: that of a read from the cache, each.
+        """Return those of `keys` that are neither in memory nor ruled out by a cached Bloom filter.
+
+        Each key costs as much as a cached read.
         """
-        # The one call that never reads the disk. It has no word for errors, so what it finds is
-        # never taken for what is stored: `get` decides that.
+        # This is the only call that never reads the disk. It cannot report errors, so the values
+        # that it finds are never used.
         look = self._families[family].key_may_exist
         return [key for key in keys if look(key, True) == UNKNOWN]
 
     def is_resident(self) -> bool:
-        """Say whether the cache holds as much as all files have: reads will hardly need the disk.
-        What is compressed is taken for what it takes on the disk. Large records are not cached."""
+        """Return whether the cache is as large as all files, so that reads rarely need the disk.
+
+        Files count with their compressed size. Large records are never cached.
+        """
         names = ("live-sst-files-size", "live-blob-file-size")
         return self._total(names) <= self._cache.get_usage()
 
     def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
-        """Empty `ranges`, then apply `changes`: one batch, not synced. Cost: a microsecond each."""
+        """Delete `ranges` and apply `changes` in one unsynced batch. Costs 1 us per change."""
         batch = rocksdict.WriteBatch(raw_mode=True)
         put, delete, handles = batch.put, batch.delete, self._handles
         for family, start, end in ranges:
@@ -282,8 +283,9 @@ class RocksStore:
             raise translate(error) from error
 
     def write_patiently(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
-        """As `write`, but wait while files are to be merged first. It holds up the whole process:
-        for before a node serves."""
+        """Like `write`, but wait out a write stall. This blocks the process, so use it only at
+        startup.
+        """
         while True:
             try:
                 return self.write(changes, ranges)
@@ -291,34 +293,36 @@ class RocksStore:
                 time.sleep(_STALL_S)
 
     def sync(self) -> None:
-        """Make every completed write durable; frees the interpreter lock while it waits."""
+        """Make every completed write durable. The GIL is released while waiting."""
         try:
-            # Not a write with sync=True: that keeps the interpreter lock for the whole fsync.
+            # A write with sync=True would hold the GIL for the whole fsync.
             self._db.flush_wal(True)
         except Exception as error:
             raise translate(error) from error
 
     def tidy(self) -> None:
-        """Have what was deleted or superseded give back its room: now and then, also where nothing
-        is written any more. Cost: some us; some 50 ms when it begins or ends."""
+        """Poll the compactor. Call this periodically, even while nothing is written.
+
+        It takes microseconds, or about 50 ms when a forced compaction starts or ends.
+        """
         self._tidying.look(self)
 
     def figure(self, family: Family, name: str) -> int:
-        """Return one of RocksDB's figures of a family."""
+        """Return an integer RocksDB property of a column family."""
         return self._families[family].property_int_value(f"rocksdb.{name}") or 0
 
     def last_write(self) -> int:
-        """Return the number of the latest change."""
+        """Return the sequence number of the latest change."""
         return self._db.latest_sequence_number()
 
     def set_options(self, family: Family, options: dict[str, str]) -> None:
-        """Change how a family is kept. Costs some 50 ms."""
+        """Change the options of a column family. This takes about 50 ms."""
         with _translated():
             self._families[family].set_options(options)
 
     def write_out(self, family: Family) -> None:
-        """Have what is in memory written into files, soon."""
-        # Of a family, and with it all: the database's own call writes out the one without a name.
+        """Start flushing the memtables to files, without waiting."""
+        # Flushing one family flushes all. The database's own call flushes only the default family.
         with _translated():
             self._families[family].flush(wait=False)
 
@@ -331,7 +335,7 @@ class RocksStore:
         *,
         is_reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
-        """Return up to `limit` pairs from `start` on, before `end`; see the port."""
+        """Return up to `limit` pairs with start <= key < end; see `Reader.scan`."""
         pairs, error = self.scan_what_reads(family, start, end, limit, is_reverse=is_reverse)
         if error is not None:
             raise error
@@ -346,13 +350,13 @@ class RocksStore:
         *,
         is_reverse: bool = False,
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
-        """Return the pairs that `scan` would, up to what cannot be read, and why it ended there."""
+        """Like `scan`, but return the pairs before an unreadable block together with the error."""
         check_scan(start, end, limit)
-        # An iterator of this kind and not items(): that one ends early, silently, at a bad block.
+        # Use a raw iterator, because items() silently stops at a corrupt block.
         bounds = rocksdict.ReadOptions()
         bounds.set_readahead_size(0 if is_reverse else self._ahead)
         if end is not None:
-            bounds.set_iterate_upper_bound(end)  # else it runs over all that was deleted behind it
+            bounds.set_iterate_upper_bound(end)  # else it steps over all deleted keys after `end`
         cursor = self._families[family].iter(bounds)
         pairs: list[tuple[bytes, bytes]] = []
         size = 0
@@ -362,41 +366,41 @@ class RocksStore:
             else:
                 cursor.seek(start)
             go_on = cursor.prev if is_reverse else cursor.next
-            # Compared here, as rocksdict takes a lower bound for the upper one.
+            # Check the lower bound here, because rocksdict sets it as the upper bound.
             while cursor.valid() and (key := cursor.key()) >= start:
                 value = cursor.value()
                 pairs.append((key, value))
                 size += len(key) + len(value)
                 if len(pairs) >= limit or size >= SCAN_BYTES:
-                    break  # to go on would read what follows, be it a large value
+                    break  # advancing would read the next value, which may be large
                 go_on()
             cursor.status()
         except Exception as error:  # noqa: BLE001 (translated: rocksdict raises nothing narrower)
             return pairs, translate(error)
         finally:
-            # It would keep the folder locked for as long as somebody holds the exception.
+            # Otherwise the exception's traceback would keep it, and the directory, locked.
             del cursor
         return pairs, None
 
     def count(self) -> int:
-        """Return about how many records there are."""
+        """Return the approximate number of records."""
         return self.figure(Family.RECORDS, "estimate-num-keys")
 
     def size_bytes(self) -> int:
-        """Return about how many bytes tables, large values and memtables take."""
+        """Return the approximate size of the tables, blob files and memtables in bytes."""
         return self._total(("total-sst-files-size", "total-blob-file-size", "size-all-mem-tables"))
 
     def close(self) -> None:
-        """Let go of the folder, also when RocksDB reports an error in doing so."""
+        """Close the store and release its lock, even if RocksDB reports an error."""
         database = self._db
-        # A column family that lives on keeps the folder locked.
+        # A remaining column family object would keep the directory locked.
         self._families, self._handles = [], []
         del self._db
         try:
             with _translated():
                 database.close()
         finally:
-            del database  # or the exception's frames would keep it
+            del database  # else the exception's frames would keep it alive
 
     def _total(self, names: Iterable[str]) -> int:
         return sum(self.figure(family, name) for family in self.families for name in names)

@@ -1,7 +1,4 @@
-"""How much memory and disk a store may use.
-
-Tests: tests/unit/storage/test_tuning.py. What is done with it: kvnode.storage.rocks.
-"""
+"""The memory and disk limits of a store, which kvnode.storage.rocks applies."""
 
 from __future__ import annotations
 
@@ -14,30 +11,32 @@ _MIB = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tuning:
-    """How much memory and disk RocksDB may use. All figures are per node, in bytes."""
+    """The memory and disk that RocksDB may use. Sizes are per node, in bytes."""
 
     write_buffer: int = 32 * _MIB
-    """One memtable; larger means fewer, larger files and a longer log to replay at start."""
+    """The size of one memtable. Larger ones mean fewer files, but a longer log replay at
+    startup.
+    """
     write_buffers_total: int = 96 * _MIB
-    """All memtables of all families together."""
+    """The total size of the memtables of all column families."""
     block_cache: int = 64 * _MIB
-    """Blocks, indexes and filters that are kept in memory; the bound on what reads may take."""
+    """The cache for blocks, indexes and filters, which bounds the memory used by reads."""
     log_total: int = 128 * _MIB
-    """Write-ahead logs; past it the oldest memtable is written out."""
+    """The total size of the write-ahead logs. Above it, the oldest memtable is flushed."""
     info_log_file: int = 4 * _MIB
-    """One file of RocksDB's own notes; five are kept."""
+    """The size of one of RocksDB's own LOG files. Five are kept."""
     open_files: int = 256
-    """File handles; more than this are opened and closed in turn."""
+    """The most files that RocksDB keeps open. Others are opened on demand."""
     stop_at_files: int = 36
-    """Unmerged files at which writes stall; low values are for tests of that."""
+    """The number of level-0 files at which writes stall. Tests lower it to provoke stalls."""
 
     @property
     def memory(self) -> int:
-        """What a store takes of memory once it is full, however much it holds."""
+        """The memory that a store uses with full buffers and cache, whatever its size."""
         return self.write_buffers_total + self.block_cache
 
     def fit(self, disk_bytes: int) -> Tuning:
-        """Return what a disk of this size has room for: from 2 GiB on, all that is said here."""
+        """Return these settings scaled down for a small disk. From 2 GiB on they are unchanged."""
         share = min(1.0, write_buffer(disk_bytes) / self.write_buffer)
         return replace(
             self,

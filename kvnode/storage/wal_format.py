@@ -1,16 +1,17 @@
-"""The format that RocksDB's write-ahead logs and its manifest share, and what it must not meet.
+"""The record format of RocksDB's logs and manifest, and a check for headers that it mishandles.
 
-Records lie in fragments, fragments in blocks. Types above `LAST` are of logs that are used again;
-ours never are. One flipped bit makes such a type, and there RocksDB reads the same place for ever,
-with the interpreter lock held; in a log's first fragment it takes the whole log for an older one,
-and drops it without a word, as it does what follows a length that leads past the end: that looks
-like a write that a crash cut. So both are looked for before any opening: a log gets a header there
-that no checksum bears, which RocksDB does tell of; a manifest that is damaged is as good as none.
+Records are split into fragments, which are packed into blocks. Fragment types above `LAST` belong
+to recycled logs, which kvnode never uses, but one flipped bit can produce such a type. RocksDB then
+reads the same position forever with the GIL held. If it is a log's first fragment, RocksDB silently
+drops the whole log as outdated. It also silently drops everything after a corrupt length that
+points past the end of the file, which looks like a torn write.
 
-Laws (tests/unit/storage/test_wal_format.py): whatever header a log or the manifest has that none
-can have, an opening comes back, and tells of it.
-Source: RocksDB's `log_format.h` and `log_reader.cc`, 9.8.4.
-Left out: all other checksums, which RocksDB verifies.
+`disarm` looks for both cases before every opening. In a log, it replaces the header by one that
+fails its checksum, which RocksDB does report. A damaged manifest is an error. So whatever invalid
+header a file has, opening the store terminates and reports it. RocksDB verifies all other
+checksums.
+
+The format is that of `log_format.h` and `log_reader.cc` in RocksDB 9.8.4.
 """
 
 from __future__ import annotations
@@ -25,27 +26,27 @@ from struct import Struct
 from kvnode.storage.port import StorageDamaged
 
 BLOCK_BYTES = 32_768
-"""No fragment of a record crosses from one block to the next."""
+"""The size of a block. A fragment never crosses a block boundary."""
 HEADER_BYTES = 7
-"""Of a fragment: checksum 4, length 2, type 1."""
+"""The size of a fragment header: 4 bytes of checksum, 2 of length and 1 of type."""
 NOTHING, WHOLE, FIRST, MIDDLE, LAST = range(5)
-"""Types of fragments; of nothing is what was set aside, or never reached the disk."""
+"""The fragment types. `NOTHING` is preallocated space, or data that never reached the disk."""
 _HEADER = Struct("<HB")
-"""Of that, length and type."""
+"""The length and type fields of a fragment header."""
 _ALL, _POLYNOMIAL, _MASKED_BY = 0xFFFF_FFFF, 0x82F6_3B78, 0xA282_EAD8
-"""Of the checksum: CRC-32C of type and content, rotated and added to."""
+"""Constants of the checksum, a CRC-32C of type and content that is rotated and offset."""
 _DAMAGED = _HEADER.pack(0, 0x7F)
-"""What no checksum bears: RocksDB has no meaning for this type."""
+"""A length and type that fail the checksum, and that RocksDB gives no special meaning."""
 
 
 def disarm(store: Path, *, may_write: bool) -> None:
-    """Have RocksDB come back from the logs and the manifest of a store that is to be opened.
+    """Neutralize the invalid headers that would make RocksDB hang or silently drop data.
 
-    Cost: they are read; a third of a microsecond a fragment.
+    This reads the logs and the manifest, and takes about 0.3 us per fragment.
 
     Raises:
-        StorageDamaged: the manifest has a header that none can have, or a log has and must not be
-            written to.
+        StorageDamaged: The manifest has an invalid header, or a log has one and `may_write` is
+            false.
     """
     for manifest in _manifest(store):
         for at in _strange_headers(manifest):
@@ -59,7 +60,7 @@ def disarm(store: Path, *, may_write: bool) -> None:
 
 
 def _manifest(store: Path) -> list[Path]:
-    """Return the one that counts, if it is there."""
+    """Return the current manifest in a list, which is empty if it is missing."""
     with suppress(OSError):
         named = (store / "CURRENT").read_bytes().strip()
         return [file for file in store.glob("MANIFEST-*") if os.fsencode(file.name) == named]
@@ -67,10 +68,13 @@ def _manifest(store: Path) -> list[Path]:
 
 
 def _strange_headers(file: Path) -> Iterator[int]:
-    """Yield where a length and type lie that no fragment of ours can have; one a block: RocksDB
-    leaves out the rest of a block in which a checksum is wrong."""
+    """Yield the offsets of invalid length and type fields.
+
+    At most one is yielded per block, because RocksDB skips the rest of a block after a bad
+    checksum.
+    """
     start = 0
-    with suppress(OSError), file.open("rb") as log:  # what does not read RocksDB tells of
+    with suppress(OSError), file.open("rb") as log:  # RocksDB reports unreadable files
         while block := log.read(BLOCK_BYTES):
             at = 0
             while len(block) - at >= HEADER_BYTES:
@@ -87,8 +91,11 @@ def _strange_headers(file: Path) -> Iterator[int]:
 
 
 def _is_whole(fragment: bytes) -> bool:
-    """Say whether all is there of a fragment that seems to be cut: then its length is wrong. Of cut
-    ones it says so of one in 100,000. Cost: some 100 ns a byte, for the end of one block."""
+    """Return whether a fragment that looks truncated is complete, so that its length is corrupt.
+
+    This is wrong for about one in 100,000 truncated fragments. It costs about 100 ns per byte, for
+    at most one block.
+    """
     stored = int.from_bytes(fragment[:4], "little") - _MASKED_BY
     wanted = ~(stored >> 17 & 0x7FFF | stored << 15) & _ALL
     table, crc = _crc_table(), _ALL
@@ -101,7 +108,7 @@ def _is_whole(fragment: bytes) -> bool:
 
 @cache
 def _crc_table() -> Sequence[int]:
-    """Return what each byte does to a CRC-32C."""
+    """Return the CRC-32C lookup table."""
     table = [*range(256)]
     for _ in range(8):
         table = [crc >> 1 ^ (_POLYNOMIAL if crc & 1 else 0) for crc in table]

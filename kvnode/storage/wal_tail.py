@@ -1,18 +1,18 @@
-"""How the write-ahead logs of a store end: what a crash leaves of writes that nobody synced.
+"""Detects torn ends and gaps in a store's write-ahead logs before RocksDB opens them.
 
-RocksDB forgives an incomplete end of any log, and goes on with the next one. It is right about the
-newest: nothing in that end was acknowledged. But power takes what was not synced in any order, and
-so does a sync that fails: an older log can lose its end and the newer be whole, and a log can have
-a hole. The store would open around it, and what was written later claims to know what is gone. So
-before a store is opened it is decided here whether its logs hold all writes up to the last one that
-they hold: each batch says which number its first change has, and how many changes there are.
+RocksDB tolerates an incomplete end in any log, and continues with the next one. That is correct for
+the newest log, whose end was never acknowledged. But a power failure or a failed sync can lose
+unsynced data in any order, so an older log can lose its end, or a log can have a hole. RocksDB
+would open the store anyway, and later writes would claim to cover the lost ones. Each batch records
+its first sequence number and its number of changes, which lets this module find such gaps.
 
-Laws (tests/unit/storage/test_wal_tail.py): an end is torn if and only if the last record is not
-whole; changes are missing if and only if some are, and later ones are there.
-Source: RocksDB's wiki, "Write Ahead Log File Format"; `DBImpl::RecoverLogFiles` in 9.8.4. The
-format is in kvnode.storage.wal_format.
-Left out: checksums and whatever else no log has: RocksDB tells of that. Records of logs that are
-used again: ours are not.
+Invariants:
+- An end is reported as torn if and only if the last record is incomplete.
+- A gap is reported if and only if changes are missing and later ones are present.
+
+RocksDB itself verifies the checksums, and kvnode never recycles logs. See
+kvnode.storage.wal_format, "Write Ahead Log File Format" in RocksDB's wiki, and
+`DBImpl::RecoverLogFiles` in RocksDB 9.8.4.
 """
 
 from __future__ import annotations
@@ -27,41 +27,41 @@ from typing import NamedTuple
 from kvnode.storage.wal_format import BLOCK_BYTES, FIRST, HEADER_BYTES, LAST, NOTHING, WHOLE
 
 _BATCH = Struct("<QI")
-"""How the record of a batch begins: the number of its first change, and how many it has."""
+"""The header of a batch: its first sequence number and its number of changes."""
 _FRAGMENT = Struct("<HBQI")
-"""Length and type, and how a batch begins, if it does there."""
+"""A fragment's length and type, followed by a batch header if a record starts there."""
 
 
 class TornLog(NamedTuple):
-    """A log whose last record is not whole."""
+    """A log whose last record is incomplete."""
 
     log: str
     dropped: int
-    """Bytes at its end."""
+    """The number of incomplete bytes at its end."""
 
 
 class SequenceRange(NamedTuple):
-    """Changes in a log of which none is missing. The first ever has the number 1."""
+    """A range of consecutive sequence numbers in one log. A store's first number is 1."""
 
     log: str
     first: int
     end: int
-    """The number that the next change must have; 0: the log is empty."""
+    """The sequence number after the range, or 0 if the log is empty."""
 
 
 class WalTail(NamedTuple):
-    """How the logs of a store end."""
+    """The result of checking a store's logs."""
 
     torn: TornLog | None
-    """What was being written when the node died: no reason for doubt."""
+    """The write that was in progress when the node died. It was never acknowledged."""
     missing: str
-    """What is gone though later writes are there, in one line; empty: nothing is."""
+    """A one-line description of a gap in the logs, or "" if there is none."""
 
 
 def tail_of(store: Path) -> WalTail:
-    """Look at the logs of a store that nobody has open.
+    """Check the logs of a store that is not open.
 
-    Cost: they are read, and each batch takes half a microsecond: a twentieth of its replay.
+    This reads all logs, and takes about 0.5 us per batch, a twentieth of replaying it.
     """
     runs: list[SequenceRange] = []
     torn = None
@@ -74,13 +74,14 @@ def tail_of(store: Path) -> WalTail:
         return WalTail(torn, "")
     before, after = hole
     where = f"in {before.log}" if before.log == after.log else f"at the end of {before.log}"
-    return WalTail(torn, f"writes are gone {where}, and later ones are there, in {after.log}")
+    return WalTail(torn, f"writes are missing {where}, although {after.log} has later ones")
 
 
 def find_hole(runs: Iterable[SequenceRange]) -> tuple[SequenceRange, SequenceRange] | None:
-    """Return the first two runs between which changes are missing, if there are any.
+    """Return the first two ranges with a gap between them, or None.
 
-    An older log that is empty has lost all it had: none is begun while the present one is empty.
+    An empty older log has lost all its data, because RocksDB starts no new log while the current
+    one is empty.
     """
     held = list(runs)
     while held and not held[-1].end:
@@ -89,43 +90,43 @@ def find_hole(runs: Iterable[SequenceRange]) -> tuple[SequenceRange, SequenceRan
 
 
 class _Log:
-    """What is to be known of one log."""
+    """The sequence ranges and the torn end of one log."""
 
     def __init__(self, path: Path) -> None:
         self.runs: list[SequenceRange] = []
         self.torn = 0
-        """Bytes behind the last whole record."""
+        """The number of bytes after the last complete record."""
         self._name = path.name
         self._first = self._end = 0
-        """Of the latest run."""
+        """The bounds of the current sequence range."""
         self._begun: bytes | None = None
-        """How the record begins to which further fragments belong."""
-        with suppress(OSError), path.open("rb") as file:  # what does not read is not there
+        """The first bytes of a record whose remaining fragments have not been read yet."""
+        with suppress(OSError), path.open("rb") as file:  # unreadable data counts as missing
             while block := file.read(BLOCK_BYTES):
                 self._read(block)
         self._end_run()
 
     def _read(self, block: bytes) -> None:
-        """Take note of the next block."""
+        """Process the next block."""
         at, size, whole_until = 0, len(block), -self.torn
         padded = block + bytes(_FRAGMENT.size)
         while size - at >= HEADER_BYTES:
             length, kind, number, count = _FRAGMENT.unpack_from(padded, at + 4)
             body, end = at + HEADER_BYTES, at + HEADER_BYTES + length
             if end > size or kind == NOTHING:
-                break  # RocksDB, too, goes on with the next block
+                break  # RocksDB also continues with the next block
             at = end
             if kind == WHOLE:
                 self._note(number, count)
                 whole_until = end
             elif self._joins(kind, block[body : min(end, body + _BATCH.size)]):
                 whole_until = end
-        # What is left may have been set aside, or be less than a header takes.
+        # The rest of the block may be preallocated, or padding that is too short for a header.
         is_all_whole = self._begun is None and not any(block[at:])
         self.torn = 0 if is_all_whole else size - whole_until
 
     def _joins(self, kind: int, part: bytes) -> bool:
-        """Take note of a fragment of a record; say whether that is whole now."""
+        """Process one fragment of a split record, and return whether the record is now complete."""
         if kind == FIRST:
             self._begun = part
         elif self._begun is not None:
@@ -137,9 +138,9 @@ class _Log:
         return True
 
     def _note(self, number: int, count: int) -> None:
-        """Take note of a batch."""
+        """Add a batch to the current sequence range, or start a new range."""
         if not count:
-            return  # after a damaged log RocksDB begins the next one so, with a number of its own
+            return  # after a damaged log, RocksDB starts the next with an empty batch
         if number != self._end:
             self._end_run()
             self._first = number

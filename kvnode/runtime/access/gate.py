@@ -87,8 +87,7 @@ class Gate:
         """`find` looks up a user by name. If it is None, no user is known until `follow` is
         called.
         """
-        # noqa: PLC0415 (needed only here)
-        from kvnode.runtime.access.passwords import Passwords  # noqa: PLC0415
+        from kvnode.runtime.access.passwords import Passwords  # noqa: PLC0415  # noqa: PLC0415
 
         self.certificates = certificates
         self.passwords = Passwords(self._user)

@@ -26,8 +26,7 @@ class Health(aio.HealthServicer):
         self._names = ("", *services)
         self._told: int | None = None
 
-    # noqa: N802 (overrides the base class)
-    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802
+    async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802  # noqa: N802
         """Return the current status."""
         await self.look()
         return await super().Check(request, context)

@@ -232,8 +232,7 @@ class ClientService:
             refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
         except InvalidOperation as exc:
             refused = StreamEnded(Code.INVALID_ARGUMENT, str(exc))
-        # noqa: BLE001 (passed on: it stops the node)
-        except Exception as exc:  # noqa: BLE001
+        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
         finally:
             self._streams -= 1

@@ -1,1 +1,1 @@
-"""What waits for the disk, so that the event loop does not."""
+"""Moves slow disk reads and large writes out of the core's turns."""

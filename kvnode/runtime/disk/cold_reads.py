@@ -1,14 +1,13 @@
-"""What of a turn's events waits for the disk: nobody else waits with it.
+"""Defers operations whose records are not in memory, so that they do not delay the others.
 
-A read of the disk takes as long as hundreds of operations on records in memory, and while a turn
-runs a node neither hears nor speaks. So the operations that need such a record are put aside, a few
-threads have it in memory, and then they are heard. Those that bring large values wait until most of
-these are written, too (kvnode.runtime.disk.staging).
+One disk read takes as long as hundreds of in-memory operations, and a node does no network I/O
+during a turn. An operation that needs a cold record is therefore set aside while reader threads
+load the record, and is submitted afterwards. An operation with a large value also waits until most
+of the value has been written (kvnode.runtime.disk.staging).
 
-Laws: every operation is heard once; what was read is not put aside again, though memory may be too
-small for it. Tests: tests/unit/runtime/disk/test_cold_reads.py. Left out: how events are parted
-(kvnode.core.event_split), the reading (kvnode.runtime.disk.readers), and how many of them a turn
-takes afterwards (kvnode.core.backlog).
+Invariants:
+- Every operation is submitted exactly once.
+- An operation is deferred at most once, even if its record is evicted from the cache again.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ Foresee = Callable[[Sequence[Event], Any, bytes | None], None]
 
 
 class ColdReads:
-    """Events that wait for the disk.
+    """Holds the events that are waiting for the disk.
 
     Args:
-        engine: what is read.
-        plan: returns what events need.
-        hear: takes events whose records were read.
-        on_crash: hears what is no fault of the disk.
+        engine: The store.
+        plan: Returns the keys that events need.
+        submit: Receives the events whose records have been loaded.
+        on_crash: Called with any exception that is not a storage error.
     """
 
     def __init__(
@@ -54,13 +53,12 @@ class ColdReads:
         self._plan = plan
         self._hear = hear
         self.foresee: Foresee = lambda *_: None
-        """Told, by the thread that reads, what is held of a key that events need."""
+        """Called in the reader thread with the deferred events and each record loaded for them."""
 
     def without_cold(self, events: list[Event], keys: list[StorageKey]) -> list[Event]:
-        """Return the events that need nothing from the disk, and bring nothing large; have it read,
-        and written, for the others.
+        """Return the events that can run now, and defer those with cold records or large values.
 
-        `keys`: what they all need.
+        `keys` are the keys that all the events need.
         """
         if any(map(is_large, events)):
             events, large = part(events, self._is_staged)
@@ -75,16 +73,17 @@ class ColdReads:
         return now
 
     def _is_staged(self, event: Event) -> bool:
-        """Say whether an event brings what is large, and this node may store it."""
+        """Return whether an event carries a large value that this node may store."""
         if not is_large(event):
             return False
         needs = self._plan([event])
         return bool(needs.records or needs.hints)
 
     def _stage(self, event: Event) -> None:
-        """Have an event heard once what it brings is written ahead, and what it needs is read."""
+        """Submit an event after its large values are staged and its records are loaded."""
         needs = self._plan([event])
-        # Of a key that is another's nothing is read, but threads do for it what they do for others.
+        # A key that only becomes a hint has no record, but the reader threads still precompute for
+        # it.
         keys = needs.records or [split_hint_key(needs.hints[0])[1]]
         self.readers.waiting += len(keys)
 
@@ -92,7 +91,7 @@ class ColdReads:
             self.readers.waiting -= len(keys)
             if self.readers.is_closed:
                 return
-            # Whatever is in memory: it may be as large, and a turn would take as long to read it.
+            # Read even cached records here, because a large one is slow to read in a turn.
             self.readers.warm(keys, lambda: self._hear([event]), partial(self.foresee, [event]))
 
         self._staging.begin(ends_of(event, needs), read)

@@ -1,10 +1,11 @@
-"""Threads that wait for the disk, so that the loop does not.
+"""A thread pool that loads records into memory, so that the event loop never waits for the disk.
 
-Laws: a few threads read at a time; whoever asked hears of it on the loop, once all of it is in
-memory or cannot be; after `close` no thread touches the store. A store whose records are all in
-memory has no such thread. Tests: tests/unit/runtime/disk/test_readers.py. Left out: what waits
-meanwhile (kvnode.core.event_split), and which records a start should begin with
-(kvnode.runtime.lifecycle.warm_start).
+Invariants:
+- At most `COLD_READERS` reads run at a time.
+- The callback runs on the event loop, after every key has been loaded or has failed to load.
+- No thread accesses the store after `close`.
+
+Threads start on demand, so a store that fits in memory has none.
 """
 
 from __future__ import annotations
@@ -22,30 +23,32 @@ from kvnode.storage.port import Engine, OnRead
 
 
 class DiskReaders:
-    """Has records read into the memory of one engine."""
+    """Loads records into the cache of one engine."""
 
     def __init__(self, engine: Engine, *, on_crash: Callable[[BaseException], None]) -> None:
-        """Read for the loop that runs now; `on_crash` hears what is no fault of the disk."""
+        """Bind to the running loop. `on_crash` is called with any exception from a reader."""
         self._engine = engine
         self._on_crash = on_crash
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(COLD_READERS, thread_name_prefix="reader")
         self._asked: dict[int, Instant] = {}
-        """When each request that is under way was made."""
+        """The start time of each request in flight, oldest first."""
         self._requests = 0
         self.since = Instant(0)
-        """When the first of these was; 0: there is none."""
+        """The start time of the oldest request in flight, or 0 if there is none."""
         self.waiting = 0
-        """Keys that are being read."""
+        """The number of keys that are being read."""
         self.is_closed = False
         self.read = 0
-        """Keys that were read, in this life."""
+        """The number of keys read since the node started."""
 
     def warm(
         self, keys: Sequence[bytes], then: Callable[[], None], on_read: OnRead | None = None
     ) -> None:
-        """Read these records into memory, and call `then` on the loop. `on_read` is told of each,
-        by the thread that has read it."""
+        """Load these records into memory, and then call `then` on the event loop.
+
+        `on_read` is called for each record, in the thread that read it.
+        """
         share = -(-len(keys) // COLD_READERS)
         parts = [keys[at : at + share] for at in range(0, len(keys), share)]
         left = len(parts)
@@ -73,7 +76,7 @@ class DiskReaders:
             future.add_done_callback(partial(self._tell, on_part))
 
     def close(self) -> None:
-        """Wait for the reads that are under way and begin no other."""
+        """Wait for the running reads, and cancel the queued ones."""
         self.is_closed = True
         self._threads.shutdown(cancel_futures=True)
 

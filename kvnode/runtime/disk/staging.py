@@ -1,13 +1,14 @@
-"""Large values are written before their turn, some of them in each pass of the event loop.
+"""Writes large values to the store before their turn, one chunk per pass of the event loop.
 
-A turn that writes a megabyte holds up all that comes meanwhile. So the operations that bring one
-wait until most of it is in the store (kvnode.storage.chunks), as they wait for what they replace
-(kvnode.runtime.disk.cold_reads), and small ones are heard between the chunks.
+A turn that writes a megabyte delays every request that arrives meanwhile. An operation with a large
+value therefore waits until most of the value is *staged* in the store (kvnode.storage.chunks), and
+small operations run between the chunks. This applies to client writes, replication, repair,
+rebalancing and hints alike.
 
-Laws: one chunk is written in a pass, however many values wait; they are written in the order in
-which they came; each operation is heard once, also where the store takes nothing ahead. So it is
-whoever brings them: clients, other owners, who mends or moves copies, who has values kept for
-owners that are away. Tests: tests/unit/runtime/disk/test_staging.py.
+Invariants:
+- One chunk is written per pass, however many values are waiting.
+- Values are staged in the order in which they arrived.
+- Each operation is submitted exactly once, even if the store declines to stage its value.
 """
 
 from __future__ import annotations
@@ -26,14 +27,16 @@ from kvnode.core.versions.layout import VOTE, VOTE_HEAD, core_end
 from kvnode.storage.port import Engine
 
 STAGED_FROM = 128 << 10
-"""Bytes. A turn writes less than that in a third of a millisecond."""
+"""Values of at least this many bytes are staged. A turn writes a smaller one in about 0.3 ms."""
 
 End = tuple[Family, bytes, bytes]
-"""Where something will be stored: the family, the key, and how it will end."""
+"""The column family and key of a future entry, and the trailing bytes of its value."""
 
 
 def is_large(event: Event) -> bool:
-    """Say whether an event brings what is worth it. Costs some 40 ns an operation."""
+    """Return whether an event carries a value large enough to stage. Costs about 40 ns per
+    operation.
+    """
     if isinstance(event, ClientOps):
         return bool(event.puts) and _has_large([put.value for put in event.puts])
     if isinstance(event, PeerRequests):
@@ -45,8 +48,11 @@ def is_large(event: Event) -> bool:
 
 
 def ends_of(event: Event, needs: PrefetchKeys) -> list[End]:
-    """Return what an event brings of large values. `needs`: what its turn must see; of a put whose
-    key this node does not own that is the hint that it may become."""
+    """Return the large values of an event, with the keys under which they will be stored.
+
+    `needs` holds the keys that the event's turn reads. For a put whose key this node does not
+    replicate, that is the key of the hint that the put may become.
+    """
     puts: Sequence[ClientPut] = ()
     ends: list[End] = []
     if isinstance(event, ClientOps):
@@ -69,7 +75,7 @@ def _has_large(values: Sequence[bytes]) -> bool:
 
 
 def _copies(event: BackgroundResponses) -> list[tuple[StorageKey, bytes]]:
-    """Return the records that an answer brings: copies move."""
+    """Return the records in the responses of a partition transfer."""
     slices = (tell for tell in event.tells if isinstance(tell, KeysResponse) and tell.records)
     return [pair for tell in slices for pair in zip(tell.keys, tell.records, strict=False)]
 
@@ -82,13 +88,13 @@ def _end_of(write: ReplicaWrite) -> End:
 
 
 def _payload(record: bytes) -> bytes:
-    """Return what follows the votes of a record that another node sent: those are added to."""
+    """Return the part of a peer's record after the votes, which change when it is stored here."""
     votes = core_end(record) + VOTE_HEAD.size
     return record[votes + VOTE.size * int.from_bytes(record[votes - 2 : votes], "little") :]
 
 
 class Staging:
-    """What is being written ahead."""
+    """The queue of large values that are being staged."""
 
     def __init__(self, engine: Engine, *, on_crash: Callable[[BaseException], None]) -> None:
         self._engine = engine
@@ -97,7 +103,7 @@ class Staging:
         self._queue: deque[tuple[Iterator[None], Callable[[], None]]] = deque()
 
     def begin(self, ends: list[End], then: Callable[[], None]) -> None:
-        """Write these ahead, and call `then`."""
+        """Stage these values, and then call `then`."""
         steps = (step for end in ends for step in self._engine.stage(*end))
         self._queue.append((steps, then))
         if len(self._queue) == 1:
@@ -107,7 +113,7 @@ class Staging:
         steps, then = self._queue[0]
         try:
             is_over = next(steps, self) is self
-        except Exception as exc:  # noqa: BLE001 (handed on: it ends the node)
+        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
             self._on_crash(exc)
             return
         if is_over:

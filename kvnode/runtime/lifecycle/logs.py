@@ -57,14 +57,12 @@ class LogFile(RotatingFileHandler, WatchedFileHandler):
             self.reopenIfNeeded()
         super().emit(record)
 
-    # noqa: N802 (overrides the base class)
-    def doRollover(self) -> None:  # noqa: N802
+    def doRollover(self) -> None:  # noqa: N802  # noqa: N802 (overrides the base class)
         """Rotate the file."""
         super().doRollover()
         self._statstream()
 
-    # noqa: N802 (overrides the base class)
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802  # noqa: N802
         """Ignore I/O errors: a full disk is reported elsewhere, and standard output has the
         line.
         """

@@ -127,8 +127,7 @@ def _serve(
     text: str,
 ) -> int:
     os.environ.setdefault("GRPC_EXPERIMENTS", _GRPC_EXPERIMENTS)  # read when gRPC is loaded
-    # noqa: PLC0415 (imported late, so that startup errors are quick)
-    import uvloop  # noqa: PLC0415
+    import uvloop  # noqa: PLC0415  # noqa: PLC0415
 
     from kvnode.core.replica.dots import new_actor  # noqa: PLC0415
     from kvnode.runtime.admin.http import HttpServer  # noqa: PLC0415

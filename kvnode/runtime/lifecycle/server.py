@@ -220,8 +220,7 @@ class Server:
             pump,
             self._limits,
             why_apart=lambda: self.identity.why_apart,
-            # noqa: PLW0108 (_links is created later)
-            ask_for_news=lambda: self._links.beat(),  # noqa: PLW0108
+            ask_for_news=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
         )
         self._peers = PeerService(
             self.identity, codec, pump, self._limits, overrides=self._overrides, tls=self._tls

@@ -62,8 +62,7 @@ class WarmStart:
             while not self._closing.wait(_SAVE_S):
                 self._save()
             self._save()
-        # noqa: BLE001 (passed on: it stops the node)
-        except Exception as exc:  # noqa: BLE001
+        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
             self._on_crash(exc)
 
     def _warm_up(self, keys: list[bytes]) -> None:

@@ -221,8 +221,7 @@ class PeerService:
             )
         except BadFrame as exc:
             refused = str(exc)
-        # noqa: BLE001 (passed on: it stops the node)
-        except Exception as exc:  # noqa: BLE001
+        except Exception as exc:  # noqa: BLE001  # noqa: BLE001 (passed on: it stops the node)
             self._pump.fail(exc)
         finally:
             accepted.outgoing.close()
