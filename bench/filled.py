@@ -27,7 +27,7 @@ from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp, timestamp
 from kvnode.core.versions.record import Encoded, encode, seal
 from kvnode.runtime.lifecycle.cluster_key import load as load_cluster_key
-from kvnode.runtime.settings.config import topology_at_birth
+from kvnode.runtime.settings.config import initial_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine
 from kvnode.storage.port import Engine, StorageStalled
@@ -48,7 +48,7 @@ def fill(cluster: LocalCluster, keys: int, value_bytes: int, seed: int, *, threa
     partitions.
     """
     birth = load_cluster_key(cluster.directory)
-    topology = topology_at_birth(cluster.settings, birth.cluster_id)
+    topology = initial_topology(cluster.settings, birth.cluster_id)
     with ExitStack() as stack:
         engines: dict[frozenset[int], list[Engine]] = {}
         for node in cluster.nodes.values():

@@ -23,9 +23,9 @@ _LAST_WRITE_S = 2.0
 
 async def converse(
     *,
-    hear: Coroutine[Any, Any, None],
-    speak: Coroutine[Any, Any, None],
-    hush: Callable[[], None],
+    reader: Coroutine[Any, Any, None],
+    writer: Coroutine[Any, Any, None],
+    stop_writer: Callable[[], None],
 ) -> None:
     """Run a reader and a writer until either ends, and raise its exception if it failed.
 
@@ -34,10 +34,10 @@ async def converse(
         writer: Writes until `stop_writer` is called.
         stop_writer: Makes `writer` end after the message that it is writing.
     """
-    tasks = (asyncio.create_task(hear), asyncio.create_task(speak))
+    tasks = (asyncio.create_task(reader), asyncio.create_task(writer))
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        hush()
+        stop_writer()
         tasks[0].cancel()
         await asyncio.wait(tasks, timeout=_LAST_WRITE_S)
     finally:

@@ -27,8 +27,8 @@ from functools import partial
 from typing import Any, cast
 
 from kvnode.core.settings import Limits
-from kvnode.runtime.access.gate import PLAIN, Gate, Way
-from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.gate import PLAIN, CallerConnection, Gate
+from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.grpc_wire import StreamMethod
 from kvnode.runtime.memory_budget import PartialMessages
@@ -41,7 +41,7 @@ from kvproto.tls_transport import HANDSHAKE, NO_TLS, TlsTransport
 
 log = logging.getLogger(__name__)
 
-_HEARD_S = 0.2
+_PLAINTEXT_CLOSE_S = 0.2
 """How long a plaintext connection to a TLS node stays open, so that the error reaches the
 caller.
 """
@@ -58,9 +58,9 @@ _OWN_FILES = 128
 
 Otherwise a client that leaks gRPC connections could lock out the other nodes.
 """
-_THROUGH_FILES = 3
+_RELAY_FILES = 3
 """Descriptors per relayed connection: the client's socket and both ends of the loopback one."""
-_TELL_AGAIN_S = 60.0
+_LOG_REPEAT_S = 60.0
 _CLOSED = "the connection was closed before its caller was admitted"
 
 
@@ -101,7 +101,7 @@ class Listener:
         """The open connections, each with its descriptor count. A relay's count is on its
         client.
         """
-        self._through: dict[asyncio.Transport, Relay] = {}
+        self._relays: dict[asyncio.Transport, Relay] = {}
         """The open connections that are relayed to the grpcio server."""
         self._single: dict[asyncio.Transport, ServerEnd] = {}
         """The open connections that carry a single stream."""
@@ -110,7 +110,7 @@ class Listener:
         """The open connections that will close once their output is sent."""
         self._has_less = asyncio.Event()
         self._servers: list[asyncio.Server] = []
-        self._told_at = -_TELL_AGAIN_S
+        self._logged_at = -_LOG_REPEAT_S
 
     async def open(self, address: str) -> None:
         """Start listening.
@@ -120,7 +120,7 @@ class Listener:
         """
         for own in listen(address, backlog=_BACKLOG):
             server = await self._loop.create_server(
-                lambda: _Knock(self), sock=own, backlog=_BACKLOG
+                lambda: _NewConnection(self), sock=own, backlog=_BACKLOG
             )
             self._servers.append(server)
 
@@ -136,7 +136,7 @@ class Listener:
         self._is_shut = True
         for server in self._servers:
             server.close()
-        for relay in self._through.values():
+        for relay in self._relays.values():
             relay.shut()
         for stream in self._single.values():
             stream.go_away()
@@ -146,7 +146,7 @@ class Listener:
         output.
         """
         self.shut()
-        for relay in list(self._through.values()):
+        for relay in list(self._relays.values()):
             relay.end()
         with suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
@@ -166,7 +166,7 @@ class Listener:
     def leave(self, transport: asyncio.Transport) -> None:
         """Record that a connection has ended."""
         self._open.pop(transport, None)
-        self._through.pop(transport, None)
+        self._relays.pop(transport, None)
         self._single.pop(transport, None)
         self._parting.discard(transport)
         self._has_less.set()
@@ -190,8 +190,8 @@ class Listener:
             return False
         transport.abort()
         self._open.pop(transport, None)  # free its share for the next connection
-        if self._loop.time() - self._told_at >= _TELL_AGAIN_S:
-            self._told_at = self._loop.time()
+        if self._loop.time() - self._logged_at >= _LOG_REPEAT_S:
+            self._logged_at = self._loop.time()
             log.error("connections_refused open_files=%d may_open=%d", taken, most)
         return True
 
@@ -205,7 +205,7 @@ class Listener:
         if self.gate is not None:
             self.gate.refuse(host_of(transport), reason)
 
-    def figures(self) -> Iterable[tuple[str, str, str, float]]:
+    def metrics(self) -> Iterable[tuple[str, str, str, float]]:
         """Yield the metrics of the limits on connections. Any thread may call this."""
         waiting, parts = self.unauthenticated, self.partial_messages
         text = "Connections that have not authenticated, on all ports."
@@ -219,11 +219,11 @@ class Listener:
         text = "Connections closed because unfinished messages exceeded clients_bytes."
         yield "counter", "partial_message_evictions", text, parts.evictions
 
-    def meet(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
+    def start_tls(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Start TLS on a connection, of which `first` has been read."""
         assert self.gate is not None
         self.leave(transport)
-        secured = TlsTransport(_Knock(self, ticket), self.gate.context(), host=None)
+        secured = TlsTransport(_NewConnection(self, ticket), self.gate.context(), host=None)
         transport.set_protocol(secured)
         secured.connection_made(transport)
         secured.data_received(first)
@@ -237,19 +237,19 @@ class Listener:
         waiting.data_received(first[len(frames.PREFACE) :])
         self._spawn(self._run(stream, transport, ticket, waiting))
 
-    def hand_through(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
+    def relay_to_grpc(self, transport: asyncio.Transport, first: bytes, ticket: Ticket) -> None:
         """Relay a connection to the grpcio server."""
-        self._open[transport] = _THROUGH_FILES
+        self._open[transport] = _RELAY_FILES
         spare = _SPARE_FILES + _OWN_FILES
-        if self.turn_away(transport, ticket, spare=spare, files=_THROUGH_FILES - 1):
+        if self.turn_away(transport, ticket, spare=spare, files=_RELAY_FILES - 1):
             return
-        way = way_of(transport, ticket)
-        if self.gate is None or self.gate.bearer(way).is_known:
+        connection = connection_of(transport, ticket)
+        if self.gate is None or self.gate.bearer(connection).is_known:
             ticket.release()
-        relay = self._through[transport] = Relay(self, transport, first, ticket)
+        relay = self._relays[transport] = Relay(self, transport, first, ticket)
         if self._is_shut:
             relay.shut()
-        self._spawn(self._join(relay, way))
+        self._spawn(self._join(relay, connection))
 
     async def _run(
         self, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, waiting: _WaitingStream
@@ -262,7 +262,7 @@ class Listener:
             method = self._streams.get(path)
             if method is None:
                 raise StreamEnded(Code.UNIMPLEMENTED, f"unknown streaming method {path!r}")
-            if not HERE.get().node:  # A link between nodes is never evicted for a client's sake.
+            if not CALLER.get().node:  # A link between nodes is never evicted for a client's sake.
                 stream.on_partial = stream.account
             waiting.let_in()
             await method(stream)
@@ -277,7 +277,7 @@ class Listener:
             self.part(transport)
             if self.gate is not None and not isinstance(transport, TlsTransport):
                 # no further call would be answered
-                self._loop.call_later(_HEARD_S, transport.close)
+                self._loop.call_later(_PLAINTEXT_CLOSE_S, transport.close)
 
     async def _admit(
         self, gate: Gate, stream: _Stream, transport: asyncio.Transport, ticket: Ticket, path: str
@@ -290,13 +290,13 @@ class Listener:
         # A task that outlived its connection would be memory that no ticket accounts for.
         stream.admission = asyncio.current_task()
         try:
-            visitor = await gate.meet(way_of(transport, ticket), stream.authorization)
+            caller = await gate.authenticate(connection_of(transport, ticket), stream.authorization)
         finally:
             stream.admission = None
-        gate.admit(visitor, path)
-        HERE.set(visitor)  # for the serving task and the tasks that it starts
+        gate.admit(caller, path)
+        CALLER.set(caller)  # for the serving task and the tasks that it starts
 
-    async def _join(self, relay: Relay, way: Way) -> None:
+    async def _join(self, relay: Relay, connection: CallerConnection) -> None:
         try:
             far, _ = await self._loop.create_connection(
                 lambda: relay.server, "127.0.0.1", self._behind
@@ -306,8 +306,8 @@ class Listener:
             return
         if self.gate is not None and not relay.is_ended:
             port = far.get_extra_info("sockname")[1]
-            self.gate.ways[port] = way
-            relay.on_end = partial(self.gate.ways.pop, port)  # Another relay may get that port.
+            self.gate.relayed[port] = connection
+            relay.on_end = partial(self.gate.relayed.pop, port)  # Another relay may get that port.
         relay.start()
 
     def _spawn(self, work: Any) -> None:
@@ -320,7 +320,7 @@ class Listener:
         self._has_less.set()
 
 
-class _Knock(asyncio.Protocol):
+class _NewConnection(asyncio.Protocol):
     """A connection whose protocol is not known yet.
 
     Args:
@@ -333,7 +333,7 @@ class _Knock(asyncio.Protocol):
         self._is_secured = ticket is not None
         self._ticket = ticket or listener.unauthenticated.admit(self._evict)
         self._ticket.close = self._evict
-        self._said = b""
+        self._received = b""
         self._reason = ""
         self._transport: asyncio.Transport | None = None
 
@@ -348,19 +348,19 @@ class _Knock(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         listener, transport = self._listener, self._transport
         assert transport is not None
-        self._said += data
-        if not self._ticket.hold(len(self._said)):
-            self._said = b""
+        self._received += data
+        if not self._ticket.hold(len(self._received)):
+            self._received = b""
             return
-        is_single = frames.is_single(self._said)
+        is_single = frames.is_single(self._received)
         if is_single is None:
             return
-        first, self._said = self._said, b""
+        first, self._received = self._received, b""
         self._ticket.hold(0)
         if not self._is_secured and first[0] == HANDSHAKE:
             self._begin_tls(transport, first)
         elif listener.gate is None or self._is_secured:
-            take = listener.serve if is_single else listener.hand_through
+            take = listener.serve if is_single else listener.relay_to_grpc
             take(transport, first, self._ticket)
         else:
             self._refuse_plain(transport, first)
@@ -380,7 +380,7 @@ class _Knock(asyncio.Protocol):
 
     def _begin_tls(self, transport: asyncio.Transport, first: bytes) -> None:
         if self._listener.gate is not None:
-            self._listener.meet(transport, first, self._ticket)
+            self._listener.start_tls(transport, first, self._ticket)
             return
         why = "the client uses TLS, but this cluster does not: see `kvnode certs`"
         log.warning("connection_refused from=%s why=%s", host_of(transport), why)
@@ -496,6 +496,8 @@ def host_of(transport: asyncio.Transport) -> str:
     return str((transport.get_extra_info("peername") or ("somewhere",))[0])
 
 
-def way_of(transport: asyncio.Transport, ticket: Ticket) -> Way:
+def connection_of(transport: asyncio.Transport, ticket: Ticket) -> CallerConnection:
     """Return the gate's view of a connection: its certificate, address and ticket."""
-    return Way(transport.get_extra_info("peercert"), host_of(transport), transport.close, ticket)
+    return CallerConnection(
+        transport.get_extra_info("peercert"), host_of(transport), transport.close, ticket
+    )

@@ -53,8 +53,8 @@ def memory_bytes() -> int:
     return most if sys.platform == "darwin" else 1_024 * most
 
 
-def free_memory_bytes(told: Path = Path("/proc/meminfo")) -> int:
+def free_memory_bytes(meminfo: Path = Path("/proc/meminfo")) -> int:
     """Return the machine's available memory, or 0 if it is unknown."""
     with suppress(OSError, ValueError, IndexError):
-        return 1_024 * int(told.read_text().partition("MemAvailable:")[2].split()[0])
+        return 1_024 * int(meminfo.read_text().partition("MemAvailable:")[2].split()[0])
     return 0

@@ -116,7 +116,7 @@ class Pump:
         """Whether that has been so for `failover_ms`: no turn runs, and nobody is to wait here."""
         self.on_blocked: Callable[[], None] = _ignore
         """Hears that it has become so."""
-        self.cold_reads = ColdReads(engine, node.plan, hear=self._hear_again, on_crash=self.fail)
+        self.cold_reads = ColdReads(engine, node.plan, submit=self._hear_again, on_crash=self.fail)
         self.cold_reads.foresee = partial(foresee, node.replica)
         self._backlog = Backlog(node.plan, self._fetch)
         self._unreadable: set[bytes] = set()

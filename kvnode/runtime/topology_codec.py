@@ -56,17 +56,20 @@ def encode_for_clients(topology: Topology) -> kv_pb2.Topology:
 
 
 def _encoded(topology: Topology) -> kv_pb2.Topology:
-    told = kv_pb2.Topology.FromString(topology.message)
-    members = {member.number: member for member in told.members}
-    keyspaces = {keyspace.name: keyspace for keyspace in told.keyspaces}
+    original = kv_pb2.Topology.FromString(topology.message)
+    members = {member.number: member for member in original.members}
+    keyspaces = {keyspace.name: keyspace for keyspace in original.keyspaces}
     known = kv_pb2.Topology(
         cluster_id=topology.cluster_id,
         name=topology.name,
         epoch=topology.epoch,
         partitions=topology.partitions,
-        members=[_with_more(_encode_member(m), members.get(m.number)) for m in topology.members],
+        members=[
+            _with_unknown_fields(_encode_member(m), members.get(m.number)) for m in topology.members
+        ],
         keyspaces=[
-            _with_more(_encode_keyspace(k), keyspaces.get(k.name)) for k in topology.keyspaces
+            _with_unknown_fields(_encode_keyspace(k), keyspaces.get(k.name))
+            for k in topology.keyspaces
         ],
         walk_length=len(topology.owner_numbers[0]),
         walk=[number for row in topology.owner_numbers for number in row],
@@ -86,17 +89,17 @@ def _encoded(topology: Topology) -> kv_pb2.Topology:
         paused=topology.is_paused,
         users=[encode_user(user) for user in topology.users],
     )
-    return _with_more(known, told)
+    return _with_unknown_fields(known, original)
 
 
-def _with_more(known: _Message, told: _Message | None) -> _Message:
+def _with_unknown_fields(known: _Message, original: _Message | None) -> _Message:
     """Return `known` together with the fields of `original` that this version does not know."""
-    if told is None:
+    if original is None:
         return known
-    for each in told.DESCRIPTOR.fields:
-        told.ClearField(each.name)
-    told.MergeFrom(known)
-    return told
+    for each in original.DESCRIPTOR.fields:
+        original.ClearField(each.name)
+    original.MergeFrom(known)
+    return original
 
 
 def decode_topology(message: kv_pb2.Topology) -> Topology:
@@ -152,8 +155,8 @@ def digest_of_owners(topology: Topology) -> int:
     """
     names = [(member.number, member.id) for member in topology.members]
     copies = [(keyspace.name, keyspace.n) for keyspace in topology.keyspaces]
-    told = repr((topology.owner_numbers, names, sorted(copies))).encode()
-    return int.from_bytes(blake2b(told, digest_size=8).digest(), "little") or 1
+    original = repr((topology.owner_numbers, names, sorted(copies))).encode()
+    return int.from_bytes(blake2b(original, digest_size=8).digest(), "little") or 1
 
 
 def _encode_member(member: Member) -> kv_pb2.Member:

@@ -67,19 +67,21 @@ class Tracing:
         self.begin_span: Callable[[str, Trace], Span] | None = None
         """Starts a named span. None if spans are not exported."""
 
-    def hear_client(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
+    def on_client_frame(self, session: int, frame: kv_pb2.PipelineRequest) -> None:
         """Start tracking the traced operations in a client's frame."""
         names = dict.fromkeys(frame.gets.id, "get") | dict.fromkeys(frame.puts.id, "put")
         self._hear(session, frame, names)
 
-    def hear_node(self, node: int, frame: peer_pb2.PeerFrame) -> None:
+    def on_peer_frame(self, node: int, frame: peer_pb2.PeerFrame) -> None:
         """Start tracking the traced requests in a peer's frame."""
         names = dict.fromkeys(frame.reads.id, "replica get")
         names |= dict.fromkeys(frame.writes.id, "replica put")
         names |= dict.fromkeys(frame.forwards.puts.id, "put")
         self._hear(-node, frame, names)
 
-    def hear_call(self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps) -> None:
+    def on_unary_call(
+        self, session: int, metadata: Iterable[tuple[str, Any]], ops: ClientOps
+    ) -> None:
         """Start tracking a unary call if its metadata has a trace context."""
         if (trace := trace_of(metadata)) is not None:
             number = ops.gets[0].id if ops.gets else ops.puts[0].id

@@ -41,7 +41,7 @@ from kvnode.storage.port import CHUNK_REFERENCE, Found, StorageError
 from kvnode.storage.rocks import CHUNKS, UNKNOWN, RocksStore
 
 CHUNK_BYTES = 64 << 10
-_MET_MAX = 4_096
+_RECENT_MAX = 4_096
 """How many recently used chunked entries are remembered: far more than one turn reads."""
 _SWEPT = 128
 """Titles checked per step of the sweep, which takes a few milliseconds."""
@@ -97,7 +97,8 @@ class ChunkedStore(RocksStore):
     """A store that keeps large values in chunks, and returns them reassembled."""
 
     __slots__ = (
-        "_emptied", "_has_missed", "_left", "_met", "_met_before", "_staged", "_swept", "_waiting",
+        "_emptied", "_has_missed", "_left", "_recent", "_recent_before", "_staged", "_swept",
+        "_waiting",
     )  # fmt: skip
 
     def __init__(self, *where: Any, read_only: bool = False, **how: Any) -> None:
@@ -109,8 +110,8 @@ class ChunkedStore(RocksStore):
         """The numbers of the values that were staged at the last `drop_unclaimed`."""
         self._left: list[_Chunks] = []
         """Chunks that the next batch deletes."""
-        self._met: dict[bytes, None] = {}
-        self._met_before: dict[bytes, None] = {}
+        self._recent: dict[bytes, None] = {}
+        self._recent_before: dict[bytes, None] = {}
         """The keys of chunked entries that were recently read or written, in two generations."""
         self._swept: bytes | None = _FIRST_TITLE
         """The title at which the sweep continues, or None if it has finished."""
@@ -141,7 +142,7 @@ class ChunkedStore(RocksStore):
                 yield
                 if emptied != self._emptied:
                     return  # the range deletion may have removed some chunks
-            self._let_go((family, key))
+            self._abandon((family, key))
             self._staged[family, key] = _Staged(end, chunks)
             is_staged = True
         finally:
@@ -149,18 +150,18 @@ class ChunkedStore(RocksStore):
             if has_begun and not is_staged:
                 self._left.append(chunks)
 
-    def let_go(self) -> None:
+    def drop_unclaimed(self) -> None:
         """Abandon the values staged before the previous call whose entries have not arrived.
 
         Any thread may call this, but only one.
         """
         for place, staged in [*self._staged.items()]:
             if staged.chunks.number in self._waiting:
-                self._let_go(place)
+                self._abandon(place)
         self._waiting = {staged.chunks.number for staged in [*self._staged.values()]}
-        if len(self._met) > _MET_MAX:
-            self._has_missed |= bool(self._met_before)
-            self._met_before, self._met = self._met, {}
+        if len(self._recent) > _RECENT_MAX:
+            self._has_missed |= bool(self._recent_before)
+            self._recent_before, self._recent = self._recent, {}
 
     def sweep(self) -> None:
         """Run one step of the sweep, if one is due, deleting the chunks that no entry refers to.
@@ -180,7 +181,7 @@ class ChunkedStore(RocksStore):
                 self._swept = None
                 return
             title = _title_in(found[0][0])
-            if not self._is_named(title):
+            if not self._is_referenced(title):
                 super().write([], [(CHUNKS, title, title + _BEHIND)])
             self._swept = title + _BEHIND
 
@@ -194,7 +195,7 @@ class ChunkedStore(RocksStore):
         if any(family in _SPACES for family, _, _ in ranges):
             self._emptied += 1
             for place in [*self._staged]:
-                self._let_go(place)
+                self._abandon(place)
         staged = self._take(entries)
         left = self._take_left()
         now = [change for change in changes if change[0] not in _SPACES]
@@ -212,9 +213,9 @@ class ChunkedStore(RocksStore):
             self._left += left
             raise
         for _, key in entries:
-            self._met.pop(key, None)
-            self._met_before.pop(key, None)
-        self._met.update((key, None) for _, key in staged)
+            self._recent.pop(key, None)
+            self._recent_before.pop(key, None)
+        self._recent.update((key, None) for _, key in staged)
 
     def get(self, family: Family, keys: list[bytes]) -> list[Found]:
         """Like `RocksStore.get`, but reassemble chunked values."""
@@ -236,9 +237,9 @@ class ChunkedStore(RocksStore):
         """Return those of `keys` whose values are known to be chunked."""
         if not self.has_chunks:
             return []
-        return [key for key in keys if key in self._met or key in self._met_before]
+        return [key for key in keys if key in self._recent or key in self._recent_before]
 
-    def scan_what_reads(
+    def scan_readable(
         self,
         family: Family,
         start: bytes,
@@ -248,7 +249,7 @@ class ChunkedStore(RocksStore):
         is_reverse: bool = False,
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
         """Like `RocksStore.scan_readable`, but reassemble chunked values."""
-        pairs, error = super().scan_what_reads(family, start, end, limit, is_reverse=is_reverse)
+        pairs, error = super().scan_readable(family, start, end, limit, is_reverse=is_reverse)
         if family not in _SPACES or not self.has_chunks:
             return pairs, error
         whole: list[tuple[bytes, bytes]] = []
@@ -267,7 +268,7 @@ class ChunkedStore(RocksStore):
         """Return the full entry for a stored value. Raise StorageError if a chunk is unreadable."""
         if (chunks := _chunks_in(family, key, value)) is None:
             return value
-        self._met[key] = None
+        self._recent[key] = None
         found: list[Any] = super().get(CHUNKS, chunks.names)
         return b"".join([value[_HEAD:], *filter(None, found)])
 
@@ -276,7 +277,9 @@ class ChunkedStore(RocksStore):
         if self._staged or self._left or ranges:
             return True
         keys = [key for _, key, _ in changes]
-        is_new = self._met.keys().isdisjoint(keys) and self._met_before.keys().isdisjoint(keys)
+        is_new = self._recent.keys().isdisjoint(keys) and self._recent_before.keys().isdisjoint(
+            keys
+        )
         return not is_new
 
     def _take(self, entries: Mapping[_Place, bytes | None]) -> dict[_Place, _Staged]:
@@ -297,14 +300,14 @@ class ChunkedStore(RocksStore):
                 left.append(self._left.pop())
         return left
 
-    def _let_go(self, place: _Place) -> None:
+    def _abandon(self, place: _Place) -> None:
         if (staged := self._staged.pop(place, None)) is not None:
             self._left.append(staged.chunks)
 
     def _replaced(self, entries: Mapping[_Place, bytes | None]) -> Iterator[_Chunks]:
         """Yield the known chunks of the values that these entries replace."""
         for family, key in entries:
-            if key not in self._met and key not in self._met_before:
+            if key not in self._recent and key not in self._recent_before:
                 continue
             try:
                 (value,) = super().get(family, [key])
@@ -314,7 +317,7 @@ class ChunkedStore(RocksStore):
             if isinstance(value, bytes) and (chunks := _chunks_in(family, key, value)) is not None:
                 yield chunks
 
-    def _is_named(self, title: bytes) -> bool:
+    def _is_referenced(self, title: bytes) -> bool:
         """Return whether an entry refers to these chunks, or they are still staged.
 
         Raises:
@@ -333,7 +336,7 @@ class ChunkedStore(RocksStore):
         while marks := super().scan(CHUNKS, _MARK, _FIRST_TITLE, 100):
             for name, value in marks:
                 number, total = int.from_bytes(name[1:]), int.from_bytes(value[:2])
-                self.write_patiently(_Chunks(number, total, value[2:]).removal)
+                self.write_blocking(_Chunks(number, total, value[2:]).removal)
 
 
 def _chunks_of(family: Family, key: bytes, number: int, total: int) -> _Chunks:

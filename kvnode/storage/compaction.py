@@ -18,13 +18,13 @@ from kvnode.storage.port import BEHIND_ALL, StorageStalled
 
 MERGED_FROM = 4
 """The usual number of level-0 files that triggers a compaction."""
-CALM_LOOKS = 12
+CALM_POLLS = 12
 """Polls to wait after the last range deletion before compacting: about a minute.
 
 Rebalancing deletes many ranges in a row, and starting or ending a forced compaction stalls the node
 for about 50 ms each. The wait is skipped if disk space is low.
 """
-_UNDER_WAY = (
+_IN_PROGRESS = (
     "mem-table-flush-pending", "num-running-flushes", "compaction-pending",
     "num-running-compactions",
 )  # fmt: skip
@@ -37,7 +37,7 @@ class CompactableStore(Protocol):
     def families(self) -> Sequence[Family]:
         """All column families of the store."""
 
-    def figure(self, family: Family, name: str) -> int:
+    def int_property(self, family: Family, name: str) -> int:
         """Return an integer RocksDB property of a column family."""
 
     def last_write(self) -> int:
@@ -77,7 +77,7 @@ class Compactor:
         self._calm: int | None = None
         """Polls since the last range deletion, or None if its compaction has been requested."""
 
-    def look(self, store: CompactableStore) -> None:
+    def poll(self, store: CompactableStore) -> None:
         """Start and stop compactions as needed.
 
         Raises:
@@ -93,15 +93,17 @@ class Compactor:
         written = store.last_write()
         # While writes continue, memtables flush by themselves, so only deletes count.
         what = "entries" if written == self._written else "deletes"
-        changed = store.figure(Family.RECORDS, f"num-{what}-active-mem-table")
+        changed = store.int_property(Family.RECORDS, f"num-{what}-active-mem-table")
         size = store.size_bytes()
         is_due = self._is_emptied_due(is_needed=free < size) or compaction_policy.are_changes_due(
             changed, records=store.count(), size=size, free=free
         )
         # The records, and the chunks of large ones.
         families = [Family.RECORDS, *store.families[len(Family) :]]
-        is_under_way = any(store.figure(each, name) for each in families for name in _UNDER_WAY)
-        merges_each = is_due or (self._merges_each and is_under_way)
+        is_in_progress = any(
+            store.int_property(each, name) for each in families for name in _IN_PROGRESS
+        )
+        merges_each = is_due or (self._merges_each and is_in_progress)
         if merges_each != self._merges_each:
             most = 1 if merges_each else MERGED_FROM
             for each in families:
@@ -117,7 +119,7 @@ class Compactor:
             self.has_emptied, self._calm = False, 0
         elif self._calm is not None:
             self._calm += 1
-        if self._calm is None or not (is_needed or self._calm >= CALM_LOOKS):
+        if self._calm is None or not (is_needed or self._calm >= CALM_POLLS):
             return False
         self._calm = None
         return True
@@ -126,8 +128,8 @@ class Compactor:
         """Enable blob garbage collection while a column family has much garbage."""
         # It is not always on, because every compaction, however small, then rewrites the oldest
         # blob files.
-        size = store.figure(family, "live-blob-file-size")
-        superseded = store.figure(family, "live-blob-file-garbage-size")
+        size = store.int_property(family, "live-blob-file-size")
+        superseded = store.int_property(family, "live-blob-file-garbage-size")
         is_on = family in self._collected
         if (
             compaction_policy.is_collecting_due(superseded, size=size, free=free, is_on=is_on)

@@ -43,10 +43,10 @@ _BEGUN = "begun"
 _UNREADABLE = "unreadable"
 _STORE = "store"
 _SEALED = ("CURRENT", "MANIFEST-*", "*.log", "*.sst", "*.blob")
-_OURS_OR_NOBODYS = (_LOCK, "*.log*", "*.pid", ".*", "lost+found", "*.tmp")
+_IGNORED_FILES = (_LOCK, "*.log*", "*.pid", ".*", "lost+found", "*.tmp")
 
 
-_PUT_BACK = (
+_RESTORE_ADVICE = (
     "restore it from a copy of the data directory, and keep the store, which may hold data "
     "that no other node has"
 )
@@ -93,7 +93,7 @@ class DataDirectory:
         try:
             _ensure_folder(path)
             known = _read_identity(path)
-            _refuse_strangers(path, known, wanted)
+            _check_owner(path, known, wanted)
             lock = _acquire(path)
         except OSError as error:
             raise DataDirectoryError(
@@ -102,7 +102,7 @@ class DataDirectory:
         try:
             # Check again under the lock, because two processes may both have found it empty.
             known = _read_identity(path)
-            _refuse_strangers(path, known, wanted)
+            _check_owner(path, known, wanted)
             return cls(path, known or _create(path, wanted), lock)
         except OSError as error:
             os.close(lock)
@@ -265,17 +265,17 @@ def _read_identity(path: Path) -> DirectoryIdentity | None:
             format_version=version,
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise DataDirectoryError(f"{path / _IDENTITY} is damaged: {_PUT_BACK}") from error
+        raise DataDirectoryError(f"{path / _IDENTITY} is damaged: {_RESTORE_ADVICE}") from error
 
 
-def _refuse_strangers(
-    path: Path, known: DirectoryIdentity | None, wanted: DirectoryIdentity
-) -> None:
+def _check_owner(path: Path, known: DirectoryIdentity | None, wanted: DirectoryIdentity) -> None:
     if known is None:
         if (path / _STORE).exists():
-            raise DataDirectoryError(f"data directory {path} has lost its {_IDENTITY}: {_PUT_BACK}")
+            raise DataDirectoryError(
+                f"data directory {path} has lost its {_IDENTITY}: {_RESTORE_ADVICE}"
+            )
         for entry in sorted(path.iterdir()):
-            if not any(entry.match(pattern) for pattern in _OURS_OR_NOBODYS):
+            if not any(entry.match(pattern) for pattern in _IGNORED_FILES):
                 raise DataDirectoryError(
                     f"data directory {path} contains {entry.name} but no {_IDENTITY}, so it "
                     "does not belong to kvnode: use an empty directory"

@@ -51,7 +51,7 @@ from kvnode.storage.read_ahead import ReadAhead
 from kvnode.storage.rocks import Tuning
 
 _LOGS = "*.log"
-_LOOK_AT_CACHE_EVERY = 64
+_CHECK_CACHE_EVERY = 64
 """Turns between checks of whether the store fits in the cache, which changes slowly."""
 _TIDY_EVERY_S = 5.0
 _DONE = object()
@@ -159,7 +159,7 @@ class RocksEngine(RocksReader):
         """Return those of `keys` that may need a disk read; see `Engine.cold`."""
         store = self._open_store()
         check_keys(keys)
-        if self._looks % _LOOK_AT_CACHE_EVERY == 0:
+        if self._looks % _CHECK_CACHE_EVERY == 0:
             self._is_resident = store.is_resident()
         self._looks += 1
         return store.known_large(keys) if self._is_resident else store.cold(family, keys)
@@ -238,7 +238,7 @@ class RocksEngine(RocksReader):
         self._index.mark([key for family, key, _ in batch.changes if family == records])
         try:
             if self._is_start:
-                self._store.write_patiently(batch.changes, batch.ranges)
+                self._store.write_blocking(batch.changes, batch.ranges)
             else:
                 self._store.write(batch.changes, batch.ranges)
         except StorageStalled:
@@ -280,7 +280,7 @@ class RocksEngine(RocksReader):
             return
         self._tidied_at = time.monotonic()
         self._ahead.places.clear()  # drop the records that no turn has claimed
-        self._store.let_go()
+        self._store.drop_unclaimed()
         # This can wait. If the disk is failing, the next write or flush reports it.
         with suppress(StorageError):
             self._store.sweep()
@@ -334,7 +334,7 @@ def _has_no_records(store: ChunkedStore) -> bool:
     """Return whether the store is certain to have no records."""
     if store.count():
         return False
-    pairs, error = store.scan_what_reads(Family.RECORDS, b"", None, 1)
+    pairs, error = store.scan_readable(Family.RECORDS, b"", None, 1)
     return not pairs and error is None
 
 

@@ -52,7 +52,7 @@ _MARK = "rebuilt: "
 _SLICE = 64
 """Pairs read at a time. It is small because each may hold the largest value."""
 _BATCH_BYTES = 4 << 20
-_TELL_EVERY_S = 10.0
+_LOG_EVERY_S = 10.0
 _GAPS_MAX = 10_000
 """After this many unreadable ranges, the rest of a column family is given up."""
 _REACH_BYTES = 16
@@ -86,7 +86,7 @@ class Salvage:
 class SalvageSource(Protocol):
     """A store that may be partly unreadable."""
 
-    def scan_what_reads(
+    def scan_readable(
         self, family: Family, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[tuple[bytes, bytes]], StorageError | None]:
         """Return the pairs before the first unreadable one, and the error if there was one."""
@@ -192,7 +192,7 @@ def _fill(store: Path, new: Path, tuning: Tuning) -> Salvage:
         if source is None:
             salvage.is_empty = True
         else:
-            copy_what_reads(source, lambda batch: target.write_patiently(batch.changes), salvage)
+            copy_readable(source, lambda batch: target.write_blocking(batch.changes), salvage)
         target.sync()
     finally:
         target.close()
@@ -214,7 +214,7 @@ def _open_damaged(store: Path, tuning: Tuning) -> ChunkedStore | None:
         return None
 
 
-def copy_what_reads(
+def copy_readable(
     source: SalvageSource, write: Callable[[WriteBatch], None], salvage: Salvage
 ) -> None:
     """Copy the usable entries of a damaged store, and count them in `salvage`."""
@@ -233,7 +233,7 @@ def copy_what_reads(
             if size > _BATCH_BYTES:
                 write(batch)
                 batch, size = WriteBatch(), 0
-            if time.monotonic() - told > _TELL_EVERY_S:
+            if time.monotonic() - told > _LOG_EVERY_S:
                 told = time.monotonic()
                 log.info("rebuilding kept=%d", salvage.kept)
     write(batch)
@@ -257,7 +257,7 @@ def readable(
     """Iterate in order over the readable pairs of a column family, skipping unreadable ranges."""
     start, gaps = b"", 0
     while True:
-        pairs, error = source.scan_what_reads(family, start, None, _SLICE)
+        pairs, error = source.scan_readable(family, start, None, _SLICE)
         yield from pairs
         if pairs:
             start = pairs[-1][0] + b"\x00"
@@ -273,7 +273,7 @@ def readable(
 
 
 def _reads_at(source: SalvageSource, family: Family, start: bytes) -> bool:
-    pairs, error = source.scan_what_reads(family, start, None, 1)
+    pairs, error = source.scan_readable(family, start, None, 1)
     return bool(pairs) or error is None
 
 

@@ -169,7 +169,7 @@ class RocksStore:
     """An open RocksDB with one column family per `Family`. It raises only `StorageError`s."""
 
     __slots__ = (
-        "_ahead", "_cache", "_db", "_families", "_handles", "_options", "_tidying",
+        "_ahead", "_cache", "_compactor", "_db", "_families", "_handles", "_options",
         "_write_options",
     )  # fmt: skip
 
@@ -213,7 +213,7 @@ class RocksStore:
             )
         self._families = [self._db.get_column_family(name) for name in columns]
         self._handles = [self._db.get_column_family_handle(name) for name in columns]
-        self._tidying = Compactor(path)
+        self._compactor = Compactor(path)
         self._ahead = 0 if is_salvage else _AHEAD_BYTES  # the next blocks may be unreadable
         self._write_options = rocksdict.WriteOptions()
         # A stalled write raises instead of waiting, because it would wait with the GIL held.
@@ -271,7 +271,7 @@ class RocksStore:
         put, delete, handles = batch.put, batch.delete, self._handles
         for family, start, end in ranges:
             batch.delete_range(start, BEHIND_ALL if end is None else end, handles[family])
-            self._tidying.has_emptied |= family in (Family.RECORDS, CHUNKS)
+            self._compactor.has_emptied |= family in (Family.RECORDS, CHUNKS)
         for family, key, value in changes:
             if value is None:
                 delete(key, handles[family])
@@ -282,7 +282,7 @@ class RocksStore:
         except Exception as error:
             raise translate(error) from error
 
-    def write_patiently(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
+    def write_blocking(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
         """Like `write`, but wait out a write stall. This blocks the process, so use it only at
         startup.
         """
@@ -305,9 +305,9 @@ class RocksStore:
 
         It takes microseconds, or about 50 ms when a forced compaction starts or ends.
         """
-        self._tidying.look(self)
+        self._compactor.poll(self)
 
-    def figure(self, family: Family, name: str) -> int:
+    def int_property(self, family: Family, name: str) -> int:
         """Return an integer RocksDB property of a column family."""
         return self._families[family].property_int_value(f"rocksdb.{name}") or 0
 
@@ -336,12 +336,12 @@ class RocksStore:
         is_reverse: bool = False,
     ) -> list[tuple[bytes, bytes]]:
         """Return up to `limit` pairs with start <= key < end; see `Reader.scan`."""
-        pairs, error = self.scan_what_reads(family, start, end, limit, is_reverse=is_reverse)
+        pairs, error = self.scan_readable(family, start, end, limit, is_reverse=is_reverse)
         if error is not None:
             raise error
         return pairs
 
-    def scan_what_reads(
+    def scan_readable(
         self,
         family: Family,
         start: bytes,
@@ -384,7 +384,7 @@ class RocksStore:
 
     def count(self) -> int:
         """Return the approximate number of records."""
-        return self.figure(Family.RECORDS, "estimate-num-keys")
+        return self.int_property(Family.RECORDS, "estimate-num-keys")
 
     def size_bytes(self) -> int:
         """Return the approximate size of the tables, blob files and memtables in bytes."""
@@ -403,4 +403,4 @@ class RocksStore:
             del database  # else the exception's frames would keep it alive
 
     def _total(self, names: Iterable[str]) -> int:
-        return sum(self.figure(family, name) for family in self.families for name in names)
+        return sum(self.int_property(family, name) for family in self.families for name in names)

@@ -103,7 +103,7 @@ class Disk(FakeEngine):
 
     # ---- the port ------------------------------------------------------------------------
 
-    def scan_what_reads(
+    def scan_readable(
         self, family: Family, start: bytes, end: bytes | None, limit: int
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
         """Return the pairs up to the first that cannot be read, and why it cannot."""

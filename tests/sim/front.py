@@ -81,7 +81,7 @@ class Front:
         """Whether nobody is let in: nothing can be stored here, or this node is of no cluster, or
         has not heard yet whether others hold anything."""
         identity = self._host.identity
-        return self._host.is_blocked or identity is None or bool(identity.why_apart)
+        return self._host.is_blocked or identity is None or bool(identity.why_isolated)
 
     def open(self, stream: Stream) -> SessionId:
         """A client opens a stream."""

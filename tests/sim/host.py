@@ -19,11 +19,11 @@ from kvnode.core.replica.hash_trees import LEAVES, fingerprint
 from kvnode.core.replica.proofs import note_doubt
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.core.versions.record import DamagedRecord, verify
-from kvnode.runtime.lifecycle.startup import StartedNode, StartOptions, begin_life
+from kvnode.runtime.lifecycle.startup import StartedNode, StartOptions, start_incarnation
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.storage.port import StorageDamaged, StorageError, StorageFenced, scan_all
-from kvnode.storage.rebuild import Salvage, copy_what_reads
+from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.disk import Disk, Image
 from tests.sim.driver import BIRTH_MS as BIRTH_MS
 from tests.sim.driver import Driver
@@ -160,7 +160,7 @@ class Host(Driver):
         damage = self.disk.damage or ("a hole in its logs",) * self.disk.has_hole
         # The cluster is founded as the world begins; whoever is new later must hear of that.
         is_founded = world.now_us == 0
-        begun = begin_life(
+        begun = start_incarnation(
             self.disk,
             self.disk,
             start,
@@ -176,7 +176,7 @@ class Host(Driver):
 
     def _rebuild(self, why: str) -> None:
         self._tell("rebuild")
-        self.disk.rebuild(why, lambda old, new: copy_what_reads(old, new.take, Salvage()))
+        self.disk.rebuild(why, lambda old, new: copy_readable(old, new.take, Salvage()))
 
     def kill(self, *, keeps: bool = True) -> None:
         """Power is lost here: chance says how much of the unsynced log is left, if any."""

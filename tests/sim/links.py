@@ -145,7 +145,7 @@ class Links:
                 self.peers[member.number] = Peer(member.number, member.id)
                 self.detector.add(member.number, self._now)
                 self._dial_until_open(member.number)
-        self._identity.begin_founding()
+        self._identity.start_bootstrap()
         self._look()
 
     def standing(self, peer: NodeNumber) -> PeerState:
@@ -240,7 +240,7 @@ class Links:
         frame = parse_hello(data)
         self._identity.take(frame)
         member = self._identity.topology.member(frame.hello.node)
-        reply = self._wire.begin(with_topology=self._identity.is_news_to(frame))
+        reply = self._wire.begin(with_topology=self._identity.needs_topology(frame))
         refusal = self._refusal(member, frame)
         if member is None or refusal is not None:
             assert refusal is not None
@@ -266,12 +266,14 @@ class Links:
             return
         frame = parse_hello(data)
         self._identity.take(frame)
-        peer.is_behind = self._identity.is_news_to(frame)
+        peer.is_behind = self._identity.needs_topology(frame)
         hello = frame.hello
         if hello.refused and hello.final:
-            self._identity.on_refused_for_good(hello.reason)
+            self._identity.on_rejected_permanently(hello.reason)
         is_refused = hello.refused or hello.node != peer.id or self._identity.is_outside
-        if is_refused or incarnations.judge(peer.id, self._identity.known_life(peer.id), hello):
+        if is_refused or incarnations.judge(
+            peer.id, self._identity.known_incarnation(peer.id), hello
+        ):
             peer.stream = None
             self._hang_up(stream, stream.accepted_by)
             return
@@ -315,7 +317,7 @@ class Links:
             return incarnations.ClaimRefusal(
                 f"{hello.node} is this node, and it is alive", is_final=False
             )
-        known, other = self._identity.known_life(hello.node), self._other(number, hello)
+        known, other = self._identity.known_incarnation(hello.node), self._other(number, hello)
         why = incarnations.question(hello.node, known, hello, is_beside=other is not None)
         if why is None:
             return None
@@ -472,7 +474,7 @@ class Links:
             if requests.writes or requests.reads or requests.forwards:
                 self.host.hear(requests)
         if asks is not None:
-            self.reply(number, list(self._identity.refuse_void(frame, asks)))
+            self.reply(number, list(self._identity.reject_stale(frame, asks)))
             if asks.asks:
                 self._take_asks(number, asks)
         if failures:

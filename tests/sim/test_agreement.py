@@ -7,7 +7,7 @@ import pytest
 from kvnode.core.batch import WriteBatch
 from kvnode.core.paxos.proposal import ProposalResult
 from kvnode.core.ring.changes import CreateKeyspace, DropKeyspace
-from kvnode.runtime.peers.topology_follower import TOPOLOGY
+from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.storage.port import Position
 from tests.sim.cluster import Cluster
 from tests.sim.test_liveness import S, cluster_of

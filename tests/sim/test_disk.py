@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.core.batch import Family, WriteBatch
 from kvnode.storage.port import ReadFailure, StorageDamaged, StorageFenced
-from kvnode.storage.rebuild import Salvage, copy_what_reads
+from kvnode.storage.rebuild import Salvage, copy_readable
 from tests.sim.disk import Disk
 
 
@@ -161,7 +161,7 @@ def test_a_rebuild_keeps_what_reads_and_says_so() -> None:
     for number in range(10):
         put(disk, number)
     disk.unreadable(Family.META, b"0004")
-    disk.rebuild("a block was bad", lambda old, new: copy_what_reads(old, new.take, Salvage()))
+    disk.rebuild("a block was bad", lambda old, new: copy_readable(old, new.take, Salvage()))
     assert found(disk) == [0, 1, 2, 3, 5, 6, 7, 8, 9]
     assert disk.damage
     assert not disk.damaged_keys

@@ -413,13 +413,13 @@ def _looks_are_tried_at_once_again() -> list[Place]:
 
 
 def _start_numbers_tell_all() -> list[Place]:
-    admit = NodeIdentity._admit_lost_life
+    admit = NodeIdentity._on_unknown_incarnation
 
     def before(self: NodeIdentity, hello: peer_pb2.Hello) -> None:
         if hello.known_start >= self.start_number:
             admit(self, hello)
 
-    return [(NodeIdentity, "_admit_lost_life", before)]
+    return [(NodeIdentity, "_on_unknown_incarnation", before)]
 
 
 def _what_was_reaped_is_forgotten() -> list[Place]:

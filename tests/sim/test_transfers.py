@@ -83,7 +83,7 @@ def test_a_node_joins_and_gets_its_share(seed: int) -> None:
     cluster.change(1, b"id", AddNode("n6", "sim:6"))
     topology = run_until_still(cluster, client)
     assert topology.partitions_of(6)
-    assert not joining.identity.why_apart
+    assert not joining.identity.why_isolated
     assert_owners_hold(cluster, topology)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.access.principals import CALLER, Principal
 
 _CHARS_MAX = 16_384
 """The approximate size limit for the request in one entry. Unauthorized callers are logged too."""
@@ -28,12 +28,12 @@ def note(
     what: str, outcome: str, request: Message | None = None, *, caller: Principal | None = None
 ) -> None:
     """Log an action of `caller` or the current caller, with its outcome and its request."""
-    visitor, converter = caller or HERE.get(), _Converter()
+    caller, converter = caller or CALLER.get(), _Converter()
     entry: dict[str, object] = {
         "time": datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "action": what,
-        "user": visitor.name or None,
-        "address": visitor.address or None,
+        "user": caller.name or None,
+        "address": caller.address or None,
         "outcome": outcome[:_CHARS_MAX],
         "request": {} if request is None else converter.message(request),
     }

@@ -95,7 +95,7 @@ class Certificates:
         """Return the time until the certificate in use expires; negative once it has."""
         return _seconds_until(self._current().expires)
 
-    def figures(self) -> Iterator[tuple[str, str, str, float]]:
+    def metrics(self) -> Iterator[tuple[str, str, str, float]]:
         """Yield the type, name, help text and value of each metric."""
         loaded = self._current()
         for name, text, value in (

@@ -40,7 +40,7 @@ Find = Callable[[str], User | None]
 
 
 @dataclass(slots=True)
-class Way:
+class CallerConnection:
     """The authentication state of one connection. Keep it for as long as the connection lasts.
 
     Attributes:
@@ -65,14 +65,14 @@ PLAIN: Final = (
 )
 UNKNOWN: Final = "authentication failed: a certificate, or a name and a password, is required"
 STARTING: Final = "the node is starting and does not know the current users yet: try again"
-_TELL_AGAIN_S = 60.0
+_LOG_REPEAT_S = 60.0
 _TOLD_MAX = 256
 _LOGGED_CHARS_MAX = 300
 """Logged reasons are truncated, because they may quote text that the caller chooses."""
 PASSWORD_CHARS_MAX = 1_024
 
 
-class Follows(Protocol):
+class HasTopology(Protocol):
     """An object that has a current topology, such as the core's node."""
 
     @property
@@ -92,7 +92,7 @@ class Gate:
         self.certificates = certificates
         self.passwords = Passwords(self._user)
         self._find = find
-        self._has_news = _never
+        self._fetch_newer_topology = _never
         self._is_open = asyncio.Event()
         """Set once users are served. Other event loops may only call `is_set`."""
         if find is not None:
@@ -101,9 +101,9 @@ class Gate:
         """The number of connections that were rejected or failed before their first call."""
         self.denied = 0
         """The number of calls denied to unauthenticated or unauthorized callers."""
-        self.ways: dict[int, Way] = {}
+        self.relayed: dict[int, CallerConnection] = {}
         """The connections relayed to the grpcio server, by the relay's local port."""
-        self._told: dict[tuple[str, str], float] = {}
+        self._logged: dict[tuple[str, str], float] = {}
 
     def context(self) -> ssl.SSLContext:
         """Return the TLS context for a new connection to the node's port."""
@@ -112,20 +112,20 @@ class Gate:
     def refuse(self, host: str, why: str) -> None:
         """Count and log a connection that was rejected or failed before its first call."""
         self.refused += 1
-        self._tell("connection_refused", host, why)
+        self._log_denial("connection_refused", host, why)
 
-    def follow(self, node: Follows, catch_up: Callable[[int], Awaitable[None]]) -> None:
+    def follow(self, node: HasTopology, catch_up: Callable[[int], Awaitable[None]]) -> None:
         """Look up users in a node's topology from now on. `catch_up` waits briefly for an epoch."""
 
         def find(name: str) -> User | None:
             return node.topology.user(name)
 
-        async def has_news() -> bool:
+        async def fetch_newer_topology() -> bool:
             epoch = node.topology.epoch
             await catch_up(epoch + 1)
             return node.topology.epoch > epoch
 
-        self._find, self._has_news = find, has_news
+        self._find, self._fetch_newer_topology = find, fetch_newer_topology
 
     def open(self) -> None:
         """Begin to serve users.
@@ -135,11 +135,13 @@ class Gate:
         """
         self._is_open.set()
 
-    def _must_wait(self, way: Way, authorization: str) -> bool:
+    def _must_wait(self, connection: CallerConnection, authorization: str) -> bool:
         """Return whether the caller claims to be a user while the node is still starting."""
-        return not self._is_open.is_set() and bool(authorization or holder_of(way.certificate)[1])
+        return not self._is_open.is_set() and bool(
+            authorization or holder_of(connection.certificate)[1]
+        )
 
-    async def meet(self, way: Way, authorization: str) -> Principal:
+    async def authenticate(self, connection: CallerConnection, authorization: str) -> Principal:
         """Return the caller's identity.
 
         An unknown user may just have been created through another node, so this waits briefly for a
@@ -148,38 +150,44 @@ class Gate:
         Raises:
             StreamEnded: The user name or password is wrong.
         """
-        if not authorization and way.holder is not None and way.holder.is_known:
-            return way.holder
-        if self._must_wait(way, authorization):
+        if not authorization and connection.holder is not None and connection.holder.is_known:
+            return connection.holder
+        if self._must_wait(connection, authorization):
             await self._is_open.wait()
         try:
-            visitor = await self.identify(way, authorization)
-            if visitor.is_known or not visitor.name:
-                return visitor
+            caller = await self.identify(connection, authorization)
+            if caller.is_known or not caller.name:
+                return caller
         except StreamEnded:
-            if not await self._has_news():
+            if not await self._fetch_newer_topology():
                 raise
-            return await self.identify(way, authorization)
-        return await self.identify(way, authorization) if await self._has_news() else visitor
+            return await self.identify(connection, authorization)
+        return (
+            await self.identify(connection, authorization)
+            if await self._fetch_newer_topology()
+            else caller
+        )
 
-    async def identify(self, way: Way, authorization: str) -> Principal:
+    async def identify(self, connection: CallerConnection, authorization: str) -> Principal:
         """Like `authenticate`, but for any event loop, and without waiting for a topology."""
-        if self._must_wait(way, authorization):
+        if self._must_wait(connection, authorization):
             raise StreamEnded(Code.UNAVAILABLE, STARTING)
         if authorization:
-            visitor = self._visitor(await self._log_in(way, *credentials(authorization)), way)
-        elif len(identities(way.certificate)) > 1:
+            caller = self._principal(
+                await self._log_in(connection, *credentials(authorization)), connection
+            )
+        elif len(identities(connection.certificate)) > 1:
             text = "authentication failed: the certificate has more than one kvnode:// identity"
-            self._tell("unknown_caller", way.host, text)
+            self._log_denial("unknown_caller", connection.host, text)
             raise StreamEnded(Code.UNAUTHENTICATED, text)
         else:
-            visitor = way.holder = self.bearer(way)
-        if way.ticket is not None and visitor.is_known:
-            way.ticket.release()
-            way.ticket = None
-        return visitor
+            caller = connection.holder = self.bearer(connection)
+        if connection.ticket is not None and caller.is_known:
+            connection.ticket.release()
+            connection.ticket = None
+        return caller
 
-    async def _log_in(self, way: Way, name: str, password: str) -> User:
+    async def _log_in(self, connection: CallerConnection, name: str, password: str) -> User:
         """Check a password, unless it was already accepted on this connection.
 
         gRPC and HTTP repeat the credentials in every call. Remembering them here keeps guesses on
@@ -189,46 +197,47 @@ class Gate:
             StreamEnded: The credentials were rejected.
         """
         user, given = self._user(name), password.encode()
-        if user is not None and name in way.logins:
-            accepted, stored = way.logins[name]
+        if user is not None and name in connection.logins:
+            accepted, stored = connection.logins[name]
             if stored == user.password and compare_digest(accepted, given):
                 return user
         # A proxy's connection is shared. Its callers must not guess against `logins` without limit.
-        way.logins.pop(name, None)
+        connection.logins.pop(name, None)
         try:
-            user = await self.passwords.check(name, password, way.host)
+            user = await self.passwords.check(name, password, connection.host)
         except StreamEnded as refused:
             code, cause = refused.status
             if code is not Code.UNAUTHENTICATED:
                 raise
             raise StreamEnded(code, login_failed(name, cause)) from None
-        way.logins[name] = given, user.password
+        connection.logins[name] = given, user.password
         return user
 
-    def bearer(self, way: Way) -> Principal:
+    def bearer(self, connection: CallerConnection) -> Principal:
         """Return the node or user that the connection's certificate identifies."""
-        node, name = holder_of(way.certificate)
+        node, name = holder_of(connection.certificate)
         if node:
-            return Principal(node, node=node, address=way.host)
+            return Principal(node, node=node, address=connection.host)
         user = self._user(name)
-        return Principal(name, address=way.host) if user is None else self._visitor(user, way)
+        return (
+            Principal(name, address=connection.host)
+            if user is None
+            else self._principal(user, connection)
+        )
 
-    def _visitor(self, user: User, way: Way) -> Principal:
+    def _principal(self, user: User, connection: CallerConnection) -> Principal:
         def find() -> User | None:
             found = self._user(user.name)
             return found if found is not None and found.since == user.since else None
 
-        return Principal(user.name, address=way.host, find=find, hang_up=way.hang_up)
+        return Principal(user.name, address=connection.host, find=find, hang_up=connection.hang_up)
 
-    def figures(self) -> Iterable[tuple[str, str, str, float]]:
+    def metrics(self) -> Iterable[tuple[str, str, str, float]]:
         """Yield the authentication metrics. This runs outside the node's thread."""
         yield (
             "counter",
             "connections_refused",
-            (
-                "Connections rejected before their first call, for example because the TLS handshake "
-                "failed."
-            ),
+            ("Connections rejected before their first call, for example by TLS.failed."),
             float(self.refused),
         )
         yield (
@@ -237,49 +246,49 @@ class Gate:
             ("Calls denied because the caller was not authenticated or lacked permission."),
             float(self.denied),
         )
-        yield from self.certificates.figures()
+        yield from self.certificates.metrics()
 
-    def admit(self, visitor: Principal, path: str) -> None:
+    def admit(self, caller: Principal, path: str) -> None:
         """Check that the caller may call a gRPC method.
 
         Raises:
             StreamEnded: The call is denied.
         """
-        self.require(visitor, METHODS.get(path), path)
+        self.require(caller, METHODS.get(path), path)
 
-    def require(self, visitor: Principal, need: Requirement | None, path: str) -> None:
+    def require(self, caller: Principal, need: Requirement | None, path: str) -> None:
         """Check that the caller meets a requirement. None means that `path` is not a known method.
 
         Raises:
             StreamEnded: The call is denied.
         """
-        if need is not None and is_met(visitor, need):
+        if need is not None and is_met(caller, need):
             return
         self.denied += 1
-        if not visitor.is_known:
-            self._tell("unknown_caller", visitor.address, path)
-            text = login_failed(visitor.name, "no such user") if visitor.name else UNKNOWN
+        if not caller.is_known:
+            self._log_denial("unknown_caller", caller.address, path)
+            text = login_failed(caller.name, "no such user") if caller.name else UNKNOWN
             raise StreamEnded(Code.UNAUTHENTICATED, text)
         if need is None:
             raise StreamEnded(Code.UNIMPLEMENTED, f"unknown method or path {path!r}")
-        self._tell("denied", f"{visitor.name}@{visitor.address}", path)
+        self._log_denial("denied", f"{caller.name}@{caller.address}", path)
         if path in AUDITED:
-            note(AUDITED[path], "denied", caller=visitor)
-        action, user = f"use {path}, which requires {need.value}", visitor.find()
-        text = f"node {visitor.name} may not {action}" if user is None else denial(user, action)
+            note(AUDITED[path], "denied", caller=caller)
+        action, user = f"use {path}, which requires {need.value}", caller.find()
+        text = f"node {caller.name} may not {action}" if user is None else denial(user, action)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
 
     def _user(self, name: str) -> User | None:
         return None if self._find is None else self._find(name)
 
-    def _tell(self, what: str, who: str, why: str) -> None:
+    def _log_denial(self, what: str, who: str, why: str) -> None:
         """Log a denial, unless the same one was logged within the last minute."""
         now, why = monotonic(), why[:_LOGGED_CHARS_MAX]
-        if now - self._told.get((who, why), -_TELL_AGAIN_S) < _TELL_AGAIN_S:
+        if now - self._logged.get((who, why), -_LOG_REPEAT_S) < _LOG_REPEAT_S:
             return
-        if len(self._told) >= _TOLD_MAX:
-            self._told.clear()
-        self._told[who, why] = now
+        if len(self._logged) >= _TOLD_MAX:
+            self._logged.clear()
+        self._logged[who, why] = now
         log.warning("%s from=%s why=%s", what, who, why)
 
 
@@ -306,21 +315,21 @@ def credentials(authorization: str) -> tuple[str, str]:
     return name, password
 
 
-def is_met(visitor: Principal, need: Requirement) -> bool:
+def is_met(caller: Principal, need: Requirement) -> bool:
     """Return whether the caller meets a requirement."""
     match need:
         case Requirement.ANYONE:
             return True
         case Requirement.KNOWN:
-            return visitor.is_known
-        case Requirement.JUDGED:
-            return visitor.find() is not None
+            return caller.is_known
+        case Requirement.CHECKED_BY_HANDLER:
+            return caller.find() is not None
         case Requirement.READER:
-            return visitor.may(Role.READ)
+            return caller.may(Role.READ)
         case Requirement.ADMIN:
-            return visitor.may(Role.ADMIN)
+            return caller.may(Role.ADMIN)
         case Requirement.NODE:
-            return bool(visitor.node)
+            return bool(caller.node)
 
 
 async def watch(gate: Gate | None) -> None:

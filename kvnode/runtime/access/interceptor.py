@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.grpc_wire import STATUS_CODES
 from kvproto.status import Code, StreamEnded
 
@@ -41,25 +41,25 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
     def _admission(self, path: str) -> Admit:
         async def admit(context: Any) -> None:
             try:
-                visitor = await self._visitor(context)
-                self._gate.admit(visitor, path)
+                caller = await self._caller(context)
+                self._gate.admit(caller, path)
             except StreamEnded as refused:
                 code, details = refused.status
                 await context.abort(STATUS_CODES[code], details)
-            HERE.set(visitor)
+            CALLER.set(caller)
 
         return admit
 
-    async def _visitor(self, context: Any) -> Principal:
+    async def _caller(self, context: Any) -> Principal:
         _, _, port = context.peer().rpartition(":")
-        way = self._gate.ways.get(int(port)) if port.isdigit() else None
-        if way is None:
+        connection = self._gate.relayed.get(int(port)) if port.isdigit() else None
+        if connection is None:
             raise StreamEnded(
                 Code.UNAUTHENTICATED,
                 "this is an internal port: connect to the node's configured port",
             )
-        said = dict(context.invocation_metadata() or ())
-        return await self._gate.meet(way, str(said.get("authorization", "")))
+        metadata = dict(context.invocation_metadata() or ())
+        return await self._gate.authenticate(connection, str(metadata.get("authorization", "")))
 
 
 def _guarded(handler: Any, admit: Admit) -> Any:

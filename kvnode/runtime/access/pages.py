@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from kvnode.runtime.access.gate import Gate, Way
+from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.route_permissions import HTTP_ROUTES, Requirement
 from kvproto.status import Code
 
@@ -20,7 +20,9 @@ _STATUSES = {
 _CHALLENGE = ("WWW-Authenticate", 'Basic realm="kvnode", charset="UTF-8"')
 
 
-async def authorize(gate: Gate, way: Way, path: str, authorization: str) -> None:
+async def authorize(
+    gate: Gate, connection: CallerConnection, path: str, authorization: str
+) -> None:
     """Check that a caller may request a path. Probes are open to all, and cost no password check.
 
     Raises:
@@ -28,7 +30,7 @@ async def authorize(gate: Gate, way: Way, path: str, authorization: str) -> None
     """
     need = HTTP_ROUTES.get(path)
     if need is not Requirement.ANYONE:
-        gate.require(await gate.identify(way, authorization), need, path)
+        gate.require(await gate.identify(connection, authorization), need, path)
 
 
 def refusal(code: Code) -> tuple[HTTPStatus, list[tuple[str, str]]]:

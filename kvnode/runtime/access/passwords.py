@@ -35,7 +35,7 @@ from kvproto.status import Code, Status, StreamEnded
 
 _TRIES, _TRIES_OF_HOST = 10, 100
 """The wrong passwords allowed per host within `_WINDOW_S`: for one user name, and for all names."""
-_WHILE_S = 60.0
+_WINDOW_S = 60.0
 _KNOWN_MAX = 10_000
 _HOSTS_MAX = 10_000
 _WAITING_MAX = 256
@@ -45,7 +45,7 @@ WRONG = "wrong name or password"
 _WRONG = Status(Code.UNAUTHENTICATED, WRONG)
 _BUSY = Status(Code.RESOURCE_EXHAUSTED, "too many logins are waiting: try again")
 
-Judge = Callable[[str], User | None]
+FindUser = Callable[[str], User | None]
 _Outcome = User | Status
 """The user, or the reason for a refusal."""
 
@@ -76,7 +76,7 @@ def _unmatchable(hasher: PasswordHasher) -> str:
 class Passwords:
     """Checks the passwords of one node's callers. Any event loop in any thread may use it."""
 
-    def __init__(self, find: Judge, *, now: Callable[[], float] = monotonic) -> None:
+    def __init__(self, find: FindUser, *, now: Callable[[], float] = monotonic) -> None:
         """`find` looks up a user by name."""
         self._find = find
         self._now = now
@@ -212,7 +212,7 @@ class Passwords:
                 waiter.set_result(outcome)
 
     def _recently_wrong(self, host: str, name: bytes) -> int:
-        since = self._now() - _WHILE_S
+        since = self._now() - _WINDOW_S
         return sum(at > since for at in self._wrong.get((host, name), ()))
 
     def _spend(self, check: _Check) -> None:

@@ -39,7 +39,7 @@ class Principal:
     hang_up: Callable[[], None] = field(default=lambda: None, repr=False)
 
     @property
-    def is_free(self) -> bool:
+    def is_unrestricted(self) -> bool:
         """Whether authentication is disabled, so that the caller may do everything."""
         return self is ANYBODY
 
@@ -58,7 +58,7 @@ class Principal:
 
 
 ANYBODY: Final = Principal("anybody", find=lambda: _EVERYTHING)
-HERE: ContextVar[Principal] = ContextVar("visitor", default=ANYBODY)
+CALLER: ContextVar[Principal] = ContextVar("caller", default=ANYBODY)
 """The caller of the request that is being served."""
 
 

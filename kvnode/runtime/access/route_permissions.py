@@ -15,7 +15,7 @@ class Requirement(Enum):
     ANYONE = "no authentication"
     """Only for health checks."""
     KNOWN = "any user or node"
-    JUDGED = "a user with permission for the requested keys"
+    CHECKED_BY_HANDLER = "a user with permission for the requested keys"
     """The handler checks the permission, because it depends on the request."""
     READER = "a user who may read everything"
     ADMIN = "an administrator of the whole cluster"
@@ -24,25 +24,25 @@ class Requirement(Enum):
 
 _KV, _CLUSTER, _PEER = "/kvnode.v1.KV/", "/kvnode.v1.Cluster/", "/kvnode.v1.Peer/"
 METHODS: Final[dict[str, Requirement]] = {
-    _KV + "Get": Requirement.JUDGED,
-    _KV + "Put": Requirement.JUDGED,
-    _KV + "Delete": Requirement.JUDGED,
-    _KV + "Increment": Requirement.JUDGED,
-    _KV + "Touch": Requirement.JUDGED,
-    _KV + "List": Requirement.JUDGED,
-    _KV + "Lists": Requirement.JUDGED,
-    _KV + "Restore": Requirement.JUDGED,
-    _KV + "Pipeline": Requirement.JUDGED,
+    _KV + "Get": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Put": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Delete": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Increment": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Touch": Requirement.CHECKED_BY_HANDLER,
+    _KV + "List": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Lists": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Restore": Requirement.CHECKED_BY_HANDLER,
+    _KV + "Pipeline": Requirement.CHECKED_BY_HANDLER,
     _CLUSTER + "GetTopology": Requirement.KNOWN,
     _CLUSTER + "GetStatus": Requirement.KNOWN,
     _CLUSTER + "GetHints": Requirement.KNOWN,
     _CLUSTER + "GetConvergence": Requirement.KNOWN,  # Its handler checks the right to `kick`.
     _CLUSTER + "GetRepair": Requirement.KNOWN,
-    _CLUSTER + "PlanTopology": Requirement.JUDGED,
-    _CLUSTER + "ListConflicts": Requirement.JUDGED,
-    _CLUSTER + "RestoreConflicts": Requirement.JUDGED,
-    _CLUSTER + "WhyNotReaped": Requirement.JUDGED,
-    _CLUSTER + "ChangeTopology": Requirement.JUDGED,
+    _CLUSTER + "PlanTopology": Requirement.CHECKED_BY_HANDLER,
+    _CLUSTER + "ListConflicts": Requirement.CHECKED_BY_HANDLER,
+    _CLUSTER + "RestoreConflicts": Requirement.CHECKED_BY_HANDLER,
+    _CLUSTER + "WhyNotReaped": Requirement.CHECKED_BY_HANDLER,
+    _CLUSTER + "ChangeTopology": Requirement.CHECKED_BY_HANDLER,
     _CLUSTER + "ListUsers": Requirement.ADMIN,
     _CLUSTER + "StartRepair": Requirement.ADMIN,
     _CLUSTER + "CancelRepair": Requirement.ADMIN,

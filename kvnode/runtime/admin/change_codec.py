@@ -52,7 +52,7 @@ def decode_changes(
     return tuple(_decoded(request.changes, value_bytes))
 
 
-def newcomers_of(changes: Sequence[Change]) -> dict[str, str]:
+def joining_nodes_of(changes: Sequence[Change]) -> dict[str, str]:
     """Return the ids of the joining nodes by address, added nodes first and then replacements."""
     joining = {each.address: each.node for each in changes if isinstance(each, AddNode)}
     return joining | {each.address: each.by for each in changes if isinstance(each, ReplaceNode)}

@@ -27,7 +27,7 @@ from kvnode.core.ring.member_status import ClusterView, MemberStatus
 from kvnode.core.ring.plans import plan
 from kvnode.runtime.access.audit import note
 from kvnode.runtime.access.gate import Gate
-from kvnode.runtime.admin.change_codec import decode_changes, newcomers_of
+from kvnode.runtime.admin.change_codec import decode_changes, joining_nodes_of
 from kvnode.runtime.admin.joining_nodes import meet
 from kvnode.runtime.admin.users import UserCalls, is_own_password, require_right
 from kvnode.runtime.clients.codec import STATUSES
@@ -59,7 +59,7 @@ class ChangeCalls:
         self,
         node: Node,
         *,
-        why_apart: Callable[[], str],
+        why_isolated: Callable[[], str],
         wake: Callable[[], None],
         gate: Gate | None = None,
     ) -> None:
@@ -74,9 +74,9 @@ class ChangeCalls:
         self._users = UserCalls(node, gate)
         self._tls = None if gate is None else gate.certificates.as_client
         self._node = node
-        self._why_apart = why_apart
+        self._why_apart = why_isolated
         self._wake = wake
-        self._newcomers: dict[str, MemberStatus] = {}
+        self._joining: dict[str, MemberStatus] = {}
         """The latest status of each node that was proposed to join, by address."""
 
     def unary(self) -> dict[str, UnaryMethod]:
@@ -85,7 +85,7 @@ class ChangeCalls:
         return own | self._users.unary()
 
     async def _change(self, data: bytes, context: Context) -> bytes:
-        request = await self._asked(data, context)
+        request = await self._parse(data, context)
         for made in self._node.topology.made:
             # This is a retry, and the change may have removed the caller's permission.
             if made.id == request.id:
@@ -109,16 +109,16 @@ class ChangeCalls:
     ) -> ProposalOutcome:
         left_s = context.time_remaining()
         left_s = _USUAL_S if left_s is None else max(0.0, left_s - _SPARE_S)
-        told: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
+        pending: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
 
         def done(outcome: ProposalOutcome) -> None:
-            if not told.done():  # otherwise the call was cancelled
-                told.set_result(outcome)
+            if not pending.done():  # otherwise the call was cancelled
+                pending.set_result(outcome)
 
         ends_at = Instant(now_us() + int(1e6 * left_s))
         self._node.agreement.wish(Proposal(request.id, changes, ends_at, done, request.epoch))
         self._wake()
-        return await told
+        return await pending
 
     async def _require_right(
         self, action: str, request: kv_pb2.ChangeTopologyRequest, context: Context
@@ -137,7 +137,7 @@ class ChangeCalls:
 
     async def _plan(self, data: bytes, context: Context) -> bytes:
         """Return what the changes would move, or without changes what is left to move and why."""
-        request = await self._asked(data, context)
+        request = await self._parse(data, context)
         await self._require_right("plan", request, context)
         changes = await self._read(request, context) if request.changes else ()
         topology, view = self._node.topology, self._view(changes)
@@ -165,15 +165,15 @@ class ChangeCalls:
     def _view(self, changes: Sequence[Change]) -> ClusterView:
         """Return the cluster view, with each joining node under the number that it will get."""
         view, number = self._node.moving.view, self._node.topology.next_number
-        told = {
-            number + at: self._newcomers[address]
-            for at, address in enumerate(newcomers_of(changes))
-            if address in self._newcomers
+        pending = {
+            number + at: self._joining[address]
+            for at, address in enumerate(joining_nodes_of(changes))
+            if address in self._joining
         }
         return dataclasses.replace(
             view,
-            standings={**view.standings, **told},
-            up={*view.up, *told},
+            standings={**view.standings, **pending},
+            up={*view.up, *pending},
             copy_s=self._copy_s(),
         )
 
@@ -188,7 +188,7 @@ class ChangeCalls:
 
     # ---- request parsing -----------------------------------------------------------------
 
-    async def _asked(self, data: bytes, context: Context) -> kv_pb2.ChangeTopologyRequest:
+    async def _parse(self, data: bytes, context: Context) -> kv_pb2.ChangeTopologyRequest:
         """Parse a request, and abort the call if it is meant for another cluster."""
         request: kv_pb2.ChangeTopologyRequest = await parsed(
             kv_pb2.ChangeTopologyRequest, data, context
@@ -205,9 +205,9 @@ class ChangeCalls:
         try:
             await self._users.hide_passwords(request)
             changes = decode_changes(request, value_bytes=self._node.limits.value_bytes)
-            for address, node in newcomers_of(changes).items():
+            for address, node in joining_nodes_of(changes).items():
                 met = await meet(address, node, self._node.topology, tls=self._tls)
-                self._newcomers[address] = met
+                self._joining[address] = met
         except ValueError as exc:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(exc))
             raise

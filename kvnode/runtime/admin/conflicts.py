@@ -54,7 +54,7 @@ from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Version, find
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, decode, seal
 from kvnode.core.versions.resolve import decide, is_conflict
-from kvnode.runtime.admin.convergence import Figure
+from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.codec import STATUSES, encode_sibling
 from kvnode.runtime.clients.cursors import NO_CURSOR, SEALED, TOKEN_BYTES, next_in_range
 from kvnode.runtime.clients.rights.permits import require
@@ -186,7 +186,7 @@ class Conflicts:
             response.next = _SETTLED
         return response
 
-    def figures(self) -> Iterable[Figure]:
+    def metrics(self) -> Iterable[Metric]:
         """Yield the conflict metrics. This runs outside the node's thread."""
         log, settling = self._node.replica.conflicts, self._node.background.settling
         yield (
@@ -230,7 +230,7 @@ class Conflicts:
             if last and size > self._node.limits.explain_bytes:
                 break
             last = name
-            if self._is_asked(request, key) and is_conflict(record, wall_ms()):
+            if self._is_requested(request, key) and is_conflict(record, wall_ms()):
                 self._add_open(response, key, record)
         if page and (last != page[-1][0] or not is_end(page, limit)):
             response.next = _OPEN + last
@@ -271,7 +271,7 @@ class Conflicts:
             if last and size > self._node.limits.explain_bytes:
                 break
             last = name
-            if entry is not None and self._is_asked(request, entry.key):
+            if entry is not None and self._is_requested(request, entry.key):
                 self._add_settled(response, entry, record)
         if page and (last != page[-1][0] or not is_end(page, limit)):
             response.next = _SETTLED + last
@@ -346,23 +346,23 @@ class Conflicts:
     async def _keep(self, entries: Iterable[ConflictLogEntry]) -> bool:
         """Append entries to the conflict log durably. Return False if there is no space."""
         restored = ConflictsRestored([*map(encode_entry, entries)], next(self._ids))
-        told: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._waiting[restored.id] = told
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[restored.id] = future
         self._submit(restored)
         try:
-            return await told
+            return await future
         finally:
             del self._waiting[restored.id]
 
     def on_restored(self, number: int, has_room: bool) -> None:
         """Complete a restore request, whose entries are now durable or did not fit."""
-        told = self._waiting.get(number)
-        if told is not None and not told.done():  # otherwise the call was cancelled
-            told.set_result(has_room)
+        future = self._waiting.get(number)
+        if future is not None and not future.done():  # otherwise the call was cancelled
+            future.set_result(has_room)
 
     # ---- both ----------------------------------------------------------------------------
 
-    def _is_asked(self, request: kv_pb2.ListConflictsRequest, key: StorageKey) -> bool:
+    def _is_requested(self, request: kv_pb2.ListConflictsRequest, key: StorageKey) -> bool:
         """Return whether a key is in a keyspace that still exists and that the request covers."""
         keyspace = self._node.topology.stored(keyspace_of(key))
         return keyspace is not None and request.keyspace in ("", keyspace.name)

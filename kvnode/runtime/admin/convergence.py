@@ -17,7 +17,7 @@ from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvproto import kv_pb2
 
 Context = Any  # grpc.aio.ServicerContext, whose stubs do not allow raw bytes
-Figure = tuple[str, str, str, float]
+Metric = tuple[str, str, str, float]
 """One metric: its type ("gauge" or "counter"), name, help text and value."""
 
 
@@ -64,7 +64,7 @@ class ConvergenceCalls:
 
     # ---- metrics -------------------------------------------------------------------------
 
-    def figures(self) -> Iterable[Figure]:
+    def metrics(self) -> Iterable[Metric]:
         """Yield the hint metrics. This runs outside the node's thread."""
         node = self._node
         # Copy in one step, because the node's thread may add a ledger concurrently.

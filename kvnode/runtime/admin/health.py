@@ -14,7 +14,7 @@ from grpc_health.v1.health import aio
 
 from kvnode.runtime.admin.readiness import Readiness
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 
 
 class Health(aio.HealthServicer):
@@ -24,24 +24,24 @@ class Health(aio.HealthServicer):
         super().__init__()
         self._readiness = readiness
         self._names = ("", *services)
-        self._told: int | None = None
+        self._status: int | None = None
 
     async def Check(self, request: Any, context: Any) -> Any:  # noqa: N802  # noqa: N802
         """Return the current status."""
-        await self.look()
+        await self.poll()
         return await super().Check(request, context)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Update the status from the node's readiness, and notify watchers if it changed."""
-        told = health_pb2.HealthCheckResponse
-        status = told.NOT_SERVING if self._readiness.why_not else told.SERVING
-        if status != self._told:
-            self._told = status
+        response = health_pb2.HealthCheckResponse
+        status = response.NOT_SERVING if self._readiness.why_not else response.SERVING
+        if status != self._status:
+            self._status = status
             for name in self._names:
                 await self.set(name, status)
 
     async def follow(self) -> None:
         """Poll the node's readiness until cancelled."""
         while True:
-            await self.look()
-            await asyncio.sleep(_LOOK_S)
+            await self.poll()
+            await asyncio.sleep(_POLL_S)

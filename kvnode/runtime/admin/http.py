@@ -68,7 +68,7 @@ _UNKNOWN = (
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
 _ELSEWHERE = "this node listens on loopback: open it as http://localhost or by its IP address"
 
-Figures = Callable[[], Iterable[tuple[str, str, str, float]]]
+Metrics = Callable[[], Iterable[tuple[str, str, str, float]]]
 """Yields each metric as its type ("counter" or "gauge"), name, help text and value."""
 
 
@@ -86,10 +86,10 @@ class HttpServer(Collector):
         self.gate = gate
         self.unauthenticated = Unauthenticated()
         """Tracks the node's unauthenticated connections, on this port and on the main port."""
-        self.figures: Figures = tuple
+        self.metrics: Metrics = tuple
         """Yields the node's metrics. It yields nothing until the node has started."""
         self.readiness = readiness
-        self.tell_cluster: Callable[[int], Awaitable[bytes]] | None = None
+        self.cluster_json: Callable[[int], Awaitable[bytes]] | None = None
         """Returns the web UI's JSON. The ring is omitted if the given epoch is the current one."""
         self._scrapes = threading.BoundedSemaphore(_SCRAPES_MAX)
         self._scrapers = ThreadPoolExecutor(_SCRAPES_MAX, "scrape")
@@ -99,10 +99,10 @@ class HttpServer(Collector):
         add_process(self.registry)
         self._metrics = make_wsgi_app(self.registry)
         self.routes: dict[str, Handler] = {
-            **dict.fromkeys(_LIVE, self._tell_live),
-            **dict.fromkeys(_READY, self._tell_ready),
+            **dict.fromkeys(_LIVE, self._live),
+            **dict.fromkeys(_READY, self._ready),
             "/metrics": self._scrape,
-            "/cluster.json": self._tell_cluster,
+            "/cluster.json": self._cluster,
             **{path: partial(_send_file, *file) for path, file in _FILES.items()},
         }
         """The handlers by path. kvnode.runtime.access.route_permissions has their permissions."""
@@ -117,7 +117,7 @@ class HttpServer(Collector):
         """Yield the metrics for one scrape."""
         up = float(not self.readiness.why_not)
         yield GaugeMetricFamily("kvnode_up", "1 while the node accepts requests.", value=up)
-        for kind, name, text, value in self.figures():
+        for kind, name, text, value in self.metrics():
             family = CounterMetricFamily if kind == "counter" else GaugeMetricFamily
             yield family(f"kvnode_{name}", text, value=value)
 
@@ -131,7 +131,7 @@ class HttpServer(Collector):
         if self.gate is not None:
             authorization = request.headers.get("authorization", "")
             try:
-                await authorize(self.gate, request.way, request.path, authorization)
+                await authorize(self.gate, request.connection, request.path, authorization)
             except StreamEnded as refused:
                 code, why = refused.status
                 status, headers = refusal(code)
@@ -144,19 +144,19 @@ class HttpServer(Collector):
             return _text(HTTPStatus.METHOD_NOT_ALLOWED, "use GET or HEAD\n", allow)
         return await route(request)
 
-    async def _tell_live(self, _: Request) -> Response:
+    async def _live(self, _: Request) -> Response:
         return _probe("" if self.readiness.is_live() else "the event loop is stalled")
 
-    async def _tell_ready(self, _: Request) -> Response:
+    async def _ready(self, _: Request) -> Response:
         return _probe(self.readiness.why_not)
 
-    async def _tell_cluster(self, request: Request) -> Response:
-        if _is_lured(request):
+    async def _cluster(self, request: Request) -> Response:
+        if _is_dns_rebinding(request):
             return _text(HTTPStatus.FORBIDDEN, f"{_ELSEWHERE}\n")
-        if self.tell_cluster is None:
+        if self.cluster_json is None:
             return _text(_UNAVAILABLE, f"{self.readiness.why_not}\n")
         try:
-            return _content("application/json", await self.tell_cluster(_known_epoch(request)))
+            return _content("application/json", await self.cluster_json(_known_epoch(request)))
         except TimeoutError:
             return _text(_UNAVAILABLE, "the node is too busy to respond\n")
 
@@ -191,7 +191,7 @@ def _known_epoch(request: Request) -> int:
         return -1
 
 
-def _is_lured(request: Request) -> bool:
+def _is_dns_rebinding(request: Request) -> bool:
     """Detect DNS rebinding: a request to a loopback port under a host name that is not loopback.
 
     A web page served from that host name could otherwise read the response.

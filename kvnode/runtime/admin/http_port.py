@@ -28,7 +28,7 @@ from uvicorn import Config
 from uvicorn.protocols.http.h11_impl import H11Protocol
 from uvicorn.server import ServerState
 
-from kvnode.runtime.access.gate import Gate, Way
+from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import Ticket, Unauthenticated
 from kvnode.runtime.sockets import listen
 from kvproto.tls_transport import HANDSHAKE, TlsTransport
@@ -54,7 +54,7 @@ class Request:
         path: percent-decoded, with one leading slash and no trailing one.
         headers: by lower-case name; the values of a repeated header are joined by commas.
         local_host: the address at which the port listens.
-        way: the caller's certificate and address.
+        connection: the caller's certificate and address.
     """
 
     method: str
@@ -62,7 +62,7 @@ class Request:
     query: str
     headers: Mapping[str, str]
     local_host: str
-    way: Way
+    connection: CallerConnection
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +291,9 @@ class _Exchange(asyncio.Protocol):
             query=scope["query_string"].decode("latin-1"),
             headers=headers,
             local_host=self._local_host,
-            way=Way(certificate, self._host, self._transport.close, self._ticket),
+            connection=CallerConnection(
+                certificate, self._host, self._transport.close, self._ticket
+            ),
         )
 
     def _cancel_handler(self) -> None:

@@ -13,7 +13,7 @@ from prometheus_client.core import HistogramMetricFamily
 from prometheus_client.registry import Collector
 
 from kvnode.core.node import Node
-from kvnode.runtime.admin.convergence import Figure
+from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.clients.latencies import BOUNDS_US, Latencies
 from kvnode.runtime.clients.service import ClientService
 from kvnode.runtime.load import busy_seconds
@@ -22,9 +22,9 @@ from kvnode.runtime.pump import Pump
 from kvnode.storage.engine import RocksEngine
 
 
-def figures_of(
+def node_metrics(
     node: Node, pump: Pump, links: Links, clients: ClientService, engine: RocksEngine
-) -> Iterable[Figure]:
+) -> Iterable[Metric]:
     """Yield the metrics of the node's components."""
     yield (
         "gauge",

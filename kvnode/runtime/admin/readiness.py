@@ -46,7 +46,7 @@ class Readiness:
         """Mark the node as stopping. It accepts no new requests."""
         self._phase, self._doing = "stopping", "the node is stopping"
 
-    def heed(self, reason: Reason) -> None:
+    def add_check(self, reason: Reason) -> None:
         """Add a check. The node is not ready while the check returns a reason."""
         self._reasons.append(reason)
 

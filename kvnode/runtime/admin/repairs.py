@@ -19,7 +19,7 @@ from kvnode.core.users.rights import Role
 from kvnode.core.versions.dvvset import Record
 from kvnode.core.versions.record import DamagedRecord, decode
 from kvnode.runtime.access.audit import note
-from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Figure
+from kvnode.runtime.admin.convergence import Context, ConvergenceCalls, Metric
 from kvnode.runtime.clients.codec import STATUSES
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.clients.validation import InvalidOperation, Validator, name_node
@@ -37,7 +37,7 @@ class RepairCalls:
         node: Node,
         validator: Validator,
         engine: Engine,
-        care: ConvergenceCalls,
+        hints: ConvergenceCalls,
         *,
         node_id: str,
         wake: Callable[[], None],
@@ -46,7 +46,7 @@ class RepairCalls:
         self._node = node
         self._validator = validator
         self._engine = engine
-        self._care = care
+        self._hints = hints
         self._id = node_id
         self._wake = wake
         self._repair = Repair(node.background.schedule, node.background.holdings)
@@ -65,17 +65,17 @@ class RepairCalls:
 
     def convergence(self) -> kv_pb2.Convergence:
         """Return this node's pending background work and Merkle roots. Costs O(partitions)."""
-        upkeep, topology = self._node.background, self._node.topology
-        standing = upkeep.standing()
+        background, topology = self._node.background, self._node.topology
+        standing = background.standing()
         answer = kv_pb2.Convergence(
             node=self._id,
             epoch=topology.epoch,
-            hints=[each for each in self._care.hints().ledgers if each.pending],
+            hints=[each for each in self._hints.hints().ledgers if each.pending],
             unproven=standing.unproven,
             unknown=standing.unknown,
             exchanges=standing.under_way,
         )
-        trees, number = upkeep.holdings.trees, self._node.number
+        trees, number = background.holdings.trees, self._node.number
         for n in sorted({keyspace.copies for keyspace in topology.keyspaces}):
             for partition, row in enumerate(topology.owner_numbers):
                 if number in row[:n] and trees.is_known(Partition(partition)):
@@ -162,10 +162,10 @@ class RepairCalls:
         owners = self._node.stand_in.owners_of(asked.key)
         answer = kv_pb2.WhyNotReapedResponse(node=self._id, owner=self._node.number in owners)
         if answer.owner:
-            self._explain_grave(answer, asked.key)
+            self._explain_tombstone(answer, asked.key)
         return answer.SerializeToString()
 
-    def _explain_grave(self, answer: kv_pb2.WhyNotReapedResponse, key: StorageKey) -> None:
+    def _explain_tombstone(self, answer: kv_pb2.WhyNotReapedResponse, key: StorageKey) -> None:
         (found,) = self._engine.multi_get(Family.RECORDS, [key])
         if found is None:
             answer.state = "none"
@@ -198,11 +198,11 @@ class RepairCalls:
 
     # ---- metrics -------------------------------------------------------------------------
 
-    def figures(self) -> Iterable[Figure]:
+    def metrics(self) -> Iterable[Metric]:
         """Yield the anti-entropy and cleanup metrics. This runs outside the node's thread."""
-        upkeep = self._node.background
-        progress, proving = upkeep.schedule.progress, upkeep.holdings.proving
-        under_way = upkeep.schedule.exchanges.under_way
+        background = self._node.background
+        progress, proving = background.schedule.progress, background.holdings.proving
+        under_way = background.schedule.exchanges.under_way
         yield (
             "gauge",
             "exchanges_under_way",
@@ -239,12 +239,12 @@ class RepairCalls:
             "gauge",
             "partitions_unproven",
             (
-                "Partitions in which this node may be missing writes, so that its reads do not count "
+                "Partitions that may lack writes here, so that reads do not count towards quorums."
                 "towards quorums."
             ),
             unproven,
         )
-        tombstones = float(upkeep.reaping.tombstones)
+        tombstones = float(background.reaping.tombstones)
         yield (
             "gauge",
             "tombstones",
@@ -255,18 +255,18 @@ class RepairCalls:
             "counter",
             "reaped",
             ("Records of deleted keys that were removed (reaped)."),
-            float(upkeep.reaping.reaped),
+            float(background.reaping.reaped),
         )
-        known = float(upkeep.reaping.forgetting.remembered)
+        known = float(background.reaping.forgetting.remembered)
         yield (
             "gauge",
             "reaped_remembered",
             ("Reaped keys that are remembered until no hint for them can arrive."),
             known,
         )
-        cleaned = float(upkeep.cleanup.cleaned)
+        cleaned = float(background.cleanup.cleaned)
         yield "counter", "cleaned", "Records of dropped keyspaces that were removed.", cleaned
-        given_up = float(upkeep.cleanup.given_up)
+        given_up = float(background.cleanup.given_up)
         yield (
             "counter",
             "copies_given_up",

@@ -16,7 +16,7 @@ from kvnode.core.node import Node
 from kvnode.runtime.access.gate import Gate
 from kvnode.runtime.admin.changes import ChangeCalls
 from kvnode.runtime.admin.conflicts import Conflicts
-from kvnode.runtime.admin.convergence import ConvergenceCalls, Figure
+from kvnode.runtime.admin.convergence import ConvergenceCalls, Metric
 from kvnode.runtime.admin.failed_jobs import failed_jobs
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.admin.repairs import RepairCalls
@@ -51,12 +51,12 @@ class ClusterService:
         self._readiness = readiness
         self._conflicts = Conflicts(node, validator, engine, pump.submit)
         pump.on_restored = self._conflicts.on_restored
-        self._care = ConvergenceCalls(node, validator, node_id=identity.id)
-        self._standing = RepairCalls(
-            node, validator, engine, self._care, node_id=identity.id, wake=pump.wake
+        self._hints = ConvergenceCalls(node, validator, node_id=identity.id)
+        self._repairs = RepairCalls(
+            node, validator, engine, self._hints, node_id=identity.id, wake=pump.wake
         )
         self._changes = ChangeCalls(
-            node, why_apart=lambda: identity.why_apart, wake=pump.wake, gate=gate
+            node, why_isolated=lambda: identity.why_isolated, wake=pump.wake, gate=gate
         )
 
     def handler(self) -> grpc.GenericRpcHandler:
@@ -69,21 +69,21 @@ class ClusterService:
                 "GetStatus": self._get_status,
                 "ListConflicts": self._conflicts.answer,
                 "RestoreConflicts": self._conflicts.restore,
-                **self._care.unary(),
-                **self._standing.unary(),
+                **self._hints.unary(),
+                **self._repairs.unary(),
                 **self._changes.unary(),
             },
         )
 
-    def figures(self) -> Iterable[Figure]:
+    def metrics(self) -> Iterable[Metric]:
         """Yield the metrics of background work. This runs outside the node's thread."""
-        yield from self._care.figures()
-        yield from self._standing.figures()
-        yield from self._conflicts.figures()
+        yield from self._hints.metrics()
+        yield from self._repairs.metrics()
+        yield from self._conflicts.metrics()
 
     def hints(self) -> kv_pb2.Hints:
         """Return the statistics of the hints that this node stores for other nodes."""
-        return self._care.hints()
+        return self._hints.hints()
 
     def status(self) -> kv_pb2.Status:
         """Return this node's status."""
@@ -133,7 +133,7 @@ class ClusterService:
     async def _get_topology(self, data: bytes, context: Context) -> bytes:
         await parsed(kv_pb2.GetTopologyRequest, data, context)
         # its topology could send clients to addresses that nobody serves
-        if why := self._identity.why_apart:
+        if why := self._identity.why_isolated:
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         return encode_for_clients(self._node.topology).SerializeToString()
 

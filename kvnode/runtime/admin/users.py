@@ -15,7 +15,7 @@ import grpc
 from kvnode.core.node import Node
 from kvnode.core.users.rights import Role, everybody
 from kvnode.runtime.access.gate import PASSWORD_CHARS_MAX, Gate
-from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.clients.rights.permits import require, require_somewhere
 from kvnode.runtime.grpc_wire import UnaryMethod, parsed
 from kvnode.runtime.topology_codec import encode_user
@@ -44,9 +44,9 @@ class UserCalls:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, _NO_TLS)
         answer = kv_pb2.Users()
         for _, user in sorted(everybody(self._node.topology.users).items()):
-            told = encode_user(user)
-            told.has_password, told.password = bool(user.password), ""
-            answer.users.append(told)
+            message = encode_user(user)
+            message.has_password, message.password = bool(user.password), ""
+            answer.users.append(message)
         return answer.SerializeToString()
 
     async def hide_passwords(self, request: kv_pb2.ChangeTopologyRequest) -> None:
@@ -96,4 +96,4 @@ def is_own_password(changes: Sequence[kv_pb2.Change]) -> bool:
     """
     if len(changes) != 1 or changes[0].WhichOneof("what") != "alter_user":
         return False
-    return changes[0].alter_user.name == HERE.get().name and not changes[0].alter_user.judges
+    return changes[0].alter_user.name == CALLER.get().name and not changes[0].alter_user.judges

@@ -26,7 +26,7 @@ _BULK_WAITING_EACH = 64
 """Length of the bulk queue, per bulk write that may run concurrently."""
 _PAUSES = 3
 """The pause after a bulk write, as a multiple of the time that the write took."""
-_BESIDE_US = 1_000_000
+_THROTTLE_US = 1_000_000
 """Bulk writes stay throttled for this long after the last small operation arrived.
 
 This must exceed the latency of a small operation under bulk load. Otherwise the node would see no
@@ -67,11 +67,11 @@ class AdmissionGate:
             target_ms=target_ms,
         )
         self._bulk_bytes = limits.bulk_bytes
-        self._patience_us = 1_000 * target_ms
+        self._target_wait_us = 1_000 * target_ms
         """How long bulk writes yield to small operations before the throttle loosens."""
         self._bulk_began = Instant(0)
-        self._bulk_rests_until = Instant(0)
-        self._small_at = Instant(-_BESIDE_US)
+        self._bulk_paused_until = Instant(0)
+        self._small_at = Instant(-_THROTTLE_US)
         self._running_bulk: dict[tuple[SessionId, int], int] = {}
         """Running bulk writes per (session, id). It is a count because a buggy client may reuse an
         id.
@@ -110,10 +110,10 @@ class AdmissionGate:
             self._small_at = now
             self._carry_out(self._small.arrive(share, ops, now))
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Start bulk writes whose pause has ended. Call this periodically while any are queued."""
         if self._bulk.waiting:
-            self._make_room_for_bulk(self._now_us())
+            self._resize_bulk(self._now_us())
 
     def refusal(self, share: Hashable, count: int) -> tuple[str, int] | None:
         """Return the reason and the retry delay in ms if the client's queue is full, else None.
@@ -138,7 +138,7 @@ class AdmissionGate:
                 self._on_bulk_answered(bulk, now)
         if count:
             self._carry_out(self._small.done(count, now))
-            self.look()
+            self.poll()
 
     def leave(self, share: Hashable) -> None:
         """Drop the queued operations of a client that has disconnected."""
@@ -154,7 +154,7 @@ class AdmissionGate:
         if not large:
             return ops
         small = [put for put in ops.puts if len(put.value) <= self._bulk_bytes]
-        self._make_room_for_bulk(now)
+        self._resize_bulk(now)
         self._carry_out_bulk(self._bulk.arrive(share, ClientOps(ops.session, (), large), now), now)
         return ClientOps(ops.session, ops.gets, small)
 
@@ -164,19 +164,19 @@ class AdmissionGate:
         for session, failure in verdict.refused:
             self._refuse(session, [failure])
 
-    def _make_room_for_bulk(self, now: Instant) -> None:
+    def _resize_bulk(self, now: Instant) -> None:
         """Set how many bulk writes may run, depending on whether small operations are arriving."""
         most = self._bulk_running
         room = most
-        if now - self._small_at < _BESIDE_US or self._small.running:
-            least = 1 if now >= self._bulk_rests_until else 0
-            late = self._bulk.waited_us(now) / self._patience_us - 1
+        if now - self._small_at < _THROTTLE_US or self._small.running:
+            least = 1 if now >= self._bulk_paused_until else 0
+            late = self._bulk.waited_us(now) / self._target_wait_us - 1
             room = max(least, min(most, int(late * most)))
         self._carry_out_bulk(self._bulk.resize(room, now, is_held_back=room < most), now)
 
     def _on_bulk_answered(self, count: int, now: Instant) -> None:
-        self._bulk_rests_until = Instant(now + _PAUSES * (now - self._bulk_began))
-        self._make_room_for_bulk(now)
+        self._bulk_paused_until = Instant(now + _PAUSES * (now - self._bulk_began))
+        self._resize_bulk(now)
         self._carry_out_bulk(self._bulk.done(count, now), now)
 
     def _carry_out_bulk(self, verdict: AdmissionDecision, now: Instant) -> None:

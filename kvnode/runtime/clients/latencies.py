@@ -87,14 +87,14 @@ class PendingOperations:
     def begin(self, frame: kv_pb2.PipelineRequest) -> None:
         """Record the arrival of a frame's operations."""
         if frame.trace:
-            self._tracing.hear_client(self._session, frame)
+            self._tracing.on_client_frame(self._session, frame)
         now, gets, puts = now_us(), frame.gets.id, frame.puts.id
         if gets:
             self._since.update(dict.fromkeys(gets, (self._latencies["get"], now)))
         if puts:
             self._since.update(dict.fromkeys(puts, (self._latencies["put"], now)))
         if frame.puts.flags:  # without flags, the usual case, all are plain puts
-            self._tell_apart(puts, frame.puts.flags, now)
+            self._classify_puts(puts, frame.puts.flags, now)
 
     def end(self, answers: Iterable[Result]) -> None:
         """Record the latencies of answered operations. Results with unknown ids are ignored."""
@@ -118,7 +118,7 @@ class PendingOperations:
         if self._tracing.open:
             self._tracing.forget(self._session)
 
-    def _tell_apart(self, ids: Iterable[int], flags: Iterable[int], now: int) -> None:
+    def _classify_puts(self, ids: Iterable[int], flags: Iterable[int], now: int) -> None:
         deletes, increments = self._latencies["delete"], self._latencies["increment"]
         touches = self._latencies["touch"]
         # a malformed frame ends its stream anyway

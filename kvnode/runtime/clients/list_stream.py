@@ -24,7 +24,7 @@ from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
 from kvproto.traces import extract
 
-TOGETHER = 32
+CONCURRENT_PAGES = 32
 
 
 class ListStreams:
@@ -45,12 +45,12 @@ class ListStreams:
         self._latencies = latencies
         self._why_closed = why_closed
         self._fail = fail
-        self._hearing: dict[asyncio.Task[None], None] = {}
+        self._readers: dict[asyncio.Task[None], None] = {}
 
     def end(self) -> None:
         """End every stream, including those with pages in flight."""
-        for hearing in self._hearing:
-            hearing.cancel()
+        for reader in self._readers:
+            reader.cancel()
 
     async def serve(self, calls: Stream) -> None:
         """Serve one client's stream until it ends.
@@ -58,19 +58,19 @@ class ListStreams:
         Raises:
             StreamEnded: The stream broke, or a request could not be parsed.
         """
-        hearing = asyncio.create_task(self._hear(calls))
-        self._hearing[hearing] = None
+        reader = asyncio.create_task(self._read_requests(calls))
+        self._readers[reader] = None
         try:
-            await asyncio.wait((hearing,))
+            await asyncio.wait((reader,))
         finally:
-            del self._hearing[hearing]
-            hearing.cancel()
-        if not hearing.cancelled():
-            hearing.result()
+            del self._readers[reader]
+            reader.cancel()
+        if not reader.cancelled():
+            reader.result()
 
-    async def _hear(self, calls: Stream) -> None:
-        under_way: dict[asyncio.Task[None], None] = {}
-        room, writing = asyncio.Semaphore(TOGETHER), asyncio.Lock()
+    async def _read_requests(self, calls: Stream) -> None:
+        in_flight: dict[asyncio.Task[None], None] = {}
+        slots, writing = asyncio.Semaphore(CONCURRENT_PAGES), asyncio.Lock()
 
         async def answer(asked: kv_pb2.ListRequest) -> None:
             page = await self._page(asked)
@@ -80,23 +80,23 @@ class ListStreams:
                     await calls.write(page.SerializeToString())
 
         def ended(task: asyncio.Task[None]) -> None:
-            del under_way[task]
-            room.release()
+            del in_flight[task]
+            slots.release()
             if not task.cancelled() and (bug := task.exception()) is not None:
                 self._fail(bug)
 
         try:
             while (data := await calls.read()) is not None:
                 asked = parse(kv_pb2.ListRequest, data)
-                await room.acquire()
+                await slots.acquire()
                 task = asyncio.create_task(answer(asked))
-                under_way[task] = None
+                in_flight[task] = None
                 task.add_done_callback(ended)
-            await asyncio.gather(*under_way)
+            await asyncio.gather(*in_flight)
         except InvalidOperation as exc:
             raise StreamEnded(Code.INVALID_ARGUMENT, str(exc)) from exc
         finally:
-            left = [*under_way]
+            left = [*in_flight]
             for task in left:
                 task.cancel()
             await asyncio.gather(*left, return_exceptions=True)

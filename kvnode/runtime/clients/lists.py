@@ -40,7 +40,7 @@ _STEP = 256
 """Rows encoded before yielding to the event loop. This many take at most a millisecond."""
 _PLAINTEXT = b"\x01"
 _PURPOSE = b"keys"
-_LIFE = struct.Struct(">Q")
+_GENERATION = struct.Struct(">Q")
 _PLACE_BYTES_MAX = 3 * KEY_BYTES_MAX
 """Longer than any storage key, because escaping at most doubles a key."""
 _WHATS = tuple(ScanDetail)
@@ -97,7 +97,7 @@ def list_of(validator: Validator, request: kv_pb2.ListRequest, timeout_ms: int) 
             raise InvalidOperation("with_entries needs LIST_COLLECTIONS and no collection")
         what = ScanDetail.ITEMS
     if request.cursor:
-        span = _behind(validator, get.keyspace, request.cursor, span)
+        span = _after_cursor(validator, get.keyspace, request.cursor, span)
     limit = min(request.limit or PAGE_KEYS, PAGE_KEYS)
     return ClientList(
         1, get.keyspace, span, what, get.r, limit, get.deadline_us, is_bare=request.bare
@@ -108,8 +108,8 @@ def encode_page(
     validator: Validator, request: ClientList, result: ListResult
 ) -> kv_pb2.ListResponse:
     """Encode a scan page as a ListResponse."""
-    response, rows = _begun(validator, request, result)
-    _tell(response, request, rows)
+    response, rows = _empty_response(validator, request, result)
+    _add_rows(response, request, rows)
     return response
 
 
@@ -117,14 +117,14 @@ async def encode_in_steps(
     validator: Validator, request: ClientList, result: ListResult
 ) -> kv_pb2.ListResponse:
     """Like `encode_page`, but yield to the event loop between steps: a page takes several ms."""
-    response, rows = _begun(validator, request, result)
+    response, rows = _empty_response(validator, request, result)
     for at in range(0, len(rows), _STEP):
-        _tell(response, request, rows[at : at + _STEP])
+        _add_rows(response, request, rows[at : at + _STEP])
         await asyncio.sleep(0)
     return response
 
 
-def _begun(
+def _empty_response(
     validator: Validator, request: ClientList, result: ListResult
 ) -> tuple[kv_pb2.ListResponse, Sequence[ListedKey]]:
     """Return a response that has no rows yet, and the rows to add to it."""
@@ -138,10 +138,10 @@ def _begun(
 
 def _cursor(validator: Validator, request: ClientList, place: bytes) -> bytes:
     """Return the cursor from which a scan continues at `place`."""
-    position = _LIFE.pack(request.keyspace.life) + _within(request.span, place)
+    position = _GENERATION.pack(request.keyspace.life) + _within(request.span, place)
     if not validator.peers_open_cursors():
         return _PLAINTEXT + position  # The client may send it to a node that is not upgraded yet.
-    least = _LIFE.size + TOKEN_BYTES + len(request.span.head)
+    least = _GENERATION.size + TOKEN_BYTES + len(request.span.head)
     return validator.cursors.seal(position, purpose=_PURPOSE, min_bytes=least)
 
 
@@ -151,7 +151,9 @@ def _within(span: KeyRange, place: bytes) -> bytes:
     return place if span.end else next_in_range(place, span.head)
 
 
-def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[ListedKey]) -> None:
+def _add_rows(
+    response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[ListedKey]
+) -> None:
     add, what = response.entries.add, request.what
     match what:
         case ScanDetail.KEYS:
@@ -160,7 +162,7 @@ def _tell(response: kv_pb2.ListResponse, request: ClientList, rows: Sequence[Lis
         case ScanDetail.ITEMS:
             for row in rows:
                 entry = add()
-                _tell_item(entry, row)
+                _fill_item(entry, row)
                 if request.span.is_entries_only:
                     entry.collection = decode_key(row.key).partition_part
         case ScanDetail.RECORDS:
@@ -253,7 +255,9 @@ def _of_collections(result: ListResult) -> ListResult:
     return ListResult(result.id, tuple(firsts.values()), len(firsts), place)
 
 
-def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRange) -> KeyRange:
+def _after_cursor(
+    validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRange
+) -> KeyRange:
     """Return the part of a key range that remains after a cursor.
 
     Raises:
@@ -263,10 +267,10 @@ def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRa
         position = validator.cursors.open(cursor, purpose=_PURPOSE)
     else:
         position = cursor[len(_PLAINTEXT) :] if cursor.startswith(_PLAINTEXT) else b""
-    place = position[_LIFE.size :]
+    place = position[_GENERATION.size :]
     if len(place) < TOKEN_BYTES or len(place) > _PLACE_BYTES_MAX:
         raise InvalidOperation(NO_CURSOR)
-    if _LIFE.unpack_from(position)[0] != keyspace.life:
+    if _GENERATION.unpack_from(position)[0] != keyspace.life:
         text = f"keyspace {keyspace.name!r} was dropped since this scan began; restart the scan"
         raise InvalidOperation(text)
     if place < span.start or (span.end and place > span.end):
@@ -276,7 +280,7 @@ def _behind(validator: Validator, keyspace: Keyspace, cursor: bytes, span: KeyRa
     return span._replace(end=place) if span.is_reverse else span._replace(start=place)
 
 
-def _tell_item(entry: kv_pb2.ListEntry, row: ListedKey) -> None:
+def _fill_item(entry: kv_pb2.ListEntry, row: ListedKey) -> None:
     entry.key = called(row.key)
     entry.value, entry.context = row.value, row.context
     entry.timestamp, entry.expires_ms = row.timestamp, row.expires_ms

@@ -62,7 +62,7 @@ This must exceed the time to upload the largest value, whose parts are unreferen
 """
 _WAITING_MAX = 1_024
 """The most cards that can be queued. Others are checked in the next scrub pass."""
-_REST_S = 0.01
+_PAUSE_S = 0.01
 _CARD_END = encode_key("", CARD_KEY_END)[-len(CARD_KEY_END) - 2 :]
 """The suffix of a card's storage key."""
 
@@ -150,8 +150,8 @@ class OrphanCollector:
         """Create the collector of a node, and subscribe it to the scrub and to touches."""
         made = cls(
             LocalClient(host, validator, node.clock),
-            owners=lambda name: _copies(node, name),
-            is_mine=lambda key: _acts_for(node, key),
+            owners=lambda name: _replica_count(node, name),
+            is_mine=lambda key: _is_responsible(node, key),
             now_ms=wall_ms,
             is_paused=lambda: node.jobs.is_paused(JobName.CLEANUP),
         )
@@ -169,7 +169,7 @@ class OrphanCollector:
             seen = await self._waiting.get()
             try:
                 if is_card_key(seen.key):
-                    await self._look_at(seen)
+                    await self._check_card(seen)
                 else:
                     await adopt(self._store, seen.keyspace, seen.key)
             except LocalRequestFailed as exc:
@@ -177,14 +177,14 @@ class OrphanCollector:
             except Exception as exc:
                 raise JobFailed(JobName.CLEANUP) from exc
             self._waiting.task_done()
-            await asyncio.sleep(_REST_S)
+            await asyncio.sleep(_PAUSE_S)
 
-    async def _look_at(self, seen: _Seen) -> None:
+    async def _check_card(self, seen: _Seen) -> None:
         cards = [card_of(value) for value in await self._store.get(seen.keyspace, seen.key)]
         if len(cards) != 1 or cards[0] is None:
             return
         card, now_ms = cards[0], self._now_ms()
-        if await self._is_named(seen, card):
+        if await self._is_referenced(seen, card):
             if card.lost_ms:
                 await self._mark(seen, card, 0)
         elif not card.lost_ms:
@@ -192,10 +192,10 @@ class OrphanCollector:
         elif now_ms - card.lost_ms >= KEEP_MS:
             await self._remove(seen, card)
 
-    async def _is_named(self, seen: _Seen, card: Card) -> bool:
+    async def _is_referenced(self, seen: _Seen, card: Card) -> bool:
         """Return whether any value on any replica of the card's key refers to the parts."""
-        everybody = self._owners(seen.keyspace)
-        values = await self._store.get(seen.keyspace, card.key, r=everybody)
+        replicas = self._owners(seen.keyspace)
+        values = await self._store.get(seen.keyspace, card.key, r=replicas)
         return any(one.card(card.key) == seen.key for one in _manifests(values))
 
     async def _mark(self, seen: _Seen, card: Card, lost_ms: int) -> None:
@@ -252,13 +252,13 @@ def _owners(node: Node, key: StorageKey) -> Sequence[NodeNumber]:
     return topology.owner_numbers[partition][: keyspace.n if keyspace else 0]
 
 
-def _copies(node: Node, name: str) -> int:
+def _replica_count(node: Node, name: str) -> int:
     """Return the number of replicas per key in a keyspace, or 0 if it has been dropped."""
     keyspace = node.topology.keyspace(name)
     return 0 if keyspace is None else min(keyspace.n, len(node.topology.members))
 
 
-def _acts_for(node: Node, key: StorageKey) -> bool:
+def _is_responsible(node: Node, key: StorageKey) -> bool:
     """Return whether this node is the first reachable replica of a key."""
     others = node.coordinator.reachable
     first = (owner for owner in _owners(node, key) if owner == node.number or owner in others)

@@ -73,8 +73,8 @@ class ClientService:
         pump: Pump,
         limits: Limits,
         *,
-        why_apart: Callable[[], str] = str,
-        ask_for_news: Callable[[], None] = lambda: None,
+        why_isolated: Callable[[], str] = str,
+        request_topology: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the service.
 
@@ -82,8 +82,8 @@ class ClientService:
         live cluster. `request_topology` asks the peers for their topology, and is called when a
         client knows a newer one.
         """
-        self._why_apart = why_apart
-        self._ask_for_news = ask_for_news
+        self._why_apart = why_isolated
+        self._ask_for_news = request_topology
         self.validator = validator
         self.limits = limits
         self.is_draining = False
@@ -94,14 +94,14 @@ class ClientService:
         self._last_session = 0
         self._streams = 0
         self._pairs = StreamPairs()
-        self._asked = MemoryBudget(limits.clients_bytes)
+        self._requests = MemoryBudget(limits.clients_bytes)
         """Memory held by unanswered requests."""
         self._answers = MemoryBudget(limits.clients_bytes)
         """Memory held by responses that clients have not read yet."""
         self._beat: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        insider = LocalClient(self, validator, node.clock)
-        self._parts = PartGuard(insider, answer=self._push, fail=pump.fail)
+        local_client = LocalClient(self, validator, node.clock)
+        self._parts = PartGuard(local_client, answer=self._push, fail=pump.fail)
         self.gate = AdmissionGate(
             limits, submit=pump.submit, refuse=self._parts.deliver, now_us=now_us
         )
@@ -215,7 +215,7 @@ class ClientService:
             self._encode,
             self.limits,
             waiting=self.gate.waiting_of,
-            asked=self._asked,
+            asked=self._requests,
             answers=self._answers,
             latencies=self.latencies,
         )
@@ -224,9 +224,9 @@ class ClientService:
         refused = None
         try:
             await converse(
-                hear=self._hear(stream, calls),
-                speak=stream.outgoing.run(calls.write, calls),
-                hush=stream.outgoing.close,
+                reader=self._read_frames(stream, calls),
+                writer=stream.outgoing.run(calls.write, calls),
+                stop_writer=stream.outgoing.close,
             )
         except OtherCluster as exc:
             refused = StreamEnded(Code.PERMISSION_DENIED, str(exc))
@@ -237,7 +237,7 @@ class ClientService:
         finally:
             self._streams -= 1
             stream.outgoing.close()
-            self._part(stream)
+            self._on_stream_ended(stream)
         if stream.is_too_slow:
             limit = f"{self.limits.outbox_bytes:,}"
             text = f"this client reads too slowly: more than {limit} bytes of responses are waiting"
@@ -245,7 +245,7 @@ class ClientService:
         if refused is not None:
             raise refused
 
-    async def _hear(self, stream: ClientStream, calls: Stream) -> None:
+    async def _read_frames(self, stream: ClientStream, calls: Stream) -> None:
         stream.hearing = asyncio.current_task()
         while (data := await calls.read()) is not None:
             request = parse(kv_pb2.PipelineRequest, data)
@@ -286,9 +286,12 @@ class ClientService:
         puts, more = self.validator.decode_puts(request.puts, keyspaces)
         failures += more
         if request.epoch > self.validator.topology.epoch:
-            failures = self._for_want_of_news(stream, request.epoch, failures)
+            failures = self._mark_retryable(stream, request.epoch, failures)
         if (delay_ms := stream.delay_ms(request.sent_ms, now_us() // 1_000)) > _DELAY_MS_LEAST:
-            gets, puts = _hurried(gets, delay_ms), _hurried(puts, delay_ms)
+            gets, puts = (
+                _with_earlier_deadlines(gets, delay_ms),
+                _with_earlier_deadlines(puts, delay_ms),
+            )
         stream.owe(len(gets) + len(puts) + len(failures), size=size)
         self.operations += len(gets) + len(puts)
         self.busy_keys.note(gets)
@@ -308,7 +311,7 @@ class ClientService:
         if stream.owed:
             self._keep_beating()
 
-    def _for_want_of_news(
+    def _mark_retryable(
         self, stream: ClientStream, epoch: int, failures: list[Failure]
     ) -> list[Failure]:
         """Mark failures as retryable, and request the newer topology that the client uses.
@@ -343,7 +346,7 @@ class ClientService:
         stream.push(refuse_all(gets, puts, ErrorCode.OVERLOADED, *refusal))
         return True
 
-    def _part(self, stream: ClientStream) -> None:
+    def _on_stream_ended(self, stream: ClientStream) -> None:
         """Release the resources of a stream that has ended."""
         del self._sessions[stream.session]
         stream.forget()
@@ -354,7 +357,7 @@ class ClientService:
     def _on_beat(self) -> None:
         """Send a heartbeat to every client that is waiting for a response."""
         self._beat = None
-        self.gate.look()
+        self.gate.poll()
         owing = self.gate.waiting > 0
         for session in self._sessions.values():
             if isinstance(session, ClientStream):
@@ -375,12 +378,12 @@ class ClientService:
         if stream.owed_bytes > self.limits.client_bytes:
             text = f"this client has more than {self.limits.client_bytes:,} bytes in flight"
             return ErrorCode.OVERLOADED, text
-        if not self._asked.has_room(size, beside=stream.held_bytes):
-            return ErrorCode.OVERLOADED, self._crowded
+        if not self._requests.has_room(size, beside=stream.held_bytes):
+            return ErrorCode.OVERLOADED, self._memory_error
         return None
 
     @property
-    def _crowded(self) -> str:
+    def _memory_error(self) -> str:
         return f"clients have nearly {self.limits.clients_bytes:,} bytes in flight at this node"
 
     # ---- unary ---------------------------------------------------------------------------
@@ -392,13 +395,15 @@ class ClientService:
         ops.session = self._open_session()
         self._sessions[ops.session] = call
         call.size, call.is_write = size, bool(ops.puts)
-        has_room = self._asked.has_room(size)
-        self._asked.take(size)
+        has_room = self._requests.has_room(size)
+        self._requests.take(size)
         self.operations += 1
         self.busy_keys.note(ops.gets or ops.puts)
         if not has_room:
             ids = (get.id for get in ops.gets), (put.id for put in ops.puts)
-            call.push(refuse_all(*ids, ErrorCode.OVERLOADED, self._crowded, OVERLOADED_RETRY_MS))
+            call.push(
+                refuse_all(*ids, ErrorCode.OVERLOADED, self._memory_error, OVERLOADED_RETRY_MS)
+            )
             return ops.session
         self._parts.admit(ops, partial(self._enter_unary, share, size))
         return ops.session
@@ -412,7 +417,7 @@ class ClientService:
         """Release the resources of a unary call that has ended."""
         call = self._sessions.pop(session)
         assert isinstance(call, UnaryCall)
-        self._asked.give_back(call.size)
+        self._requests.give_back(call.size)
         self._parts.forget(session)
 
     def kept(self, result: Result, context: Context) -> Result:
@@ -435,6 +440,6 @@ class ClientService:
         return SessionId(self._last_session)
 
 
-def _hurried(ops: list[OpT], by_ms: int) -> list[OpT]:
+def _with_earlier_deadlines(ops: list[OpT], by_ms: int) -> list[OpT]:
     """Return the operations with their deadlines moved `by_ms` earlier."""
     return [op._replace(deadline_us=Instant(op.deadline_us - 1_000 * by_ms)) for op in ops]

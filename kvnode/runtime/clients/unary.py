@@ -359,7 +359,7 @@ class UnaryCalls:
         # Queue per connection. Otherwise each call would get as large a share as a whole stream.
         session = self._host.begin(call, ("unary", context.peer()), ops, size)
         tracing = self._latencies.tracing
-        tracing.hear_call(session, context.invocation_metadata(), ops)
+        tracing.on_unary_call(session, context.invocation_metadata(), ops)
         try:
             result = await call.result
             tracing.end_call(session, result)

@@ -44,14 +44,14 @@ class ColdReads:
         engine: Engine,
         plan: Plan,
         *,
-        hear: Callable[[list[Event]], None],
+        submit: Callable[[list[Event]], None],
         on_crash: Callable[[BaseException], None],
     ) -> None:
         self.readers = DiskReaders(engine, on_crash=on_crash)
         self._staging = Staging(engine, on_crash=on_crash)
         self._engine = engine
         self._plan = plan
-        self._hear = hear
+        self._submit = submit
         self.foresee: Foresee = lambda *_: None
         """Called in the reader thread with the deferred events and each record loaded for them."""
 
@@ -69,7 +69,7 @@ class ColdReads:
         if not cold:
             return events
         now, later = part(events, lambda event: not cold.isdisjoint(self._plan([event]).records))
-        self.readers.warm(list(cold), lambda: self._hear(later), partial(self.foresee, later))
+        self.readers.warm(list(cold), lambda: self._submit(later), partial(self.foresee, later))
         return now
 
     def _is_staged(self, event: Event) -> bool:
@@ -92,6 +92,6 @@ class ColdReads:
             if self.readers.is_closed:
                 return
             # Read even cached records here, because a large one is slow to read in a turn.
-            self.readers.warm(keys, lambda: self._hear([event]), partial(self.foresee, [event]))
+            self.readers.warm(keys, lambda: self._submit([event]), partial(self.foresee, [event]))
 
         self._staging.begin(ends_of(event, needs), read)

@@ -31,7 +31,7 @@ class DiskReaders:
         self._on_crash = on_crash
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(COLD_READERS, thread_name_prefix="reader")
-        self._asked: dict[int, Instant] = {}
+        self._started: dict[int, Instant] = {}
         """The start time of each request in flight, oldest first."""
         self._requests = 0
         self.since = Instant(0)
@@ -55,8 +55,8 @@ class DiskReaders:
         self.waiting += len(keys)
         self._requests += 1
         number = self._requests
-        self._asked[number] = now_us()
-        self.since = next(iter(self._asked.values()))
+        self._started[number] = now_us()
+        self.since = next(iter(self._started.values()))
 
         def on_part(done: Future[None]) -> None:
             nonlocal left
@@ -67,19 +67,19 @@ class DiskReaders:
             if not left:
                 self.waiting -= len(keys)
                 self.read += len(keys)
-                del self._asked[number]
-                self.since = next(iter(self._asked.values()), Instant(0))
+                del self._started[number]
+                self.since = next(iter(self._started.values()), Instant(0))
                 then()
 
         for part in parts:
             future = self._threads.submit(self._engine.warm, Family.RECORDS, part, on_read)
-            future.add_done_callback(partial(self._tell, on_part))
+            future.add_done_callback(partial(self._call_on_loop, on_part))
 
     def close(self) -> None:
         """Wait for the running reads, and cancel the queued ones."""
         self.is_closed = True
         self._threads.shutdown(cancel_futures=True)
 
-    def _tell(self, on_part: Callable[[Future[None]], None], done: Future[None]) -> None:
+    def _call_on_loop(self, on_part: Callable[[Future[None]], None], done: Future[None]) -> None:
         if not done.cancelled():
             self._loop.call_soon_threadsafe(on_part, done)

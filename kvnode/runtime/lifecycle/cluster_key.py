@@ -45,14 +45,20 @@ def create(directory: Path, nodes: Iterable[str] = ()) -> ClusterKey:
     path = directory / FILE
     if path.exists():
         return load(directory)
-    born = ClusterKey(secrets.token_bytes(_ID_BYTES), secrets.token_bytes(_KEY_BYTES), tuple(nodes))
-    fields = {"cluster_id": born.cluster_id.hex(), "key": born.key.hex(), "nodes": born.nodes}
+    cluster_key = ClusterKey(
+        secrets.token_bytes(_ID_BYTES), secrets.token_bytes(_KEY_BYTES), tuple(nodes)
+    )
+    fields = {
+        "cluster_id": cluster_key.cluster_id.hex(),
+        "key": cluster_key.key.hex(),
+        "nodes": cluster_key.nodes,
+    }
     text = json.dumps(fields) + "\n"
     try:
         write_file(path, text, mode=0o600, exclusive=True)
     except FileExistsError:  # another process created it first
         return load(directory)
-    return born
+    return cluster_key
 
 
 def load(directory: Path) -> ClusterKey:
@@ -65,7 +71,9 @@ def load(directory: Path) -> ClusterKey:
     try:
         fields = json.loads(path.read_text(encoding="utf-8-sig"))
         nodes = tuple(map(str, fields.get("nodes", ())))  # absent in older files
-        born = ClusterKey(bytes.fromhex(fields["cluster_id"]), bytes.fromhex(fields["key"]), nodes)
+        cluster_key = ClusterKey(
+            bytes.fromhex(fields["cluster_id"]), bytes.fromhex(fields["key"]), nodes
+        )
     except FileNotFoundError as exc:
         raise ClusterKeyError(
             f"{path} is missing: copy it from another node of the cluster or from a backup, "
@@ -76,6 +84,6 @@ def load(directory: Path) -> ClusterKey:
         raise ClusterKeyError(f"{path} cannot be read: {exc.strerror}") from exc
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
         raise ClusterKeyError(f"{path} is not a valid cluster key file") from exc
-    if (len(born.cluster_id), len(born.key)) != (_ID_BYTES, _KEY_BYTES):
+    if (len(cluster_key.cluster_id), len(cluster_key.key)) != (_ID_BYTES, _KEY_BYTES):
         raise ClusterKeyError(f"{path} is not a valid cluster key file")
-    return born
+    return cluster_key

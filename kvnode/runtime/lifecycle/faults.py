@@ -42,10 +42,10 @@ class Faults:
 
     def begin(self) -> None:
         """Read the files now, and keep polling them in a background thread."""
-        self.look()
+        self.poll()
         threading.Thread(target=self._watch, name="faults", daemon=True).start()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Read both files and apply their values."""
         before = dict(self._amounts)
         for name in self._amounts:
@@ -72,7 +72,7 @@ class Faults:
     def _watch(self) -> None:
         while True:
             time.sleep(_POLL_S)
-            self.look()
+            self.poll()
 
 
 class _SlowDisk:

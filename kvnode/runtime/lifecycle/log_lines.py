@@ -26,10 +26,10 @@ class JsonLines(TextLines):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as a JSON line."""
-        told = {"time": self.formatTime(record), "level": record.levelname, **fields_of(record)}
+        entry = {"time": self.formatTime(record), "level": record.levelname, **fields_of(record)}
         if record.exc_info:
-            told["traceback"] = self.formatException(record.exc_info)
-        return json.dumps(told, ensure_ascii=False, default=str)
+            entry["traceback"] = self.formatException(record.exc_info)
+        return json.dumps(entry, ensure_ascii=False, default=str)
 
 
 def fields_of(record: logging.LogRecord) -> dict[str, Any]:
@@ -39,13 +39,13 @@ def fields_of(record: logging.LogRecord) -> dict[str, Any]:
         template = template.replace("%", "%%")
     head, *fields = _FIELD.split(template)
     event, _, text = _filled(head, args).partition(" ")
-    told: dict[str, Any] = {"event": event}
+    entry: dict[str, Any] = {"event": event}
     if text:
-        told["text"] = text
+        entry["text"] = text
     for field in fields:
         name, _, template = field.partition("=")
-        told[name] = int(next(args)) if template == "%d" else _filled(template, args)
-    return told
+        entry[name] = int(next(args)) if template == "%d" else _filled(template, args)
+    return entry
 
 
 def _each(args: Any) -> Iterator[Any]:

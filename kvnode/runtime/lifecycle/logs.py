@@ -26,7 +26,7 @@ _KEPT = 5
 _STDOUT = 1
 _LINES_MAX = 1_000
 """Lines that may be queued for standard output. Further lines go only to the file."""
-_LAST_WORDS_S = 1.0
+_FLUSH_S = 1.0
 
 
 class TextLines(logging.Formatter):
@@ -92,7 +92,7 @@ class Output(logging.Handler):
         """Wait briefly for the queued lines to be written."""
         with suppress(Full):
             self._lines.put_nowait(None)
-            self._thread.join(_LAST_WORDS_S)
+            self._thread.join(_FLUSH_S)
         super().close()
 
     def _write(self) -> None:

@@ -23,11 +23,11 @@ from kvnode.core.ring.topology import PLANNED_EPOCH
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
 from kvnode.runtime.lifecycle.job_failures import inherited_failures
 from kvnode.runtime.lifecycle.signals import SIGNALS
-from kvnode.runtime.lifecycle.startup import StartOptions, begin_life
+from kvnode.runtime.lifecycle.startup import StartOptions, start_incarnation
 from kvnode.runtime.lifecycle.store_completeness import this_boot
 from kvnode.runtime.peers.identity import NodeIdentity
 from kvnode.runtime.peers.incarnations import place_of
-from kvnode.runtime.settings.config import ClusterConfig, topology_at_birth
+from kvnode.runtime.settings.config import ClusterConfig, initial_topology
 from kvnode.storage.compaction_policy import disk_bytes
 from kvnode.storage.damage import add_damage
 from kvnode.storage.data_directory import DataDirectory
@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 OPENS = "the node is opening its store"
 _OLD_KEPT_S = 86_400
 
-Tell = Callable[[str], None]
+Report = Callable[[str], None]
 """Receives a description of the current startup step."""
 
 
@@ -71,7 +71,7 @@ def open_node(
     incarnation: int,
     sync_journal: Path | None,
     is_restored: bool,
-    tell: Tell,
+    report: Report,
 ) -> OpenedStore:
     """Open the store, rebuilding it if it is damaged, and start the node.
 
@@ -84,14 +84,14 @@ def open_node(
     """
     disk = disk_bytes(folder.store_path.parent)
     tuning = Tuning(block_cache=config.limits.block_cache_bytes).fit(disk)
-    prepare_store(folder, tuning, tell)
+    prepare_store(folder, tuning, report)
 
     def begin() -> OpenedStore:
         engine = open_engine(
             folder.store_path, tuning=tuning, is_start=True, sync_journal=sync_journal
         )
         try:
-            return _begin_life(
+            return _start_node(
                 engine, folder, config, birth, node_id, incarnation, is_restored=is_restored
             )
         except BaseException:
@@ -101,11 +101,11 @@ def open_node(
     try:
         return begin()
     except StorageDamaged as exc:
-        rebuild_store(folder, tuning, str(exc), tell)
+        rebuild_store(folder, tuning, str(exc), report)
         return begin()
 
 
-def prepare_store(folder: DataDirectory, tuning: Tuning, tell: Tell) -> None:
+def prepare_store(folder: DataDirectory, tuning: Tuning, report: Report) -> None:
     """Check the store's files before opening it, and run or finish any pending rebuild."""
     store = folder.store_path
     finish_rebuild(store)
@@ -124,7 +124,7 @@ def prepare_store(folder: DataDirectory, tuning: Tuning, tell: Tell) -> None:
         # already rebuilt before a crash; a second rebuild would lose the old store
         folder.rebuild_done()
     elif why:
-        rebuild_store(folder, tuning, why, tell)
+        rebuild_store(folder, tuning, why, report)
 
 
 def may_forget_old(node: Node) -> bool:
@@ -138,7 +138,7 @@ def may_forget_old(node: Node) -> bool:
     )
 
 
-async def let_old_go(store: Path) -> None:
+async def clean_up_after_rebuild(store: Path) -> None:
     """Clean up after a rebuild whose store is now proven.
 
     This clears the rebuild history at once. It deletes the damaged store, which is as large as the
@@ -152,18 +152,18 @@ async def let_old_go(store: Path) -> None:
         await asyncio.to_thread(forget_old, store)
 
 
-def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, tell: Tell) -> None:
+def rebuild_store(folder: DataDirectory, tuning: Tuning, why: str, report: Report) -> None:
     """Rebuild the store into a new directory. The rebuilt store is unproven."""
-    tell("the node's store was damaged and is being rebuilt")
+    report("the node's store was damaged and is being rebuilt")
     log.error("alarm store_rebuilds why=%s", " ".join(why.split()))
     with SIGNALS.ending_at_once():
         salvage = rebuild(folder.store_path, why, tuning=tuning)
     folder.rebuild_done()
     log.warning("store_rebuilt what=%s old=%s", salvage, old_store(folder.store_path))
-    tell(OPENS)
+    report(OPENS)
 
 
-def _begin_life(
+def _start_node(
     engine: RocksEngine,
     folder: DataDirectory,
     config: ClusterConfig,
@@ -185,8 +185,8 @@ def _begin_life(
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
     )
-    planned = replace(topology_at_birth(config, birth.cluster_id), epoch=PLANNED_EPOCH)
-    begun = begin_life(engine, folder, start, born=planned)
+    planned = replace(initial_topology(config, birth.cluster_id), epoch=PLANNED_EPOCH)
+    begun = start_incarnation(engine, folder, start, born=planned)
     engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()
     if may_forget_old(begun.node):

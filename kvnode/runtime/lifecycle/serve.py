@@ -38,7 +38,7 @@ from kvnode.runtime.lifecycle.inherited_config import config_text, pass_on
 from kvnode.runtime.lifecycle.log_lines import shape_output
 from kvnode.runtime.lifecycle.logs import begin_logging
 from kvnode.runtime.lifecycle.signals import SIGNALS, end_later, interruptible
-from kvnode.runtime.lifecycle.systemd import keep_told
+from kvnode.runtime.lifecycle.systemd import start_notifier
 from kvnode.runtime.settings.config import ClusterConfig, parse
 from kvnode.runtime.settings.toml import ConfigError, ServeError, address_fault, is_loopback
 from kvnode.storage.data_directory import DataDirectory, DataDirectoryError
@@ -97,13 +97,13 @@ def _run(options: ServeOptions) -> int:
     with interruptible():  # the operator's files may be pipes, whose reads can block forever
         text = config_text(options.config)
         config = parse(text, str(options.config))
-        birth = load_cluster_key(options.config.parent)
+        cluster_key = load_cluster_key(options.config.parent)
         listen = _listen_address(options, config)
         gate = _gate_of(options, config)
     data = _folder_of(options, config)
     folder = DataDirectory.open(
         data,
-        cluster_id=birth.cluster_id.hex(),
+        cluster_id=cluster_key.cluster_id.hex(),
         node_id=options.node,
         cluster_name=config.name,
     )
@@ -112,7 +112,7 @@ def _run(options: ServeOptions) -> int:
         shape_output(options.log)
         SIGNALS.reopen = file.reopenIfNeeded
         _warn(options, config, listen)
-        return _serve(options, config, birth, folder, listen, gate, text)
+        return _serve(options, config, cluster_key, folder, listen, gate, text)
     finally:
         folder.close()
 
@@ -120,7 +120,7 @@ def _run(options: ServeOptions) -> int:
 def _serve(
     options: ServeOptions,
     config: ClusterConfig,
-    birth: ClusterKey,
+    cluster_key: ClusterKey,
     folder: DataDirectory,
     listen: str,
     gate: Gate | None,
@@ -136,14 +136,14 @@ def _serve(
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     _open_more_files()
     site = HttpServer(listen, Readiness(), gate=gate)
-    keep_told(site.readiness)
+    start_notifier(site.readiness)
     SIGNALS.end = end_later  # from here on, the store must be closed cleanly
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415 (slow)
 
     server = Server.open(
         node_id=options.node,
         config=config,
-        birth=birth,
+        cluster_key=cluster_key,
         folder=folder,
         listen=listen,
         overrides=dict(options.peers),
@@ -159,7 +159,7 @@ def _serve(
     gc.freeze()  # modules and settings are never freed, so the collector can skip them
     gc.enable()  # kvnode.cli.cluster.serve disabled it during startup
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(_until_told(server, folder, text))
+        return runner.run(_run_until_stopped(server, folder, text))
 
 
 def _open_more_files() -> None:
@@ -172,7 +172,7 @@ def _open_more_files() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
+async def _run_until_stopped(server: object, folder: DataDirectory, text: str) -> int:
     from kvnode.core.jobs.failures import JobFailed  # noqa: PLC0415
     from kvnode.runtime.lifecycle.job_failures import record_failure  # noqa: PLC0415
     from kvnode.runtime.lifecycle.server import Server  # noqa: PLC0415
@@ -183,7 +183,7 @@ async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     SIGNALS.end = partial(loop.call_soon_threadsafe, stop.set)
-    if SIGNALS.is_told:
+    if SIGNALS.stop_requested:
         stop.set()
     try:
         await server.run(stop)
@@ -194,13 +194,13 @@ async def _until_told(server: object, folder: DataDirectory, text: str) -> int:
         if is_damage(root):
             log.error("alarm store_is_damaged why=%s", " ".join(str(root).split()))
             # the restart rebuilds the store
-            _begin_anew(text, partial(folder.ask_rebuild, str(root)))
+            _restart(text, partial(folder.ask_rebuild, str(root)))
         elif isinstance(root, RestartRequired):
             log.info("begins_anew why=%s", root)
-            _begin_anew(text)
+            _restart(text)
         elif isinstance(root, JobFailed):
             record_failure(server.node, root)
-            _begin_anew(text)
+            _restart(text)
         elif isinstance(root, StorageFenced):
             note_failed_sync(folder.store_path, server.node.topology, str(root))
         log.critical("crashed", exc_info=exc)
@@ -216,7 +216,7 @@ def is_damage(exc: BaseException) -> bool:
     return isinstance(exc, StorageDamaged) or isinstance(exc.__cause__, StorageDamaged)
 
 
-def _begin_anew(text: str, note: Callable[[], None] = lambda: None) -> None:
+def _restart(text: str, note: Callable[[], None] = lambda: None) -> None:
     """Call `note`, then replace this process by a new run of the same command.
 
     `exec` is used because no thread, socket or cache of the failed run can be trusted. `text` is
@@ -233,7 +233,7 @@ def _begin_anew(text: str, note: Callable[[], None] = lambda: None) -> None:
                 with contextlib.suppress(OSError):
                     os.set_inheritable(int(opened.name), False)
         SIGNALS.leave_to_next()
-        if SIGNALS.is_told:
+        if SIGNALS.stop_requested:
             os._exit(0)
         os.execv(sys.executable, sys.orig_argv)
     except OSError as exc:

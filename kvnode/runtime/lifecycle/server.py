@@ -33,11 +33,11 @@ from kvnode.core.ring.member_status import MemberStatus
 from kvnode.core.scan_messages import ListResult
 from kvnode.core.settings import Limits
 from kvnode.runtime.access.gate import watch
-from kvnode.runtime.admin.convergence import Figure
+from kvnode.runtime.admin.convergence import Metric
 from kvnode.runtime.admin.failed_jobs import JobMetrics
 from kvnode.runtime.admin.health import Health
 from kvnode.runtime.admin.http import HttpServer
-from kvnode.runtime.admin.metrics import Timings, figures_of
+from kvnode.runtime.admin.metrics import Timings, node_metrics
 from kvnode.runtime.admin.service import ClusterService
 from kvnode.runtime.admin.web_ui.service import PageService
 from kvnode.runtime.clients.orphaned_parts import OrphanCollector
@@ -48,7 +48,12 @@ from kvnode.runtime.clients.validation import Validator
 from kvnode.runtime.grpc_wire import QUIET_MS
 from kvnode.runtime.lifecycle.cluster_key import ClusterKey
 from kvnode.runtime.lifecycle.grpc_server import SERVICES, make_server
-from kvnode.runtime.lifecycle.opening import OPENS, let_old_go, may_forget_old, open_node
+from kvnode.runtime.lifecycle.opening import (
+    OPENS,
+    clean_up_after_rebuild,
+    may_forget_old,
+    open_node,
+)
 from kvnode.runtime.lifecycle.termination import end_if_removed, watch_for_the_end
 from kvnode.runtime.lifecycle.warm_start import WarmStart
 from kvnode.runtime.listener import Listener
@@ -76,7 +81,7 @@ _LINK_WAIT_S = 1.5
 _DRAIN_POLL_S = 0.01
 _GRACE_S = 1.0
 """How long a stopping node waits for slow connections to close."""
-_LAST_WORDS_S = 0.1
+_FLUSH_S = 0.1
 """How long a stopping node lets streams flush and the last unary calls finish."""
 _REQUESTS = (ReplicaWrite, ReplicaRead, ClientPut, Ballot, MemberStatus, *ASKS, *SETTLE_REQUESTS)
 
@@ -150,7 +155,7 @@ class Server:
             incarnation=incarnation,
             sync_journal=sync_journal,
             is_restored=is_restored,
-            tell=site.readiness.begin,
+            report=site.readiness.begin,
         )
         return cls(
             opened.node,
@@ -167,7 +172,7 @@ class Server:
     async def run(self, stop: asyncio.Event) -> None:
         """Serve until `stop` is set, then drain requests, sync and close the store."""
         codec = PeerCodec(self._validator, now_us)
-        self._put_together(codec)
+        self._assemble(codec)
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(watch_for_the_end(self._pump, self._folder))
             self._links = Links(
@@ -189,7 +194,7 @@ class Server:
                     self._exporter.close()
             watch.cancel()
 
-    def _put_together(self, codec: PeerCodec) -> None:
+    def _assemble(self, codec: PeerCodec) -> None:
         """Create the pump, the sync thread and the client and peer services."""
         loop = asyncio.get_running_loop()
 
@@ -219,8 +224,8 @@ class Server:
             self._validator,
             pump,
             self._limits,
-            why_apart=lambda: self.identity.why_apart,
-            ask_for_news=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
+            why_isolated=lambda: self.identity.why_isolated,
+            request_topology=lambda: self._links.beat(),  # noqa: PLW0108  # noqa: PLW0108
         )
         self._peers = PeerService(
             self.identity, codec, pump, self._limits, overrides=self._overrides, tls=self._tls
@@ -272,7 +277,7 @@ class Server:
         server = make_server(self._limits, self._gate, services, health)
         if self._gate is not None:
             self._gate.follow(self.node, self._catch_up)
-        await self._open_doors(server)
+        await self._start_listening(server)
         self.identity.follow = self._follow
         self._follow()
         log.info(
@@ -280,8 +285,8 @@ class Server:
             self.identity.id, self._listen, self.identity.incarnation, self.identity.start_number,
         )  # fmt: skip
         self._leftovers = OrphanCollector.of(self.node, self._clients, self._validator)
-        self._heed_hindrances()
-        self._site.tell_cluster = page.cluster_json
+        self._register_checks()
+        self._site.cluster_json = page.cluster_json
         async with asyncio.TaskGroup() as tasks:
             leaving = end_if_removed(self.identity, self._links, stop)
             work = (health.follow(), self._leftovers.run(), leaving, page.run(), watch(self._gate))
@@ -292,20 +297,20 @@ class Server:
             for chore in chores:
                 chore.cancel()
         await self._hang_up(server)
-        self._leave()
+        self._close_store()
         log.info("stopped clean=yes")
 
     def _follow(self) -> None:
         """Connect to the members of the current topology, and send it to the peers."""
         self._links.follow(self.node.topology)
-        self._peers.tell_topology()
+        self._peers.broadcast_topology()
 
     async def _catch_up(self, epoch: int) -> None:
         """Ask the peers for a newer topology, and wait briefly for `epoch` to arrive."""
         self._links.beat()
         await self.identity.wait_for(epoch)
 
-    async def _open_doors(self, server: grpc.aio.Server) -> None:
+    async def _start_listening(self, server: grpc.aio.Server) -> None:
         """Start accepting clients and peers.
 
         Raises:
@@ -326,20 +331,20 @@ class Server:
             await self._listener.open(self._listen)
         except OSError as exc:
             await server.stop(None)
-            self._leave()
+            self._close_store()
             raise ServeError(f"cannot listen on {self._listen}: {exc.strerror}") from exc
 
     async def _hang_up(self, server: grpc.aio.Server) -> None:
         """Stop accepting calls, and end the streams, which would otherwise stay open."""
         self._listener.shut()
-        await asyncio.sleep(_LAST_WORDS_S)
+        await asyncio.sleep(_FLUSH_S)
         self._clients.end_streams()
         self._peers.end_streams()
         self._links.stop()
         await self._listener.close(grace_s=_GRACE_S)
         await server.stop(None)
 
-    def _leave(self) -> None:
+    def _close_store(self) -> None:
         """Sync and close the store, and record the clean stop."""
         self._pump.close()
         self._warm_start.close()
@@ -347,13 +352,13 @@ class Server:
         self._engine.close()
         self._folder.mark_clean_stop()
 
-    def _heed_hindrances(self) -> None:
+    def _register_checks(self) -> None:
         """Register the node's readiness checks and metrics with the HTTP server."""
         self.readiness.is_live = lambda: self._watchdog.is_alive
-        self.readiness.heed(lambda: self._clients.why_closed)
-        self.readiness.heed(lambda: CLOCK_IS_OFF if self.node.coordinator.clock_is_off else "")
-        self.readiness.heed(lambda: self._pump.why_late)
-        self._site.figures = self._figures
+        self.readiness.add_check(lambda: self._clients.why_closed)
+        self.readiness.add_check(lambda: CLOCK_IS_OFF if self.node.coordinator.clock_is_off else "")
+        self.readiness.add_check(lambda: self._pump.why_late)
+        self._site.metrics = self._metrics
         self._site.registry.register(Timings(self._clients.latencies))
         self._site.registry.register(JobMetrics(self.node.jobs.failures))
 
@@ -368,7 +373,7 @@ class Server:
         if self._gate is not None:
             self._gate.open()
         self.readiness.open()
-        if why := self.identity.why_apart:
+        if why := self.identity.why_isolated:
             log.warning("not_ready why=%s", why)
         else:
             log.info("ready peers_up=%d", up)
@@ -377,7 +382,7 @@ class Server:
         """Reject new requests, and wait up to `drain_ms` for those in flight."""
         self.readiness.stop()
         log.info("stopping in_flight=%d", self.node.coordinator.in_flight)
-        await health.look()
+        await health.poll()
         self._clients.drain()
         self._peers.drain()
         deadline = time.monotonic() + self._limits.drain_ms / 1_000
@@ -398,8 +403,8 @@ class Server:
         self._clients.turn_away()
         self._peers.end_streams()
 
-    def _figures(self) -> Iterable[Figure]:
-        yield from figures_of(self.node, self._pump, self._links, self._clients, self._engine)
+    def _metrics(self) -> Iterable[Metric]:
+        yield from node_metrics(self.node, self._pump, self._links, self._clients, self._engine)
         yield (
             "counter",
             "leftovers_removed",
@@ -413,10 +418,10 @@ class Server:
             ("Alarms logged, each of which needs an operator's attention."),
             alarms,
         )
-        yield from self._cluster.figures()
-        yield from self._listener.figures()
+        yield from self._cluster.metrics()
+        yield from self._listener.metrics()
         if self._gate is not None:
-            yield from self._gate.figures()
+            yield from self._gate.metrics()
 
     def _on_alarm(self, text: str) -> None:
         self._alarms += 1
@@ -426,4 +431,4 @@ class Server:
         if self.node.replica.is_proven:
             log.info("partitions_proven")
         if may_forget_old(self.node):
-            self._chore = asyncio.create_task(let_old_go(self._folder.store_path))
+            self._chore = asyncio.create_task(clean_up_after_rebuild(self._folder.store_path))

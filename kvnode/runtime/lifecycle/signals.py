@@ -19,7 +19,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-_HEEDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+_HANDLED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _WAKE_S = 0.1
 
 
@@ -70,7 +70,7 @@ class Signals:
     """The signal handlers of this process, and their state."""
 
     def __init__(self) -> None:
-        self.is_told = False
+        self.stop_requested = False
         """Whether a stop signal has been received."""
         self.end: Callable[[], object] = end_now
         """Called on a stop signal, in the main thread and between any two instructions."""
@@ -81,20 +81,20 @@ class Signals:
     def heed(self) -> None:
         """Install the handlers and unblock the signals."""
         self._terminals = [number for number in range(3) if os.isatty(number)]
-        for number in _HEEDED:
+        for number in _HANDLED:
             signal.signal(number, lambda number, _: self._take(number))
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _HEEDED)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED)
 
     def leave_to_next(self) -> None:
         """Block the signals, so that they stay pending for the program that `exec` starts."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, _HEEDED)
+        signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
 
     @contextmanager
     def ending_at_once(self) -> Iterator[None]:
         """Exit immediately on a stop signal within this block, which must be safe to interrupt."""
         before, self.end = self.end, end_now
         try:
-            if self.is_told:
+            if self.stop_requested:
                 self.end()
             yield
         finally:
@@ -104,7 +104,7 @@ class Signals:
         if number == signal.SIGHUP and all(map(os.isatty, self._terminals)):
             self.reopen()
         else:
-            self.is_told = True
+            self.stop_requested = True
             self.end()
 
 

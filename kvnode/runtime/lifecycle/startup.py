@@ -36,9 +36,8 @@ from kvnode.core.ring.topology import FIRST_EPOCH, Keyspace, Member, NodeId, Top
 from kvnode.core.settings import Limits
 from kvnode.runtime.clock import wall_ms as this_wall_ms
 from kvnode.runtime.lifecycle.store_completeness import Marker, judge
-from kvnode.runtime.peers.identity import NodeIdentity, known_peers
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity, known_peers, on_loop
 from kvnode.runtime.peers.membership import Later
-from kvnode.runtime.peers.topology_follower import TOPOLOGY, on_loop
 from kvnode.runtime.settings.toml import ServeError
 from kvnode.runtime.topology_codec import decode_topology, encode_topology
 from kvnode.storage.port import Engine, ReadFailure, StorageDamaged, scan_all
@@ -83,7 +82,7 @@ class StartedNode:
     identity: NodeIdentity
 
 
-def begin_life(
+def start_incarnation(
     engine: Engine,
     marker: Marker,
     start: StartOptions,
@@ -121,9 +120,9 @@ def begin_life(
         wall_ms=wall_ms,
         later=later,
     )
-    identity.begin_life()
+    identity.start_incarnation()
     mark = judge(engine, marker, topology, boot=start.boot)
-    _admit_doubts(node, engine, mark, are_trees_whole=are_trees_whole)
+    _mark_unproven(node, engine, mark, are_trees_whole=are_trees_whole)
     return StartedNode(node, identity)
 
 
@@ -191,7 +190,9 @@ def _known_voter(
     return voter
 
 
-def _admit_doubts(node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool) -> None:
+def _mark_unproven(
+    node: Node, engine: Engine, mark: bytes | None, *, are_trees_whole: bool
+) -> None:
     """Mark the partitions and Merkle trees that cannot be trusted, and sync that before serving."""
     replica = node.replica
     if mark == b"":
@@ -248,9 +249,9 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
         # The cluster was changed while this node was down. Its peers will send the new topology.
         return known
     # Without peers or data, the stored topology was never used, and the file may correct it.
-    is_heeded = known_peers(engine) or any(_has(engine, family) for family in _KEPT)
-    if known is not None and is_heeded:
-        filed = _as_founded(known, filed)
+    is_in_use = known_peers(engine) or any(_has(engine, family) for family in _KEPT)
+    if known is not None and is_in_use:
+        filed = _as_bootstrapped(known, filed)
     if not filed.is_planned:
         batch = WriteBatch()
         batch.put(Family.META, TOPOLOGY, encode_topology(filed).SerializeToString())
@@ -258,7 +259,7 @@ def _known_topology(engine: Engine, filed: Topology, config_epoch: int = 0) -> T
     return filed
 
 
-def _as_founded(known: Topology, filed: Topology) -> Topology:
+def _as_bootstrapped(known: Topology, filed: Topology) -> Topology:
     """Return the initial topology, updated with the settings that the file may still change.
 
     Nodes that were added to the file are ignored, so that the nodes with the data keep serving.
@@ -275,8 +276,8 @@ def _as_founded(known: Topology, filed: Topology) -> Topology:
         )
     kept = [member for member in filed.members if member.id not in added]
     members = tuple(replace(member, number=number) for number, member in enumerate(kept, 1))
-    before = _grounds(known.partitions, known.members, known.keyspaces)
-    now = _grounds(filed.partitions, members, filed.keyspaces)
+    before = _placement_settings(known.partitions, known.members, known.keyspaces)
+    now = _placement_settings(filed.partitions, members, filed.keyspaces)
     for what in now | before:
         if now.get(what) != before.get(what):
             raise ServeError(
@@ -287,13 +288,13 @@ def _as_founded(known: Topology, filed: Topology) -> Topology:
     return replace(known, name=filed.name, members=members, keyspaces=filed.keyspaces)
 
 
-def _grounds(
+def _placement_settings(
     partitions: int, members: Iterable[Member], keyspaces: Iterable[Keyspace]
 ) -> dict[str, object]:
     """Return the settings that determine partition ownership, keyed by their descriptions."""
-    grounds: dict[str, object] = {"the number of partitions": partitions}
+    settings: dict[str, object] = {"the number of partitions": partitions}
     for one in members:
-        grounds[f"the position of node {one.id} in the list"] = one.number
-        grounds[f"the rack of node {one.id}"] = one.rack
-        grounds[f"the weight of node {one.id}"] = one.weight
-    return grounds | {f"n of keyspace {one.name}": one.n for one in keyspaces}
+        settings[f"the position of node {one.id} in the list"] = one.number
+        settings[f"the rack of node {one.id}"] = one.rack
+        settings[f"the weight of node {one.id}"] = one.weight
+    return settings | {f"n of keyspace {one.name}": one.n for one in keyspaces}

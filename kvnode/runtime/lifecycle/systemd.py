@@ -19,7 +19,7 @@ from kvnode.runtime.admin.readiness import Readiness
 _EVERY_S = 2.0
 
 
-def keep_told(readiness: Readiness, *, every_s: float = _EVERY_S) -> threading.Event:
+def start_notifier(readiness: Readiness, *, every_s: float = _EVERY_S) -> threading.Event:
     """Start a thread that notifies systemd periodically, if systemd started this process.
 
     Return an event that stops the thread.
@@ -27,16 +27,16 @@ def keep_told(readiness: Readiness, *, every_s: float = _EVERY_S) -> threading.E
     over = threading.Event()
     if address := os.environ.get("NOTIFY_SOCKET"):
         how = (address, readiness, every_s, over)
-        threading.Thread(target=_tell_on, args=how, name="systemd", daemon=True).start()
+        threading.Thread(target=_notify_loop, args=how, name="systemd", daemon=True).start()
     return over
 
 
-def _tell_on(address: str, readiness: Readiness, every_s: float, over: threading.Event) -> None:
+def _notify_loop(address: str, readiness: Readiness, every_s: float, over: threading.Event) -> None:
     place = f"\0{address[1:]}" if address.startswith("@") else address
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as speaking:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         while not over.is_set():
             with suppress(OSError):  # for example while systemd restarts
-                speaking.sendto(words(readiness).encode(), place)
+                sender.sendto(words(readiness).encode(), place)
             over.wait(every_s)
 
 

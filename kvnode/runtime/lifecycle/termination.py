@@ -13,8 +13,8 @@ from kvnode.storage.data_directory import DataDirectory
 
 log = logging.getLogger(__name__)
 
-_FOLDER_LOOK_S = 0.5
-_REMOVED_LOOK_S = 0.05
+_FOLDER_POLL_S = 0.5
+_REMOVED_POLL_S = 0.05
 _REMOVED_S = 30.0
 """The longest that a removed node keeps running."""
 
@@ -25,7 +25,7 @@ async def watch_for_the_end(pump: Pump, folder: DataDirectory) -> None:
     A node without its directory would look healthy, and could not be stopped through its pid file.
     """
     while not pump.failed.done():
-        await asyncio.wait((pump.failed,), timeout=_FOLDER_LOOK_S)
+        await asyncio.wait((pump.failed,), timeout=_FOLDER_POLL_S)
         folder.check_there()
     await pump.failed
 
@@ -42,5 +42,5 @@ async def end_if_removed(identity: NodeIdentity, links: Links, stop: asyncio.Eve
         peers = links.peers.values()
         if 2 * sum(peer.epoch >= epoch for peer in peers) > len(peers):
             break
-        await asyncio.sleep(_REMOVED_LOOK_S)
+        await asyncio.sleep(_REMOVED_POLL_S)
     stop.set()

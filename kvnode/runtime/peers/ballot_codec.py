@@ -9,29 +9,29 @@ from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
 from kvproto import peer_pb2
 
-Letter = PeerBallots | PeerStatus
+ControlEvent = PeerBallots | PeerStatus
 
 
-def encode_letters(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberStatus]) -> None:
+def encode_control(frame: peer_pb2.PeerFrame, letters: Sequence[Ballot | MemberStatus]) -> None:
     """Add ballots and status reports to a frame. Only the last status report is kept."""
     for letter in letters:
         if isinstance(letter, Ballot):
             frame.ballots.append(encode_ballot(letter))
         else:
-            frame.standing.CopyFrom(encode_standing(letter))
+            frame.standing.CopyFrom(encode_status(letter))
 
 
-def decode_letters(sender: NodeNumber, frame: peer_pb2.PeerFrame) -> list[Letter]:
+def decode_control(sender: NodeNumber, frame: peer_pb2.PeerFrame) -> list[ControlEvent]:
     """Return the ballots and the status report of a frame.
 
     Raises:
         ValueError: A ballot is of an unknown kind.
     """
-    letters: list[Letter] = []
+    letters: list[ControlEvent] = []
     if frame.ballots:
         letters.append(PeerBallots(sender, [decode_ballot(each) for each in frame.ballots]))
     if frame.HasField("standing"):
-        letters.append(PeerStatus(sender, decode_standing(frame.standing)))
+        letters.append(PeerStatus(sender, decode_status(frame.standing)))
     return letters
 
 
@@ -69,13 +69,13 @@ def decode_ballot(message: peer_pb2.Ballot) -> Ballot:
     )
 
 
-def encode_standing(standing: MemberStatus) -> peer_pb2.Standing:
+def encode_status(standing: MemberStatus) -> peer_pb2.Standing:
     """Convert a status report to its protobuf message."""
     told = standing._asdict() | {"proven": sorted(standing.proven)}
     return peer_pb2.Standing(**told)
 
 
-def decode_standing(message: peer_pb2.Standing) -> MemberStatus:
+def decode_status(message: peer_pb2.Standing) -> MemberStatus:
     """Convert a protobuf message to a status report."""
     return MemberStatus(
         message.epoch,

@@ -47,20 +47,20 @@ from kvnode.runtime.clients.validation import (
     decode_failure,
     encode_failure,
 )
-from kvnode.runtime.peers.ballot_codec import Letter, decode_letters, encode_letters
+from kvnode.runtime.peers.ballot_codec import ControlEvent, decode_control, encode_control
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
-    decode_asks,
-    decode_tells,
-    encode_asks,
-    encode_tells,
+    decode_exchange_requests,
+    decode_exchange_responses,
+    encode_exchange_requests,
+    encode_exchange_responses,
 )
 from kvnode.runtime.peers.settling_codec import (
     BadSettling,
-    decode_settle_asks,
-    decode_settle_tells,
-    encode_settle_asks,
-    encode_settle_tells,
+    decode_settle_requests,
+    decode_settle_responses,
+    encode_settle_requests,
+    encode_settle_responses,
 )
 from kvproto import kv_pb2, peer_pb2
 from kvproto.large import LARGE_BYTES, with_values
@@ -157,8 +157,10 @@ class PeerCodec:
         if not (frame.HasField("exchange_asks") or frame.HasField("settle_asks")):
             return None
         try:
-            settling = decode_settle_asks(frame.settle_asks)
-            return BackgroundRequests(sender, [*decode_asks(frame.exchange_asks), *settling])
+            settling = decode_settle_requests(frame.settle_asks)
+            return BackgroundRequests(
+                sender, [*decode_exchange_requests(frame.exchange_asks), *settling]
+            )
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"background requests: {exc}") from exc
 
@@ -171,19 +173,21 @@ class PeerCodec:
         if not (frame.HasField("exchange_tells") or frame.HasField("settle_tells")):
             return None
         try:
-            settling = decode_settle_tells(frame.settle_tells)
-            return BackgroundResponses(sender, [*decode_tells(frame.exchange_tells), *settling])
+            settling = decode_settle_responses(frame.settle_tells)
+            return BackgroundResponses(
+                sender, [*decode_exchange_responses(frame.exchange_tells), *settling]
+            )
         except (BadExchange, BadSettling) as exc:
             raise BadFrame(f"background responses: {exc}") from exc
 
-    def letters(self, sender: int, frame: peer_pb2.PeerFrame) -> list[Letter]:
+    def letters(self, sender: int, frame: peer_pb2.PeerFrame) -> list[ControlEvent]:
         """Return the frame's Paxos ballots and its sender's status report.
 
         Raises:
             BadFrame: A ballot is malformed.
         """
         try:
-            return decode_letters(sender, frame)
+            return decode_control(sender, frame)
         except ValueError as exc:
             raise BadFrame(f"ballots: {exc}") from exc
 
@@ -201,15 +205,15 @@ class PeerCodec:
         elif kind is PutResult:
             fill_put_results(frame.forward_results, group)
         elif kind in ASKS:
-            encode_asks(frame.exchange_asks, group)
+            encode_exchange_requests(frame.exchange_asks, group)
         elif kind in TELLS:
-            encode_tells(frame.exchange_tells, group)
+            encode_exchange_responses(frame.exchange_tells, group)
         elif kind in SETTLE_REQUESTS:
-            encode_settle_asks(frame.settle_asks, group)
+            encode_settle_requests(frame.settle_asks, group)
         elif kind in SETTLE_TELLS:
-            encode_settle_tells(frame.settle_tells, group)
+            encode_settle_responses(frame.settle_tells, group)
         elif kind is Ballot or kind is MemberStatus:
-            encode_letters(frame, group)
+            encode_control(frame, group)
         else:
             assert kind is Failure, kind
             frame.forward_failures.extend(encode_failure(one, self._validator) for one in group)

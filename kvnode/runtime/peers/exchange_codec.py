@@ -28,9 +28,9 @@ from kvnode.core.scan_messages import SliceRequest, SliceResponse
 from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.slice_codec import (
     decode_slice,
-    decode_slice_ask,
+    decode_slice_request,
     encode_slice,
-    encode_slice_ask,
+    encode_slice_request,
 )
 from kvproto import peer_pb2
 
@@ -44,10 +44,12 @@ class BadExchange(Exception):
     """A peer sent a malformed anti-entropy message."""
 
 
-def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | SliceRequest]) -> None:
+def encode_exchange_requests(
+    columns: peer_pb2.ExchangeAsks, requests: Sequence[Ask | SliceRequest]
+) -> None:
     """Add anti-entropy and scan requests to a frame."""
-    for ask in asks:
-        match ask:
+    for request in requests:
+        match request:
             case RootsRequest(number, lines):
                 columns.roots.add(
                     id=number,
@@ -66,40 +68,46 @@ def encode_asks(columns: peer_pb2.ExchangeAsks, asks: Sequence[Ask | SliceReques
                     id=question, partition=partition, report=report, proven=is_proven
                 )
             case SliceRequest():
-                encode_slice_ask(columns.keys.add(), ask)
+                encode_slice_request(columns.keys.add(), request)
             case _:
-                assert_never(ask)
+                assert_never(request)
 
 
-def decode_asks(columns: peer_pb2.ExchangeAsks) -> list[Ask | SliceRequest]:
+def decode_exchange_requests(columns: peer_pb2.ExchangeAsks) -> list[Ask | SliceRequest]:
     """Return the anti-entropy and scan requests of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent.
     """
-    asks: list[Ask | SliceRequest] = []
+    requests: list[Ask | SliceRequest] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.root, roots.floors, roots.proven)
         lines = tuple(PartitionRoot(Partition(p), root, floors, ok) for p, root, floors, ok in rows)
-        asks.append(RootsRequest(roots.id, lines))
-    asks += [HashesRequest(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes]
-    asks += [
-        decode_slice_ask(keys) if keys.HasField("slice") else _decode_keys_ask(keys)
+        requests.append(RootsRequest(roots.id, lines))
+    requests += [
+        HashesRequest(h.id, Partition(h.partition), _bounded(h.group)) for h in columns.hashes
+    ]
+    requests += [
+        decode_slice_request(keys) if keys.HasField("slice") else _decode_keys_request(keys)
         for keys in columns.keys
     ]
-    asks += [TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over]
-    return asks
+    requests += [
+        TakeOver(o.id, Partition(o.partition), o.report, o.proven) for o in columns.take_over
+    ]
+    return requests
 
 
-def _decode_keys_ask(row: peer_pb2.AskKeys) -> KeysRequest:
+def _decode_keys_request(row: peer_pb2.AskKeys) -> KeysRequest:
     wanted = (Partition(row.partition), row.start, row.end, row.limit)
     return KeysRequest(row.id, *wanted, wants_records=row.records, is_legacy=not row.since_0_3)
 
 
-def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | SliceResponse]) -> None:
+def encode_exchange_responses(
+    columns: peer_pb2.ExchangeTells, responses: Sequence[Tell | SliceResponse]
+) -> None:
     """Add anti-entropy and scan responses to a frame."""
-    for tell in tells:
-        match tell:
+    for response in responses:
+        match response:
             case RootsResponse(number, answers, keeps_nothing, epoch):
                 columns.roots.add(
                     id=number,
@@ -114,49 +122,51 @@ def encode_tells(columns: peer_pb2.ExchangeTells, tells: Sequence[Tell | SliceRe
                 columns.hashes.add(id=number, known=is_known, hash=hashes)
             case KeysResponse():
                 columns.keys.add(
-                    id=tell.id,
-                    known=tell.is_known,
-                    key=tell.keys,
-                    hash=tell.hashes,
-                    last=tell.is_last,
-                    covered=tell.covered,
-                    record=tell.records,
-                    serves=tell.is_busy,
+                    id=response.id,
+                    known=response.is_known,
+                    key=response.keys,
+                    hash=response.hashes,
+                    last=response.is_last,
+                    covered=response.covered,
+                    record=response.records,
+                    serves=response.is_busy,
                 )
             case SliceResponse():
-                encode_slice(columns.slices.add(), tell)
+                encode_slice(columns.slices.add(), response)
             case _:
-                assert_never(tell)
+                assert_never(response)
 
 
-def decode_tells(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
+def decode_exchange_responses(columns: peer_pb2.ExchangeTells) -> list[Tell | SliceResponse]:
     """Return the anti-entropy and scan responses of a frame.
 
     Raises:
         BadExchange: The columns are inconsistent or hold invalid values.
     """
-    tells: list[Tell | SliceResponse] = []
+    responses: list[Tell | SliceResponse] = []
     for roots in columns.roots:
         rows = _rows(roots.partition, roots.verdict, roots.proven, roots.report)
         answers = tuple(
             RootResult(Partition(p), _verdict(verdict), ok, report)
             for p, verdict, ok, report in rows
         )
-        tells.append(RootsResponse(roots.id, answers, roots.keeps_nothing, roots.epoch))
-    tells += [HashesResponse(each.id, each.known, _bounded(each.hash)) for each in columns.hashes]
+        responses.append(RootsResponse(roots.id, answers, roots.keeps_nothing, roots.epoch))
+    responses += [
+        HashesResponse(each.id, each.known, _bounded(each.hash)) for each in columns.hashes
+    ]
     for keys in columns.keys:
         _rows(keys.key, keys.record or keys.hash)
         if not all(map(is_storage_key, keys.key)):
             raise BadExchange("invalid storage key")
         listed, hashes = tuple(map(StorageKey, keys.key)), tuple(keys.hash)
         copies = tuple(map(Encoded, keys.record)), keys.serves
-        told = keys.id, keys.known, listed, hashes, keys.last, keys.covered
-        tells.append(KeysResponse(*told, *copies))
+        fields = keys.id, keys.known, listed, hashes, keys.last, keys.covered
+        responses.append(KeysResponse(*fields, *copies))
     try:
-        tells += map(decode_slice, columns.slices)
+        responses += map(decode_slice, columns.slices)
     except ValueError as exc:
         raise BadExchange(str(exc)) from exc
-    return tells
+    return responses
 
 
 def payload(message: Ask | Tell | SliceRequest | SliceResponse) -> int:

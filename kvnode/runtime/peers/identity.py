@@ -1,4 +1,4 @@
-"""A node's identity towards its peers: its hello, its start number, and their incarnations.
+"""A node's identity in its cluster: its incarnation, its topology, and its hello to peers.
 
 Each run of a node is an *incarnation*. Its start number increases with every start, and every peer
 remembers it. This detects a store that has lost writes:
@@ -13,27 +13,51 @@ remembers it. This detects a store that has lost writes:
 If a peer reports that another incarnation holds this identity (kvnode.runtime.peers.incarnations),
 the node restores its previous start number and exits. A copy that is started repeatedly therefore
 never overtakes the original.
+
+New topologies come from peers and from Paxos decisions. kvnode.runtime.peers.membership chooses a
+node's first one.
+
+Invariants:
+- A topology is durable on this node before it is used.
+- A topology that is older than the current one, or of another cluster, is never installed.
+- A process keeps its member number and partition count. If a topology changes either, as when the
+  node was removed and added again, the process restarts with that topology.
+- The topology alone determines what a node must discard when it gains a partition, also after a
+  crash (kvnode.core.replica).
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import struct
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
 
+from kvnode.core.background_messages import (
+    SETTLE_REQUESTS,
+    BackgroundRequest,
+    BackgroundRequests,
+    BackgroundResponse,
+    RootsRequest,
+    refuse,
+)
 from kvnode.core.batch import Family, WriteBatch
+from kvnode.core.messages import Event, TopologyChanged
 from kvnode.core.node import Node
 from kvnode.core.replica.proofs import note_doubt
+from kvnode.core.ring.ownership_epochs import OwnershipEpochs
 from kvnode.core.ring.topology import FIRST_EPOCH, PLANNED_EPOCH, NodeId, Topology
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.runtime.clock import wall_ms as this_wall_ms
-from kvnode.runtime.peers.codec import Header, new_frame
+from kvnode.runtime.peers.codec import BadFrame, Header, new_frame
 from kvnode.runtime.peers.incarnations import NOBODY, Incarnation, claim_of, unpack
-from kvnode.runtime.peers.membership import Later
-from kvnode.runtime.peers.topology_follower import RETRY_S, TopologyFollower, on_loop
+from kvnode.runtime.peers.membership import Later, Membership, RestartRequired
 from kvnode.runtime.settings.toml import ServeError
-from kvnode.runtime.topology_codec import digest_of_owners, encode_topology
+from kvnode.runtime.topology_codec import decode_topology, digest_of_owners, encode_topology
 from kvnode.storage.port import (
     Engine,
     ReadFailure,
@@ -42,11 +66,11 @@ from kvnode.storage.port import (
     StorageFull,
     StorageStalled,
 )
-from kvproto import peer_pb2
+from kvproto import kv_pb2, peer_pb2
 
 log = logging.getLogger(__name__)
 
-_LIVES = 64
+_INCARNATIONS_MAX = 64
 """How many of its own recent incarnations a store remembers.
 
 A peer that was away for more restarts than this makes the node unproven unnecessarily.
@@ -54,10 +78,32 @@ A peer that was away for more restarts than this makes the node unproven unneces
 _NUMBER = struct.Struct("<Q")
 _OWN_START = b"start"
 _PEER_START = b"peer-start/"
+TOPOLOGY = b"topology"
+"""The key of the current topology in Family.META."""
+RETRY_S = 0.05
+_BEHIND_S = 1.0
+"""How long `wait_for` waits for a topology that another node or a client already knows."""
 
 
-class NodeIdentity(TopologyFollower):
-    """This node's id, member number, incarnation and start number, and those of its peers."""
+def on_loop(delay_s: float, act: Callable[[], None]) -> object:
+    """Schedule a callback on the running event loop."""
+    return asyncio.get_running_loop().call_later(delay_s, act)
+
+
+class Turns(Protocol):
+    """The interface to the pump, which runs the core's turns (kvnode.runtime.pump)."""
+
+    on_decided: Callable[[bytes], None]
+
+    def submit(self, event: Event) -> None:
+        """Queue an event for the next turn."""
+
+    def fail(self, exc: BaseException) -> None:
+        """Stop the node with an error."""
+
+
+class NodeIdentity:
+    """This node's incarnation and topology, and the incarnations that it knows of its peers."""
 
     def __init__(
         self,
@@ -72,12 +118,37 @@ class NodeIdentity(TopologyFollower):
         wall_ms: Callable[[], int] = this_wall_ms,
         later: Later = on_loop,
     ) -> None:
-        """Make it known; `begin_life` makes it durable. `place` is as
-        kvnode.runtime.peers.incarnations says, `meant` as kvnode.core.ring.bootstrap.
+        """Create the identity. `start_incarnation` then makes it durable.
 
-        With `is_restored` its operator vouches that the life known at another place is over.
+        Args:
+            node: The core.
+            node_id: This node's id.
+            engine: The store.
+            incarnation: The fresh number of this run.
+            place: Identifies the machine and data directory (kvnode.runtime.peers.incarnations).
+            is_restored: The operator confirms that the incarnation at another place is gone.
+            meant: The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap).
+            wall_ms: The wall clock.
+            later: Schedules a callback after a number of seconds.
         """
-        super().__init__(node, node_id, engine, meant=meant, later=later)
+        self.id = node_id
+        self.follow: Callable[[], None] = lambda: None
+        """Called after a newer topology has been installed."""
+        self.pump: Turns | None = None
+        self._node = node
+        self._engine = engine
+        self._call_later = later
+        self._membership: Membership | None = None
+        """Set only until the first topology is installed."""
+        if node.topology.is_planned:
+            self._membership = Membership(
+                node_id, node.topology, meant=meant, install_first=self._install_first
+            )
+        self._ownership = OwnershipEpochs(node.topology)
+        self._logged_isolation = ""
+        self._is_restarting = False
+        self._followed = asyncio.Event()
+        """Set whenever a newer topology has been installed."""
         self._wall_ms = wall_ms
         self.number = node.number
         self.incarnation = incarnation
@@ -85,7 +156,7 @@ class NodeIdentity(TopologyFollower):
         self.claimed_ms = self._wall_ms()
         self._is_restored = is_restored
         self.start_number = 0
-        self._lives: tuple[int, ...] = (incarnation,)
+        self._incarnations: tuple[int, ...] = (incarnation,)
         """The incarnations, newest first, whose writes this store has or knows it may lack."""
         self._peers: dict[str, Incarnation] = {}
         self._unwritten: deque[WriteBatch] = deque()
@@ -94,17 +165,19 @@ class NodeIdentity(TopologyFollower):
         self._opens_cursors: dict[int, bool] = {}
         """By member number, from the latest hello of each peer."""
 
-    def begin_life(self) -> None:
+    # ---- incarnations and the handshake --------------------------------------------------
+
+    def start_incarnation(self) -> None:
         """Load the known incarnations, and durably record this one before any dot is issued."""
         batch = WriteBatch()
         found = self._engine.multi_get(Family.META, [_OWN_START])[0]
         if isinstance(found, ReadFailure):
             raise StorageDamaged(f"this node's start number cannot be read: {found.reason}")
         self._start_before = found
-        previous, *lives = _unpack_start(found) if found is not None else (0,)
+        previous, *incarnations = _unpack_start(found) if found is not None else (0,)
         self._peers = known_peers(self._engine)
         self.start_number = previous + 1
-        self._lives = (self.incarnation, *lives)[:_LIVES]
+        self._incarnations = (self.incarnation, *incarnations)[:_INCARNATIONS_MAX]
         batch.put(Family.META, _OWN_START, self._packed_start())
         self._engine.write(batch)
         self._engine.flush()
@@ -125,7 +198,7 @@ class NodeIdentity(TopologyFollower):
 
     def hello(self, to: str) -> peer_pb2.Hello:
         """Return this node's hello for the peer `to`."""
-        known = self.known_life(to)
+        known = self.known_incarnation(to)
         return peer_pb2.Hello(
             node=self.id,
             incarnation=self.incarnation,
@@ -142,7 +215,7 @@ class NodeIdentity(TopologyFollower):
             opens_cursors=True,
         )
 
-    def is_news_to(self, frame: peer_pb2.PeerFrame) -> bool:
+    def needs_topology(self, frame: peer_pb2.PeerFrame) -> bool:
         """Return whether the next hello to this frame's sender must carry the newer topology.
 
         A node that missed many changes or lost its disk may know none of the current members.
@@ -168,7 +241,7 @@ class NodeIdentity(TopologyFollower):
         Otherwise each would trust the other's answer that a key does not exist.
         """
         if self.is_outside:
-            return self.why_apart
+            return self.why_isolated
         ours, theirs = digest_of_owners(self.topology), frame.hello.owners
         if frame.epoch != self.topology.epoch or theirs in (0, ours):
             return None
@@ -180,9 +253,9 @@ class NodeIdentity(TopologyFollower):
 
     def known(self, peer: str) -> tuple[int, int]:
         """Return the newest known (start number, incarnation) of a peer, or (0, 0)."""
-        return self.known_life(peer)[:2]
+        return self.known_incarnation(peer)[:2]
 
-    def known_life(self, peer: str) -> Incarnation:
+    def known_incarnation(self, peer: str) -> Incarnation:
         """Return the newest known incarnation of a peer."""
         return self._peers.get(peer, NOBODY)
 
@@ -191,14 +264,14 @@ class NodeIdentity(TopologyFollower):
 
         `is_answer` means that the hello is a response, in which the peer accepted this node.
         """
-        known, claim = self.known_life(hello.node), claim_of(hello)
+        known, claim = self.known_incarnation(hello.node), claim_of(hello)
         if hello.restored and claim.start <= known.start:
             # The peer will adopt this number as soon as it learns the one known here.
             claim = claim._replace(start=known.start + 1)
         if claim.incarnation != known.incarnation and claim.start > known.start:
             self._remember(hello.node, claim)
-        if hello.known_incarnation not in (0, *self._lives):
-            self._admit_lost_life(hello)
+        if hello.known_incarnation not in (0, *self._incarnations):
+            self._on_unknown_incarnation(hello)
         # Adopt a higher number only once the peer has accepted this node. Until then another copy
         # may be running, and knowing its number gives no right to replace it.
         knows_another = hello.known_incarnation not in (0, self.incarnation)
@@ -206,7 +279,7 @@ class NodeIdentity(TopologyFollower):
             self.start_number = hello.known_start + 1
             self._write_start(WriteBatch())
 
-    def on_refused_for_good(self, why: str) -> None:
+    def on_rejected_permanently(self, why: str) -> None:
         """Restore the previous start number and stop, because another incarnation has this
         identity.
         """
@@ -241,44 +314,13 @@ class NodeIdentity(TopologyFollower):
         if hlc > clock.last:
             clock.observe(Timestamp(hlc), self._wall_ms())
 
-    def _put_in_force(self, topology: Topology) -> None:
-        has_forgotten = self._has_forgotten(topology)
-        super()._put_in_force(topology)
-        if has_forgotten:
-            self._node.replica.doubt(self._node.replica.proving.owned())
-
-    def _keep(self, topology: Topology) -> None:
-        if self._has_forgotten(topology):
-            log.error(
-                "store_is_new epoch=%d: %s was already a member, but its store is empty: its "
-                "reads do not count towards quorums until anti-entropy has repaired its "
-                "partitions",
-                topology.epoch,
-                self.id,
-            )
-            batch = WriteBatch()
-            self._node.agreement.begin_anew(self.incarnation, batch)
-            note_doubt(batch)
-            self._engine.write(batch)  # synced together with the topology
-        super()._keep(topology)
-
-    def _has_forgotten(self, topology: Topology) -> bool:
-        """Return whether this store is new although its node was already a member.
-
-        The sender of the topology may never have met the earlier incarnation, so the hello cannot
-        show this. The first epoch is exempt, and all initial members were up by the first change.
-        """
-        member = topology.member(self.id)
-        is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
-        return is_late and member is not None and member.votes
-
-    def _remember(self, peer: str, life: Incarnation) -> None:
-        self._peers[peer] = life
+    def _remember(self, peer: str, incarnation: Incarnation) -> None:
+        self._peers[peer] = incarnation
         batch = WriteBatch()
-        batch.put(Family.META, _PEER_START + peer.encode(), life.pack())
+        batch.put(Family.META, _PEER_START + peer.encode(), incarnation.pack())
         self._write(batch)
 
-    def _admit_lost_life(self, hello: peer_pb2.Hello) -> None:
+    def _on_unknown_incarnation(self, hello: peer_pb2.Hello) -> None:
         """Mark the store unproven, because a peer knows an incarnation that the store does not."""
         log.error(
             "store_is_older peer=%s knows_start=%d own_start=%d: this node's reads do not "
@@ -292,7 +334,9 @@ class NodeIdentity(TopologyFollower):
         # This batch marks the whole store. The next turn's batch lists the partitions.
         replica.doubt(replica.proving.owned())
         self._node.agreement.begin_anew(self.incarnation, batch)
-        self._lives = (self.incarnation, hello.known_incarnation, *self._lives[1:])[:_LIVES]
+        self._incarnations = (self.incarnation, hello.known_incarnation, *self._incarnations[1:])[
+            :_INCARNATIONS_MAX
+        ]
         note_doubt(batch)
         self._write_start(batch)
 
@@ -301,7 +345,7 @@ class NodeIdentity(TopologyFollower):
         self._write(batch)
 
     def _packed_start(self) -> bytes:
-        return b"".join(map(_NUMBER.pack, (self.start_number, *self._lives)))
+        return b"".join(map(_NUMBER.pack, (self.start_number, *self._incarnations)))
 
     def _write(self, batch: WriteBatch) -> None:
         """Write a batch in order, retrying while the store is stalled or full. This does not
@@ -319,6 +363,216 @@ class NodeIdentity(TopologyFollower):
                 self._later(RETRY_S, self._write_on)
                 return
             self._unwritten.popleft()
+
+    # ---- topology ------------------------------------------------------------------------
+
+    @property
+    def topology(self) -> Topology:
+        """The current topology."""
+        return self._node.topology
+
+    @property
+    def why_isolated(self) -> str:
+        """Why this node is not part of a live cluster and serves no requests, or "" if it is."""
+        if self._membership is not None:
+            return self._membership.why_isolated
+        if self.is_removed:
+            return f"{self.id} was removed from the cluster by epoch {self.topology.epoch}"
+        return ""
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether this node has been removed from the cluster. It stops once the others know."""
+        return self._membership is None and self.topology.member(self.id) is None
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether this is a new node that the running cluster does not list as a member."""
+        return self._membership is not None and self._membership.is_outside
+
+    def _later(self, delay_s: float, act: Callable[[], None]) -> None:
+        self._call_later(delay_s, partial(self._try, act))
+
+    def _try(self, act: Callable[[], None]) -> None:
+        """Run a deferred action. It has no caller to raise to, so a storage error stops the
+        node.
+        """
+        try:
+            act()
+        except StorageError as exc:
+            assert self.pump is not None
+            self.pump.fail(exc)
+
+    def attach(self, pump: Turns) -> None:
+        """Connect to the pump, in order to submit events and receive Paxos decisions."""
+        self.pump = pump
+        pump.on_decided = self.on_decided
+
+    def start_bootstrap(self) -> None:
+        """Start the bootstrap timeout. Call this when the node starts connecting to its peers."""
+        if self._membership is not None:
+            self._membership.begin(self._later)
+
+    def take(self, frame: peer_pb2.PeerFrame) -> None:
+        """Process the hybrid clock and the topology that a frame carries.
+
+        Raises:
+            BadFrame: The topology is invalid for this cluster.
+        """
+        self.observe(frame.hlc)
+        if frame.HasField("topology") and frame.topology.epoch > self._node.topology.epoch:
+            try:
+                self.install(frame.topology)
+            except (ValueError, AssertionError) as exc:
+                raise BadFrame("the topology is not valid for this cluster") from exc
+            except (StorageStalled, StorageFull) as exc:
+                # Peers send it again in their next reply to a frame with the older epoch.
+                log.info("topology_waits epoch=%d why=%s", frame.topology.epoch, exc)
+        if self._membership is not None and frame.HasField("hello"):
+            self._membership.on_hello(frame.hello.node, frame.epoch)
+
+    def is_older(self, frame: peer_pb2.PeerFrame) -> bool:
+        """Return whether a frame's epoch is older than this node's."""
+        return frame.epoch < self._node.topology.epoch
+
+    def reject_stale(
+        self, frame: peer_pb2.PeerFrame, asks: BackgroundRequests
+    ) -> list[BackgroundResponse]:
+        """Remove the stale background requests of a frame, and return their rejections.
+
+        A request is stale if its partition's owners have changed since the frame's epoch.
+        """
+        if self._membership is None and not self.is_older(frame):
+            return []  # the usual case
+        stale = [request for request in asks.asks if self._is_stale(request, frame.epoch)]
+        asks.asks = [request for request in asks.asks if request not in stale]
+        return [response for request in stale if (response := refuse(request)) is not None]
+
+    def _is_stale(self, request: BackgroundRequest, epoch: int) -> bool:
+        if self._membership is not None:
+            return True
+        if isinstance(request, SETTLE_REQUESTS):
+            return False  # it carries its own epoch, or is valid in any
+        lines = request.lines if isinstance(request, RootsRequest) else (request,)
+        return any(self._ownership.since(line.partition) > epoch for line in lines)
+
+    def refuses(self, frame: peer_pb2.PeerFrame) -> bool:
+        """Return whether the reads and writes of a frame must be rejected.
+
+        That is so if the sender uses an older topology, or if this node has none yet and would
+        wrongly answer that keys do not exist.
+        """
+        return self.is_older(frame) or self._membership is not None
+
+    def install(self, message: kv_pb2.Topology) -> None:
+        """Install a newer topology: store it durably, then apply it to the core and the links.
+
+        Raises:
+            ValueError, AssertionError: The topology is invalid, of another cluster, or not newer.
+        """
+        topology = decode_topology(message)
+        if topology.cluster_id != self._node.topology.cluster_id:
+            raise ValueError("the topology belongs to another cluster")
+        if topology.epoch <= self._node.topology.epoch:
+            raise ValueError(f"epoch {topology.epoch} is not newer")
+        if self._membership is None:
+            self._apply_or_restart(topology)
+            return
+        self._membership.on_topology_received(topology)
+        if self.is_outside:
+            self._log_isolation()
+
+    async def wait_for(self, epoch: int) -> None:
+        """Wait until this epoch or a later one is installed, but at most `_BEHIND_S`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_BEHIND_S):
+                while self.topology.epoch < epoch:
+                    self._followed.clear()
+                    await self._followed.wait()
+
+    def on_decided(self, data: bytes) -> None:
+        """Install a topology that the members have agreed on, unless it is already outdated."""
+        message = kv_pb2.Topology.FromString(data)
+        if message.epoch <= self.topology.epoch:
+            return
+        try:
+            self.install(message)
+        except (StorageStalled, StorageFull):
+            self._later(RETRY_S, partial(self.on_decided, data))
+
+    def _install_first(self, topology: Topology) -> None:
+        """Install the first topology, unless one has been installed in the meantime."""
+        if self._membership is None:
+            return
+        try:
+            self._apply_or_restart(topology)
+        except (StorageStalled, StorageFull):
+            self._later(RETRY_S, self._membership.consider)
+
+    def _apply_or_restart(self, topology: Topology) -> None:
+        """Apply a topology in this process, or store it and restart if that is not possible."""
+        if self._is_restarting:
+            return  # the restarted process will receive anything newer
+        member, partitions = topology.member(self.id), self.topology.partitions
+        if member is None or (member.number, topology.partitions) == (
+            self._node.number,
+            partitions,
+        ):
+            self._apply(topology)
+            return
+        self._store(topology)
+        self._is_restarting = True
+        assert self.pump is not None
+        self.pump.fail(RestartRequired(f"{self.id} joins {topology.name}"))
+
+    def _store(self, topology: Topology) -> None:
+        """Store the topology durably, first marking a member's empty store as unproven."""
+        if self._has_forgotten(topology):
+            log.error(
+                "store_is_new epoch=%d: %s was already a member, but its store is empty: its "
+                "reads do not count towards quorums until anti-entropy has repaired its "
+                "partitions",
+                topology.epoch,
+                self.id,
+            )
+            batch = WriteBatch()
+            self._node.agreement.begin_anew(self.incarnation, batch)
+            note_doubt(batch)
+            self._engine.write(batch)  # synced together with the topology
+        batch = WriteBatch()
+        batch.put(Family.META, TOPOLOGY, encode_topology(topology).SerializeToString())
+        self._engine.write(batch)
+        self._engine.flush()
+
+    def _apply(self, topology: Topology) -> None:
+        has_forgotten = self._has_forgotten(topology)
+        self._store(topology)
+        self._membership = None
+        self._followed.set()
+        self._ownership.follow(topology)
+        log.info("topology_changed epoch=%d members=%d", topology.epoch, len(topology.members))
+        self._node.replica.follow(topology)
+        if self.pump is not None:
+            self.pump.submit(TopologyChanged(topology))
+        self.follow()
+        if has_forgotten:
+            self._node.replica.doubt(self._node.replica.proving.owned())
+
+    def _has_forgotten(self, topology: Topology) -> bool:
+        """Return whether this store is new although its node was already a member.
+
+        The sender of the topology may never have met the earlier incarnation, so the hello cannot
+        show this. The first epoch is exempt, and all initial members were up by the first change.
+        """
+        member = topology.member(self.id)
+        is_late = self._membership is not None and topology.epoch > FIRST_EPOCH
+        return is_late and member is not None and member.votes
+
+    def _log_isolation(self) -> None:
+        """Log why this node serves no requests, unless the reason is the same as last time."""
+        if self._logged_isolation != self.why_isolated:
+            self._logged_isolation = self.why_isolated
+            log.error("alarm apart why=%s", self.why_isolated)
 
 
 def known_peers(engine: Engine) -> dict[str, Incarnation]:

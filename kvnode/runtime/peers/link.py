@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 LINK, BULK = "Link", "Bulk"
 _HELLO_S = 5.0
 """The timeout of the handshake, after which the link reconnects."""
-_LOOK_S = 0.1
+_POLL_S = 0.1
 """How often a link that waits to reconnect checks whether its backoff has become shorter."""
 _QUIET = 10
 """An idle stream is pinged after this many times `silence_ms` without a byte."""
@@ -104,7 +104,7 @@ class LinkOwner(Protocol):
     def redial_s(self) -> float:
         """The longest pause before a lost stream reconnects, in seconds."""
 
-    def begin_frame(self, *, told: int) -> peer_pb2.PeerFrame:
+    def begin_frame(self, *, known_epoch: int) -> peer_pb2.PeerFrame:
         """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
 
     def hello(self) -> bytes:
@@ -124,13 +124,13 @@ class LinkOwner(Protocol):
     def on_lost(self, kind: str) -> None:
         """Called when an open stream is lost."""
 
-    def on_heard(self, frame: peer_pb2.PeerFrame) -> None:
+    def on_frame(self, frame: peer_pb2.PeerFrame) -> None:
         """Called for every received frame."""
 
     def on_answers(self, replies: PeerReplies) -> None:
         """Called with the replies to reads, writes and forwarded writes."""
 
-    def on_tells(self, tells: BackgroundResponses) -> None:
+    def on_background_responses(self, tells: BackgroundResponses) -> None:
         """Called with the responses to background requests."""
 
 
@@ -144,7 +144,7 @@ class Link:
         self._stream: ClientEnd | None = None
         self._owes_beat = False
         self._last_why = ""
-        self._told = 0
+        self._known_epoch = 0
         """The newest epoch that the peer has reported, or has been sent on this stream."""
         self.outgoing: Outgoing[PeerMessage] | None = None
 
@@ -180,15 +180,15 @@ class Link:
         peer = self._peer
         while not peer.is_dropped:
             await self._serve_once()
-            await self._rest()
+            await self._back_off()
 
-    async def _rest(self) -> None:
+    async def _back_off(self) -> None:
         """Wait before reconnecting. The wait is cut short if this node has become a member."""
         # The jitter only keeps peers from reconnecting in lockstep.
         share, waited_s = random.uniform(0.2, 1), 0.0
         while (left_s := share * self._peer.redial_s - waited_s) > 0:
-            await asyncio.sleep(min(left_s, _LOOK_S))
-            waited_s += _LOOK_S
+            await asyncio.sleep(min(left_s, _POLL_S))
+            waited_s += _POLL_S
 
     async def _serve_once(self) -> None:
         limits = self._peer.limits
@@ -203,16 +203,14 @@ class Link:
             )
             await self._serve(stream)
         except (StreamEnded, BadFrame, TimeoutError) as exc:
-            self._tell_lost(
-                "the handshake timed out" if isinstance(exc, TimeoutError) else str(exc)
-            )
+            self._log_loss("the handshake timed out" if isinstance(exc, TimeoutError) else str(exc))
         finally:
             if self._stream is not None:
                 self._stream.cancel()
                 self._stream = None
             self._close()
 
-    def _tell_lost(self, why: str) -> None:
+    def _log_loss(self, why: str) -> None:
         """Log why a stream ended, unless the reason is the same as last time."""
         if why != self._last_why:
             self._last_why = why
@@ -224,7 +222,7 @@ class Link:
             await stream.write(peer.hello())
             answer = parse_hello(await _read(stream))
         peer.on_hello(answer)
-        self._told = answer.epoch
+        self._known_epoch = answer.epoch
         self.outgoing = outgoing = Outgoing(
             self._encode,
             payload,
@@ -238,7 +236,7 @@ class Link:
                 tasks.create_task(self._write(stream, outgoing))
                 if not self._is_bulk:
                     peer.on_open()
-                await self._hear(stream)
+                await self._read_frames(stream)
         except BaseExceptionGroup as group:
             if (task := asyncio.current_task()) is not None and task.cancelling():
                 # Before Python 3.13, a task group loses the cancellation if a task fails at that
@@ -253,20 +251,20 @@ class Link:
         await outgoing.run(stream.write, stream)
         raise BadFrame("closed")
 
-    async def _hear(self, stream: ClientEnd) -> None:
+    async def _read_frames(self, stream: ClientEnd) -> None:
         peer = self._peer
         while True:
             frame = parse_frame(await _read(stream))
-            peer.on_heard(frame)
+            peer.on_frame(frame)
             replies = peer.codec.replies(peer.number, frame)
             if replies.writes or replies.reads or replies.forwards:
                 peer.on_answers(replies)
             if (tells := peer.codec.tells(peer.number, frame)) is not None:
-                peer.on_tells(tells)
+                peer.on_background_responses(tells)
 
     def _encode(self, messages: Any) -> bytes:
-        frame = self._peer.begin_frame(told=self._told)
-        self._told = max(self._told, frame.epoch)
+        frame = self._peer.begin_frame(known_epoch=self._known_epoch)
+        self._known_epoch = max(self._known_epoch, frame.epoch)
         if self._owes_beat:
             self._owes_beat = False
             frame.heartbeat.wall_ms = wall_ms()

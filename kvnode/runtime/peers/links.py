@@ -85,7 +85,7 @@ class Peer:
         self._detector = links.detector
         self.epoch = 0
         """The epoch in the peer's latest frame."""
-        self._life = 0
+        self._incarnation = 0
         self._logged_refusal: tuple[str, int] | None = None
         """The reason and log level of the last refusal, so that each is logged once."""
         self._is_behind = False
@@ -107,16 +107,16 @@ class Peer:
             self.link.push(messages)
         if not self.in_flight.is_empty:
             self._detector.on_asked(self.number, now_us())
-        self._judge_backlog()
+        self._check_backlog()
 
     @property
     def redial_s(self) -> float:
         """The longest pause before a lost stream reconnects, in seconds."""
         return _OUTSIDE_S if self._identity.is_outside else self.limits.reconnect_ms / 2_000
 
-    def begin_frame(self, *, told: int) -> peer_pb2.PeerFrame:
+    def begin_frame(self, *, known_epoch: int) -> peer_pb2.PeerFrame:
         """Return a new frame. It carries the topology if that is newer than `known_epoch`."""
-        return self._identity.begin_frame(with_topology=told < self._identity.topology.epoch)
+        return self._identity.begin_frame(with_topology=known_epoch < self._identity.topology.epoch)
 
     def hello(self) -> bytes:
         """Return the first frame of a stream."""
@@ -132,26 +132,26 @@ class Peer:
         """
         self.epoch = frame.epoch
         self._links.take_topology(frame)
-        self._is_behind = self._identity.is_news_to(frame)
+        self._is_behind = self._identity.needs_topology(frame)
         if frame.hello.refused and frame.hello.final:
-            self._identity.on_refused_for_good(frame.hello.reason)
+            self._identity.on_rejected_permanently(frame.hello.reason)
         if frame.hello.refused:
             # While a node joins, one side does not know the current members yet. That needs no
             # operator: the next hello carries the topology, or the joining node raises the alarm.
             is_joining = self._is_behind or self._identity.is_outside
             self._complain(frame.hello.reason, logging.WARNING if is_joining else logging.ERROR)
         if self._identity.is_outside:
-            self._complain(self._identity.why_apart, logging.WARNING)
+            self._complain(self._identity.why_isolated, logging.WARNING)
         if why := self._identity.outdated(frame.hello):
             self._complain(why)
-        if why := judge(self.id, self._identity.known_life(self.id), frame.hello):
+        if why := judge(self.id, self._identity.known_incarnation(self.id), frame.hello):
             self._complain(why)  # that incarnation learns of it when it connects to this node
         if frame.hello.node != self.id:
             self._complain(f"{frame.hello.node!r} answers at {self.address}")
         self._logged_refusal = None
         self._identity.on_hello(frame.hello)
         self._identity.on_linked(frame)
-        self._life = frame.hello.incarnation
+        self._incarnation = frame.hello.incarnation
         self.clock.forget()
         self._note_clock(frame.hello.wall_ms)
 
@@ -159,18 +159,18 @@ class Peer:
         """Report to the failure detector that the main stream has opened."""
         self.in_flight = InFlight()
         if not self.is_dropped:
-            self._links.tell(self._detector.on_opened(self.number, self._life, now_us()))
+            self._links.report(self._detector.on_opened(self.number, self._incarnation, now_us()))
 
     def on_lost(self, kind: str) -> None:
         """Handle the loss of a stream. Its unanswered requests are unknown, so the link as a whole
         fails.
         """
         if kind == LINK:
-            self._links.tell(self._detector.on_lost(self.number, "connection lost", now_us()))
+            self._links.report(self._detector.on_lost(self.number, "connection lost", now_us()))
         else:
             self.link.end()
 
-    def on_heard(self, frame: peer_pb2.PeerFrame) -> None:
+    def on_frame(self, frame: peer_pb2.PeerFrame) -> None:
         """Process the epoch, topology and heartbeat of a received frame.
 
         Raises:
@@ -183,16 +183,16 @@ class Peer:
         beat, now = frame.heartbeat, now_us()
         self._note_clock(beat.wall_ms)
         if beat.echo:
-            self._links.tell(self._detector.on_echo(self.number, beat.echo, now))
+            self._links.report(self._detector.on_echo(self.number, beat.echo, now))
         if beat.draining:
-            self._links.tell(self._detector.on_leaving(self.number, now))
+            self._links.report(self._detector.on_leaving(self.number, now))
 
     def on_answers(self, replies: PeerReplies) -> None:
         """Pass replies to the core and update the failure detector."""
         self.pump.submit(replies)  # first, because a client may be waiting
         self._on_answered(replies.writes, replies.reads, replies.forwards)
 
-    def on_tells(self, tells: BackgroundResponses) -> None:
+    def on_background_responses(self, tells: BackgroundResponses) -> None:
         """Pass background responses to the core and update the failure detector."""
         self._on_answered(tells.tells)
         self.pump.submit(tells)
@@ -201,7 +201,7 @@ class Peer:
         for box in boxes:
             self.in_flight.end(box)
         owes = not self.in_flight.is_empty
-        self._links.tell(self._detector.on_answered(self.number, now_us(), owes=owes))
+        self._links.report(self._detector.on_answered(self.number, now_us(), owes=owes))
         if self.link.outgoing is not None:
             self.link.outgoing.look()
 
@@ -211,11 +211,11 @@ class Peer:
 
     def end(self, why: str) -> None:
         """End both streams. They then reconnect."""
-        self._links.tell(self._detector.on_lost(self.number, why, now_us()))
+        self._links.report(self._detector.on_lost(self.number, why, now_us()))
         self.link.end()
         self.bulk.end()
 
-    def _judge_backlog(self) -> None:
+    def _check_backlog(self) -> None:
         if self.link.is_overfull or self.bulk.is_overfull:
             self.end("the send queue overflowed")
 
@@ -257,7 +257,7 @@ class Links:
         self.peers: dict[NodeNumber, Peer] = {}
         self.detector = FailureDetector(limits, now_us())
         self._watching = tasks.create_task(self._watch())
-        identity.begin_founding()
+        identity.start_bootstrap()
 
     def follow(self, topology: Topology) -> None:
         """Add and drop links, so that there is one to each other member of the topology."""
@@ -289,7 +289,7 @@ class Links:
         """Process the hybrid clock and the topology that a frame carries."""
         self._identity.take(frame)
 
-    def tell(self, changes: list[PeerStateChange]) -> None:
+    def report(self, changes: list[PeerStateChange]) -> None:
         """Log the peers' state changes and submit them to the core."""
         for event, why in changes:
             peer = self.peers.get(event.node)
@@ -310,7 +310,7 @@ class Links:
         while True:
             await asyncio.sleep(max(0, self.detector.next_look() - now_us()) / 1e6)
             look = self.detector.look(now_us())
-            self.tell(look.changes)
+            self.report(look.changes)
             for node in look.redials:
                 self.peers[node].end("silent")
             for node in look.beats:
@@ -334,7 +334,7 @@ class Links:
         ]
 
     def _drop(self, number: NodeNumber, why: str) -> None:
-        self.tell(self.detector.drop(number, why, now_us()))
+        self.report(self.detector.drop(number, why, now_us()))
         self.peers.pop(number).is_dropped = True
         for task in self._running.pop(number):
             task.cancel()

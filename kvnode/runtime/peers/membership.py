@@ -40,7 +40,7 @@ class Membership:
         planned: Topology,
         *,
         meant: Collection[str],
-        begin_by: Callable[[Topology], None],
+        install_first: Callable[[Topology], None],
     ) -> None:
         """Start in the isolated state.
 
@@ -48,12 +48,12 @@ class Membership:
             here: This node's id.
             planned: The topology from its cluster.toml.
             meant: The initial nodes listed in cluster.key (kvnode.core.ring.bootstrap).
-            begin_by: Installs the first topology.
+            install_first: Installs the first topology.
         """
         self._here = here
         self._planned = planned
-        self._founding = Bootstrap(here, planned, meant)
-        self._begin_by = begin_by
+        self._bootstrap = Bootstrap(here, planned, meant)
+        self._install_first = install_first
         self._epochs: dict[str, int] = {}
         """The epoch in each peer's hello. A peer with a newer topology is about to send it."""
         self._newest: Topology | None = None
@@ -66,10 +66,10 @@ class Membership:
         return bool(self._why_outside)
 
     @property
-    def why_apart(self) -> str:
+    def why_isolated(self) -> str:
         """One line for the operator on why this node serves no requests."""
         return self._why_outside or (
-            f"{self._here} is new and has not reached {listed(self._founding.waits_for)} yet: "
+            f"{self._here} is new and has not reached {listed(self._bootstrap.waits_for)} yet: "
             "it serves no requests until it knows whether the cluster is already running"
         )
 
@@ -80,10 +80,10 @@ class Membership:
 
     def on_new(self, peer: str) -> None:
         """Record that a connected peer has no topology yet either."""
-        self._founding.on_new(peer)
+        self._bootstrap.on_new(peer)
         self.consider()
 
-    def on_told(self, topology: Topology) -> None:
+    def on_topology_received(self, topology: Topology) -> None:
         """Record a topology of the running cluster, which may or may not list this node."""
         if self._newest is not None and topology.epoch <= self._newest.epoch:
             return  # the sender is out of date
@@ -110,10 +110,10 @@ class Membership:
         if self.is_outside:
             return
         if self._newest is None:
-            if self._founding.is_due:
-                self._begin_by(replace(self._planned, epoch=FIRST_EPOCH))
-        elif self._founding.has_waited or self._do_most_know(self._newest):
-            self._begin_by(self._newest)
+            if self._bootstrap.is_due:
+                self._install_first(replace(self._planned, epoch=FIRST_EPOCH))
+        elif self._bootstrap.has_waited or self._do_most_know(self._newest):
+            self._install_first(self._newest)
 
     def _do_most_know(self, topology: Topology) -> bool:
         """Return whether enough voters have answered to rule out a newer topology at a majority."""
@@ -122,7 +122,7 @@ class Membership:
         return voters <= heard | {self._here} or 2 * len(heard & voters) > len(voters)
 
     def _on_waited(self) -> None:
-        self._founding.has_waited = True
+        self._bootstrap.has_waited = True
         self.consider()
 
 

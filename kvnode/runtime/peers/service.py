@@ -36,7 +36,7 @@ from kvnode.core.ring.topology import Member, NodeId
 from kvnode.core.scan_messages import SliceResponse, refuse_slice
 from kvnode.core.settings import Limits
 from kvnode.core.versions.record import Encoded
-from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.duplex import converse
 from kvnode.runtime.grpc_wire import Stream, StreamMethod, handlers
 from kvnode.runtime.outbox import InFlight, Outgoing
@@ -71,12 +71,12 @@ class InboundLink:
         self.in_flight = InFlight()
         """The unanswered requests. Both streams of a peer share this object."""
         self.is_bulk = is_bulk
-        self.heard_us = now_us()
+        self.received_us = now_us()
         self.owes_topology = False
         self.owes_heartbeat = False
         self.echo = 0
         """The sequence number of the last heartbeat that was received and not yet answered."""
-        self.hearing: asyncio.Task[None] | None = None
+        self.read_task: asyncio.Task[None] | None = None
         self._service = service
         self.outgoing: Outgoing[PeerMessage] = Outgoing(
             self._encode,
@@ -102,8 +102,8 @@ class InboundLink:
     def end(self) -> None:
         """End the stream even if requests are in flight. The peer then reconnects."""
         self.outgoing.close()
-        if self.hearing is not None:
-            self.hearing.cancel()
+        if self.read_task is not None:
+            self.read_task.cancel()
 
     def answer_heartbeat(self) -> None:
         """Send a heartbeat reply immediately."""
@@ -176,7 +176,7 @@ class PeerService:
         for accepted in list(self._streams.values()):
             accepted.end()
 
-    def tell_topology(self) -> None:
+    def broadcast_topology(self) -> None:
         """Send the new topology to every peer now, ahead of any reply that depends on it."""
         for accepted in self._streams.values():
             accepted.owes_topology = True
@@ -200,7 +200,7 @@ class PeerService:
 
     async def _serve(self, kind: str, stream: Stream) -> None:
         self._require_room()
-        accepted = await self._meet(kind, stream)
+        accepted = await self._handshake(kind, stream)
         self._require_room()  # again, because the store may have blocked during the handshake
         place = (accepted.number, kind)
         for earlier in self._of(accepted.number):
@@ -215,9 +215,9 @@ class PeerService:
         refused = None
         try:
             await converse(
-                hear=self._hear(accepted, stream),
-                speak=accepted.outgoing.run(stream.write, stream),
-                hush=accepted.outgoing.close,
+                reader=self._read_frames(accepted, stream),
+                writer=accepted.outgoing.run(stream.write, stream),
+                stop_writer=accepted.outgoing.close,
             )
         except BadFrame as exc:
             refused = str(exc)
@@ -236,7 +236,7 @@ class PeerService:
         if self._pump.is_blocked:
             raise StreamEnded(Code.UNAVAILABLE, BLOCKED)
 
-    async def _meet(self, kind: str, stream: Stream) -> InboundLink:
+    async def _handshake(self, kind: str, stream: Stream) -> InboundLink:
         """Run the handshake with a timeout. Raise StreamEnded if it fails."""
         try:
             async with asyncio.timeout(_HELLO_S):
@@ -261,7 +261,7 @@ class PeerService:
         self.identity.take(frame)
         # Attach the topology if the sender's is older, so that a new node learns that the cluster
         # is running.
-        reply = self.identity.begin_frame(with_topology=self.identity.is_news_to(frame))
+        reply = self.identity.begin_frame(with_topology=self.identity.needs_topology(frame))
         member = self.identity.topology.member(frame.hello.node)
         refused = await self._refusal(member, frame)
         if refused is not None:
@@ -296,24 +296,24 @@ class PeerService:
             return incarnations.ClaimRefusal(
                 f"{hello.node} is this node's own id, and this node is running", is_final=False
             )
-        known = self.identity.known_life(hello.node)
+        known = self.identity.known_incarnation(hello.node)
         is_beside = bool(self._others(number, hello))
         why = incarnations.question(hello.node, known, hello, is_beside=is_beside)
         if why is None:
             return None
         address = self._overrides.get(member.id, member.address)
         alive = await self._who_answers(address, member.id)
-        beside = self._heard_beside(number, hello)
+        beside = self._other_live_incarnation(number, hello)
         return incarnations.refusal_of(
             known, hello, why, alive=alive, address=address, beside=beside
         )
 
-    def _heard_beside(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
+    def _other_live_incarnation(self, number: NodeNumber, hello: peer_pb2.Hello) -> int:
         """Return another incarnation of the peer that sent a frame recently, or 0."""
         others = self._others(number, hello)
         # The bulk stream may be idle for hours, so use the latest frame on either stream.
-        heard_us = max((one.heard_us for one in others), default=Instant(0))
-        if not others or now_us() - heard_us > 1_000 * self.limits.silence_ms:
+        received_us = max((one.received_us for one in others), default=Instant(0))
+        if not others or now_us() - received_us > 1_000 * self.limits.silence_ms:
             return 0
         return others[0].incarnation
 
@@ -326,8 +326,8 @@ class PeerService:
         found = (self._streams.get((number, kind)) for kind in (LINK, BULK))
         return [accepted for accepted in found if accepted is not None]
 
-    async def _hear(self, accepted: InboundLink, stream: Stream) -> None:
-        accepted.hearing = asyncio.current_task()
+    async def _read_frames(self, accepted: InboundLink, stream: Stream) -> None:
+        accepted.read_task = asyncio.current_task()
         while (data := await stream.read()) is not None:
             self._take_frame(accepted, parse_frame(data))
             await self._pump.has_room()
@@ -338,7 +338,7 @@ class PeerService:
         Raises:
             BadFrame: The frame is malformed.
         """
-        accepted.heard_us = now_us()
+        accepted.received_us = now_us()
         self.identity.take(frame)
         accepted.owes_topology |= self.identity.is_older(frame)
         if frame.HasField("heartbeat"):
@@ -346,7 +346,7 @@ class PeerService:
             accepted.answer_heartbeat()
         requests, failures = self.codec.requests(accepted.number, frame)
         if frame.trace:
-            self._pump.tracing.hear_node(accepted.number, frame)
+            self._pump.tracing.on_peer_frame(accepted.number, frame)
         in_flight, is_bulk = accepted.in_flight, accepted.is_bulk
         for box in (requests.writes, requests.reads, requests.forwards, failures):
             in_flight.begin(box, is_bulk=is_bulk)
@@ -361,15 +361,15 @@ class PeerService:
         if failures:
             accepted.push(list(failures))
         if (asks := self.codec.asks(accepted.number, frame)) is not None:
-            self._take_asks(accepted, asks, frame)
+            self._take_background_requests(accepted, asks, frame)
         for letter in self.codec.letters(accepted.number, frame):
             self._pump.submit(letter)  # these carry their own epoch
 
-    def _take_asks(
+    def _take_background_requests(
         self, accepted: InboundLink, asks: BackgroundRequests, frame: peer_pb2.PeerFrame
     ) -> None:
         accepted.in_flight.begin(asks.asks, is_bulk=accepted.is_bulk)
-        if tells := self.identity.refuse_void(frame, asks):
+        if tells := self.identity.reject_stale(frame, asks):
             accepted.push([*tells])
         if asks.asks:
             self._pump.submit(asks)
@@ -377,10 +377,10 @@ class PeerService:
 
 def _require_own(node: str) -> None:
     """Raise StreamEnded unless the caller's certificate is that of the node it claims to be."""
-    visitor = HERE.get()
-    if not visitor.is_free and visitor.node != node:
-        text = f"this certificate belongs to {visitor.node}, not to {node}"
-        log.warning("peer_refused from=%s why=%s", visitor.address, text)
+    caller = CALLER.get()
+    if not caller.is_unrestricted and caller.node != node:
+        text = f"this certificate belongs to {caller.node}, not to {node}"
+        log.warning("peer_refused from=%s why=%s", caller.address, text)
         raise StreamEnded(Code.PERMISSION_DENIED, text)
 
 

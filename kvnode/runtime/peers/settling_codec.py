@@ -33,21 +33,21 @@ class BadSettling(Exception):
     """A peer sent a malformed message for settling conflicts."""
 
 
-def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> None:
+def encode_settle_requests(rows: peer_pb2.SettleAsks, requests: Sequence[SettleAsk]) -> None:
     """Add settling requests to a frame."""
-    for ask in asks:
-        match ask:
+    for request in requests:
+        match request:
             case StateRequest(number, key, epoch, digest):
                 rows.states.add(id=number, key=key, epoch=epoch, digest=digest)
             case LogLosers():
                 rows.logs.add(
-                    id=ask.id,
-                    key=ask.key,
-                    fence=_fence(ask.fence),
-                    time_ms=ask.time_ms,
-                    winner=_dots((ask.winner,)),
-                    losers=_dots(ask.losers),
-                    rule=ask.rule,
+                    id=request.id,
+                    key=request.key,
+                    fence=_fence(request.fence),
+                    time_ms=request.time_ms,
+                    winner=_dots((request.winner,)),
+                    losers=_dots(request.losers),
+                    rule=request.rule,
                 )
             case Prune(number, key, fence, losers):
                 rows.prunes.add(id=number, key=key, fence=_fence(fence), losers=_dots(losers))
@@ -55,56 +55,56 @@ def encode_settle_asks(rows: peer_pb2.SettleAsks, asks: Sequence[SettleAsk]) -> 
                 names, values = ([entry[at] for entry in entries] for at in (0, 1))
                 rows.keeps.add(id=number, name=names, value=values)
             case _:
-                assert_never(ask)
+                assert_never(request)
 
 
-def decode_settle_asks(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
+def decode_settle_requests(rows: peer_pb2.SettleAsks) -> list[SettleAsk]:
     """Return the settling requests of a frame.
 
     Raises:
         BadSettling: A key, dot or rule is invalid.
     """
-    asks: list[SettleAsk] = [
+    requests: list[SettleAsk] = [
         StateRequest(row.id, _key(row.key), row.epoch, row.digest) for row in rows.states
     ]
-    asks += [_decode_log(row) for row in rows.logs]
-    asks += [
+    requests += [_decode_log(row) for row in rows.logs]
+    requests += [
         Prune(row.id, _key(row.key), _decode_fence(row.fence), _decode_dots(row.losers))
         for row in rows.prunes
     ]
-    asks += [_decode_keep(row) for row in rows.keeps]
-    return asks
+    requests += [_decode_keep(row) for row in rows.keeps]
+    return requests
 
 
-def encode_settle_tells(rows: peer_pb2.SettleTells, tells: Sequence[SettleTell]) -> None:
+def encode_settle_responses(rows: peer_pb2.SettleTells, responses: Sequence[SettleTell]) -> None:
     """Add settling responses to a frame."""
-    for tell in tells:
-        match tell:
+    for response in responses:
+        match response:
             case StateResponse():
                 rows.states.add(
-                    id=tell.id,
-                    known=tell.is_known,
-                    incarnation=tell.actor,
-                    same=tell.is_same,
-                    record=tell.record,
+                    id=response.id,
+                    known=response.is_known,
+                    incarnation=response.actor,
+                    same=response.is_same,
+                    record=response.record,
                 )
             case LoggedResponse(number, is_done):
                 rows.logged.add(id=number, done=is_done)
             case PrunedResponse(number, is_done):
                 rows.pruned.add(id=number, done=is_done)
             case _:
-                assert_never(tell)
+                assert_never(response)
 
 
-def decode_settle_tells(rows: peer_pb2.SettleTells) -> list[SettleTell]:
+def decode_settle_responses(rows: peer_pb2.SettleTells) -> list[SettleTell]:
     """Return the settling responses of a frame."""
-    tells: list[SettleTell] = [
+    responses: list[SettleTell] = [
         StateResponse(row.id, row.known, row.incarnation, row.same, row.record)
         for row in rows.states
     ]
-    tells += [LoggedResponse(row.id, row.done) for row in rows.logged]
-    tells += [PrunedResponse(row.id, row.done) for row in rows.pruned]
-    return tells
+    responses += [LoggedResponse(row.id, row.done) for row in rows.logged]
+    responses += [PrunedResponse(row.id, row.done) for row in rows.pruned]
+    return responses
 
 
 def payload(message: SettleAsk | SettleTell) -> int:

@@ -17,49 +17,54 @@ from kvproto import peer_pb2
 _STATUSES = tuple(Status)
 
 
-def encode_slice_ask(row: peer_pb2.AskKeys, ask: SliceRequest) -> None:
+def encode_slice_request(row: peer_pb2.AskKeys, request: SliceRequest) -> None:
     """Encode a slice request into a row."""
-    span = ask.span
-    row.id, row.partition, row.start, row.end = ask.id, ask.partition, span.start, span.end
+    span = request.span
+    row.id, row.partition, row.start, row.end = request.id, request.partition, span.start, span.end
     row.limit = 1  # for older nodes, which treat this as a keys request
     row.slice.head, row.slice.plain, row.slice.reverse = span.head, span.is_plain, span.is_reverse
-    row.slice.limit, row.slice.room = ask.limit, ask.room
-    row.slice.records, row.slice.alone = ask.with_records, ask.is_alone
-    row.slice.brief, row.slice.entries_only = ask.is_brief, span.is_entries_only
+    row.slice.limit, row.slice.room = request.limit, request.room
+    row.slice.records, row.slice.alone = request.with_records, request.is_alone
+    row.slice.brief, row.slice.entries_only = request.is_brief, span.is_entries_only
 
 
-def decode_slice_ask(row: peer_pb2.AskKeys) -> SliceRequest:
+def decode_slice_request(row: peer_pb2.AskKeys) -> SliceRequest:
     """Decode the slice request in a row."""
-    said = row.slice
+    fields = row.slice
     span = KeyRange(
         row.start,
         row.end,
-        said.head,
-        is_plain=said.plain,
-        is_reverse=said.reverse,
-        is_entries_only=said.entries_only,
+        fields.head,
+        is_plain=fields.plain,
+        is_reverse=fields.reverse,
+        is_entries_only=fields.entries_only,
     )
     return SliceRequest(
         row.id,
         Partition(row.partition),
         span,
-        said.limit,
-        said.room,
-        with_records=said.records,
-        is_alone=said.alone,
-        is_brief=said.brief,
+        fields.limit,
+        fields.room,
+        with_records=fields.records,
+        is_alone=fields.alone,
+        is_brief=fields.brief,
     )
 
 
-def encode_slice(row: peer_pb2.TellSlice, tell: SliceResponse) -> None:
+def encode_slice(row: peer_pb2.TellSlice, response: SliceResponse) -> None:
     """Encode a slice response into a row."""
-    row.id, row.status, row.place, row.looked = tell.id, tell.status, tell.place, tell.looked
-    row.key.extend(tell.keys)
-    row.state.extend(tell.states)
-    if any(lasts != FOREVER for lasts in tell.lasts):
-        row.lasts.extend(tell.lasts)
-    row.record.extend(tell.records)
-    row.digest = tell.digest
+    row.id, row.status, row.place, row.looked = (
+        response.id,
+        response.status,
+        response.place,
+        response.looked,
+    )
+    row.key.extend(response.keys)
+    row.state.extend(response.states)
+    if any(lasts != FOREVER for lasts in response.lasts):
+        row.lasts.extend(response.lasts)
+    row.record.extend(response.records)
+    row.digest = response.digest
 
 
 def decode_slice(row: peer_pb2.TellSlice) -> SliceResponse:

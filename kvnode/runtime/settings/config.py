@@ -40,12 +40,12 @@ __all__ = [
     "ConfigError",
     "NodeConfig",
     "default_config",
+    "initial_topology",
     "load",
     "parse",
     "render",
     "render_defaults",
     "settings_now",
-    "topology_at_birth",
 ]
 
 _HEADING = (
@@ -152,7 +152,7 @@ def default_config(
     return parse(f"[cluster]\nname = {_quoted(name)}\n" + "".join(blocks), "default configuration")
 
 
-def topology_at_birth(config: ClusterConfig, cluster_id: bytes) -> Topology:
+def initial_topology(config: ClusterConfig, cluster_id: bytes) -> Topology:
     """Return the initial topology. Nodes are numbered from 1 in file order."""
     members = [
         Member(

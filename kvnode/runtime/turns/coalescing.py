@@ -18,7 +18,7 @@ from collections.abc import Callable
 from kvnode.core.constants import STARVED_SHARE, TURN_GAP_MS_MOST, TURN_GAP_SHARE
 from kvnode.core.settings import Limits
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 """Between two questions to the system."""
 _GAIN = 0.4
 """Seconds of gap for each of waiting too much: from none to the most in a third of a second."""
@@ -36,12 +36,12 @@ class Coalescing:
         self._waited_s = waited_s
         self._most_s = min(TURN_GAP_MS_MOST, TURN_GAP_SHARE * limits.failover_ms) / 1_000
         self._gap_s = 0.0
-        self._looked_at = -_LOOK_S
+        self._looked_at = -_POLL_S
         self._had_waited_s = waited_s()
 
     def gap_s(self, now: float) -> float:
         """Return how long after the last turn's beginning the next is to begin at the soonest."""
-        if (passed_s := now - self._looked_at) >= _LOOK_S:
+        if (passed_s := now - self._looked_at) >= _POLL_S:
             waited_s = self._waited_s()
             too_much_s = waited_s - self._had_waited_s - STARVED_SHARE * passed_s
             self._gap_s = min(max(self._gap_s + _GAIN * too_much_s, 0.0), self._most_s)

@@ -138,7 +138,7 @@ def _floors_kept() -> Sequence[Place]:
 @mutant("a lost life is not admitted", breaks="5-lost-life-is-doubted", seed=5)
 def _lost_life_ignored() -> Sequence[Place]:
     """A wiped or restored store does not heed that others know of later lives of its node."""
-    return [(NodeIdentity, "_admit_lost_life", lambda self, hello: None)]
+    return [(NodeIdentity, "_on_unknown_incarnation", lambda self, hello: None)]
 
 
 @mutant("lost ends of the log are not told", breaks="5-damage-is-doubted", seed=2)

@@ -50,9 +50,9 @@ class Store:
         self.now = NOW
         self.is_busy = False
         self.scans = 0
-        self.begin_life(at)
+        self.start_incarnation(at)
 
-    def begin_life(self, at: Topology) -> None:
+    def start_incarnation(self, at: Topology) -> None:
         floors, trees = NodeClock(), trees_of(at)
         floors.load(scan_all(self.engine, Family.FLOORS))
         trees.load(scan_all(self.engine, Family.TREES))
@@ -153,7 +153,7 @@ def test_nothing_is_read_while_nothing_was_dropped_nor_once_all_is_cleaned() -> 
     store.scans = 0
     store.clean()
     assert (store.scans, store.cleanup.next_wake()) == (0, None)
-    store.begin_life(DROPPED)
+    store.start_incarnation(DROPPED)
     store.clean()
     assert store.scans == 1  # the row that says so
     store.replica.follow(changed(AGAIN, [DropKeyspace("carts")], b"4"))
@@ -173,7 +173,7 @@ def test_a_crash_between_any_two_batches_loses_nothing_but_time(keeps: int) -> N
         store.engine.flush()
         store.clean(turns=1)
         store.engine.crash(keep=keeps)
-        store.begin_life(DROPPED)
+        store.start_incarnation(DROPPED)
         store.replica.trees.recount(None, estimate=len(store.names(Family.RECORDS)))
         store.check()
     assert len(store.names(Family.RECORDS)) == COUNT // 2
@@ -191,7 +191,7 @@ def test_after_a_restart_it_goes_on_where_it_was_unless_the_store_is_in_doubt() 
         beyond = CleanupProgress(0, DROPPED.epoch, 0, b"\xff" * 9)
         store.replica.batch.put(Family.META, CLEANED, beyond.encode())
         store.engine.write(store.replica.end())
-        store.begin_life(DROPPED)
+        store.start_incarnation(DROPPED)
         if is_in_doubt:
             store.replica.doubt([store.replica.trees.partition_of(place)])
         store.clean()
@@ -300,9 +300,9 @@ def test_of_a_partition_that_moves_it_stays_until_all_who_own_it_now_have_it() -
     left = {name for name in names if partition_of(name) == place}
     assert {*store.names(Family.RECORDS)} == owned | left
     still = replace(settled, epoch=10)
-    store.begin_life(still)
+    store.start_incarnation(still)
     store.clean(turns=1)
-    store.begin_life(still)  # in mid-walk
+    store.start_incarnation(still)  # in mid-walk
     store.clean()
     assert {*store.names(Family.RECORDS)} == owned
     assert store.cleanup.next_wake() is None

@@ -147,7 +147,7 @@ class Site(Driven):
         self.validator = validator(self.node.topology, now=now_us(), **limits)
         self.validator._now_us = now_us
         self.identity = NodeIdentity(self.node, NodeId("n1"), self.engine, ACTOR)
-        self.identity.begin_life()
+        self.identity.start_incarnation()
         self.identity.pump = self.pump
         self.codec = PeerCodec(self.validator, now_us)
         self.clients = ClientService(self.node, self.validator, self.pump, self.limits)

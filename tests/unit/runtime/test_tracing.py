@@ -85,7 +85,7 @@ def got(number: int) -> GetResult:
 
 def test_owners_hear_under_which_trace_they_are_asked():
     traces = tracing_of({101: (5, 1), 102: (5, 2)})
-    traces.hear_client(5, gets(g1=CALLER))
+    traces.on_client_frame(5, gets(g1=CALLER))
     told = propagated(traces, read(101), read(102), read(103))
     assert told == {101: CALLER}, "the client's own trace, where nobody collects spans"
     traces.end(5, [got(2), got(1)])
@@ -96,7 +96,7 @@ def test_owners_hear_under_which_trace_they_are_asked():
 def test_where_spans_are_collected_what_follows_lies_within_them():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
-    traces.hear_client(5, gets(g1=CALLER))
+    traces.on_client_frame(5, gets(g1=CALLER))
     assert propagated(traces, read(101)) == {101: CALLER._replace(parent_id=b"get-----")}
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
     assert spans.ended == [("get", CALLER, "timeout")]
@@ -107,7 +107,7 @@ def test_an_owner_tells_of_its_part_and_answers_do_not_pass_for_questions():
     traces = tracing_of({101: (5, 1)}, spans)
     frame = peer_pb2.PeerFrame(trace=pack([(101, CALLER), (102, CALLER)]))
     frame.reads.id.append(101)
-    traces.hear_node(2, frame)
+    traces.on_peer_frame(2, frame)
     answer = ReplicaReadReply(101, Status.DONE, Encoded(b""), True)
     assert propagated(traces, answer) == {}
     traces.end(-3, [answer])
@@ -121,7 +121,7 @@ def replicating(spans: Spans, *numbers: int) -> Tracing:
     traces = tracing_of({}, spans)
     frame = peer_pb2.PeerFrame(trace=pack((number, CALLER) for number in numbers))
     frame.writes.id.extend(numbers)
-    traces.hear_node(2, frame)
+    traces.on_peer_frame(2, frame)
     return traces
 
 
@@ -158,7 +158,7 @@ def test_what_nobody_waits_for_is_forgotten_and_what_is_kept_is_bounded(monkeypa
     monkeypatch.setattr(tracing, "OPEN_MAX", 2)
     spans = Spans()
     traces = tracing_of({}, spans)
-    traces.hear_client(5, gets(g1=CALLER, g2=CALLER, g3=CALLER))
+    traces.on_client_frame(5, gets(g1=CALLER, g2=CALLER, g3=CALLER))
     assert len(traces.open) == 2
     traces.end(6, [PutResult(1, b"", (), 0)])
     traces.forget(5)
@@ -217,7 +217,7 @@ def test_opentelemetrys_spans_are_children_of_the_callers():
     kept, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(kept))
     traces = tracing_of({101: (5, 1)}, span_export.SpanExporter(provider).begin_span)
-    traces.hear_client(5, gets(g1=CALLER))
+    traces.on_client_frame(5, gets(g1=CALLER))
     (within,) = propagated(traces, read(101)).values()
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
     (span,) = kept.get_finished_spans()

@@ -116,7 +116,7 @@ def test_chunks_go_also_where_it_was_forgotten_that_their_record_has_any(
         _sweep(store)
         for name in names:
             put_ahead(engine, name, LARGE)
-            store.let_go()
+            store.drop_unclaimed()
         put(engine, *((name, b"small") for name in names[:9]))
         assert set(chunks_held(engine)) > set(chunks_needed(engine))
         _sweep(store)
@@ -175,10 +175,10 @@ def test_what_was_staged_and_never_came_is_let_go(path: Path) -> None:
         for _ in engine.stage(Family.RECORDS, b"a", LARGE):
             pass
         store = engine._open_store()
-        store.let_go()
+        store.drop_unclaimed()
         put(engine, (b"b", b""))
         assert len(chunks_held(engine)) == 8  # it may still come
-        store.let_go()
+        store.drop_unclaimed()
         put(engine, (b"b", b""))
         assert chunks_held(engine) == []
         put(engine, (b"a", b"1" + LARGE))
@@ -230,7 +230,7 @@ def test_a_rebuilt_store_has_records_whole_and_so_has_who_only_reads(path: Path)
         assert reader.multi_get(Family.RECORDS, [b"a"]) == [LARGE]
         reader.close()
     store = chunks.ChunkedStore(path, tuning=Tuning(), read_only=True, is_salvage=True)
-    assert store.scan_what_reads(Family.RECORDS, b"", None, 9) == ([(b"a", LARGE)], None)
+    assert store.scan_readable(Family.RECORDS, b"", None, 9) == ([(b"a", LARGE)], None)
     store.close()
     rebuild(path, "a test", tuning=Tuning())
     with opened(path) as engine:
@@ -373,8 +373,8 @@ class _ChunksAgainstDict(RuleBasedStateMachine):
         self.durable = dict(self.visible)
 
     @rule()
-    def let_go(self) -> None:
-        self.engine._open_store().let_go()
+    def drop_unclaimed(self) -> None:
+        self.engine._open_store().drop_unclaimed()
 
     @rule()
     def sweep(self) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.core.batch import Change, Family
 from kvnode.storage import compaction_policy
-from kvnode.storage.compaction import CALM_LOOKS, MERGED_FROM, Compactor
+from kvnode.storage.compaction import CALM_POLLS, MERGED_FROM, Compactor
 from kvnode.storage.compaction_policy import disk_bytes, free_bytes
 from kvnode.storage.rocks import RocksStore, Tuning
 from tests.support.stores import small_disk, wait_until
@@ -32,7 +32,7 @@ class Told:
     def families(self) -> Sequence[Family]:
         return [*Family]
 
-    def figure(self, family: Family, name: str) -> int:
+    def int_property(self, family: Family, name: str) -> int:
         return self.figures.get(name, 0)
 
     def last_write(self) -> int:
@@ -59,13 +59,13 @@ def test_what_may_replace_others_is_merged_once_nobody_writes_and_until_that_is_
 ) -> None:
     store, tidying = Told(), Compactor(tmp_path)
     for store.written in (1, 2):
-        tidying.look(store)
+        tidying.poll(store)
     assert store.triggers == []
     for _ in range(3):
-        tidying.look(store)
+        tidying.poll(store)
     assert store.triggers == ["1"]
     store.figures = {}
-    tidying.look(store)
+    tidying.poll(store)
     assert store.triggers == ["1", str(MERGED_FROM)]
 
 
@@ -77,15 +77,15 @@ def test_ranges_that_are_emptied_one_after_another_cost_one_merge_unless_room_is
     store.figures = {}
     for _ in range(20):
         tidying.has_emptied = True
-        tidying.look(store)
+        tidying.poll(store)
     assert store.triggers == []
-    for _ in range(CALM_LOOKS):
-        tidying.look(store)
+    for _ in range(CALM_POLLS):
+        tidying.poll(store)
     assert store.triggers == ["1"]
     monkeypatch.setattr(compaction_policy, "free_bytes", lambda _: store.size_bytes() - 1)
     short, tidying = Told(), Compactor(tmp_path)
     tidying.has_emptied = True
-    tidying.look(short)
+    tidying.poll(short)
     assert short.triggers == ["1"]
 
 
@@ -94,8 +94,8 @@ def test_a_range_that_was_emptied_gives_its_room_back_on_a_large_disk_too(tmp_pa
     with closing(RocksStore(tmp_path / "store", tuning=Tuning(write_buffer=4 * _MIB))) as store:
         for first in range(0, 20_000, 1_000):
             names = [b"%08d" % number for number in range(first, first + 1_000)]
-            store.write_patiently([(Family.RECORDS, name, os.urandom(1_000)) for name in names])
-        store.write_patiently([], [(Family.RECORDS, b"", b"%08d" % 15_000)])
+            store.write_blocking([(Family.RECORDS, name, os.urandom(1_000)) for name in names])
+        store.write_blocking([], [(Family.RECORDS, b"", b"%08d" % 15_000)])
 
         def is_given_back() -> bool:
             store.tidy()
@@ -116,7 +116,7 @@ def test_a_disk_that_is_filled_and_emptied_has_as_much_room_each_time(
         for _ in range(3):
             names = _fill(store, disk, length)
             counts.append(len(names))
-            store.write_patiently([(Family.RECORDS, name, None) for name in names])
+            store.write_blocking([(Family.RECORDS, name, None) for name in names])
             wait_until(partial(_is_empty_after_tidying, store, disk))
     assert min(counts) > 0.9 * max(counts)
 
@@ -126,7 +126,7 @@ def test_what_is_replaced_by_less_gives_its_room_back_once_nobody_writes(tmp_pat
     """As a value by the marker of its deletion, which stays while an owner is away."""
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000)
-        store.write_patiently([(Family.RECORDS, name, b"gone") for name in names])
+        store.write_blocking([(Family.RECORDS, name, b"gone") for name in names])
         wait_until(partial(_is_empty_after_tidying, store, disk))
 
 
@@ -135,7 +135,7 @@ def test_what_is_half_deleted_gives_back_half(tmp_path: Path) -> None:
     """Though each file holds large records that stay, and there is no room to write all anew."""
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000)
-        store.write_patiently([(Family.RECORDS, name, None) for name in names[::2]])
+        store.write_blocking([(Family.RECORDS, name, None) for name in names[::2]])
 
         def is_half_free() -> bool:
             store.tidy()
@@ -156,7 +156,7 @@ def _fill(store: RocksStore, disk: Path, length: int) -> list[bytes]:
     names: list[bytes] = []
     while free_bytes(disk) > 16 << 20:
         some = [b"%08d" % number for number in range(len(names), len(names) + 200_000 // length)]
-        store.write_patiently([(Family.RECORDS, name, os.urandom(length)) for name in some])
+        store.write_blocking([(Family.RECORDS, name, os.urandom(length)) for name in some])
         names += some
     return names
 

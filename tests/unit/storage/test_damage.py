@@ -156,7 +156,7 @@ def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
     assert engine._store is not None
     store = engine._store
     # One memtable is full; the thread that writes it out is RocksDB's own.
-    wait_until(lambda: store.figure(Family.RECORDS, "num-files-at-level0") == 1)
+    wait_until(lambda: store.int_property(Family.RECORDS, "num-files-at-level0") == 1)
     copy = copy_live(path)
     engine.close(clean=False)
     for log in copy.glob("*.log"):
@@ -254,7 +254,7 @@ def test_a_salvage_reads_what_is_not_in_a_missing_table(path: Path) -> None:
     assert store.get(Family.META, [b"fact"]) == [b"kept"]
     with pytest.raises(StorageDamaged):
         store.get(Family.RECORDS, [key(1)])
-    assert store.scan_what_reads(Family.RECORDS, b"", None, 9)[1] is not None
+    assert store.scan_readable(Family.RECORDS, b"", None, 9)[1] is not None
     store.close()
 
 

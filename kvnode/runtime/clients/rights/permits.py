@@ -29,36 +29,36 @@ from kvnode.core.ring.changes import DEFAULT_KEYSPACE
 from kvnode.core.ring.topology import Topology
 from kvnode.core.scan_messages import ClientList
 from kvnode.core.users.rights import Role, User
-from kvnode.runtime.access.principals import ANYBODY, HERE, Principal, denial, login_failed
+from kvnode.runtime.access.principals import ANYBODY, CALLER, Principal, denial, login_failed
 from kvnode.runtime.clients.lists import list_of
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
 
 Op = TypeVar("Op", ClientGet, ClientPut)
 
-_LAST_WORDS_S = 0.5
+_FLUSH_S = 0.5
 
 
 class AuthorizingValidator(Validator):
     """Validates input, and checks that the caller is permitted to send it."""
 
-    _told: tuple[Topology, Topology] | None = None
+    _for_clients: tuple[Topology, Topology] | None = None
     """Caches the current topology together with its copy for clients."""
 
     @property
     def topology(self) -> Topology:
         """The current topology as clients see it, without the users."""
         known = self._topology()
-        if self._told is None or self._told[0] is not known:
-            self._told = known, replace(known, users=())
-        return self._told[1]
+        if self._for_clients is None or self._for_clients[0] is not known:
+            self._for_clients = known, replace(known, users=())
+        return self._for_clients[1]
 
     def decode_gets(
         self, columns: kv_pb2.Gets, keyspaces: Sequence[str], *, epoch: int = 0
     ) -> tuple[list[ClientGet], list[Failure]]:
         """Return the valid and permitted gets of a frame, and a failure for each of the others."""
         gets, failures = super().decode_gets(columns, keyspaces, epoch=epoch)
-        return _judged(gets, failures, Outcome.NONE)
+        return _authorize_all(gets, failures, Outcome.NONE)
 
     def decode_digests(
         self, columns: kv_pb2.Digests, keyspaces: Sequence[str], *, epoch: int
@@ -68,10 +68,10 @@ class AuthorizingValidator(Validator):
         The node that receives the matching get reports the error.
         """
         asks, answers = super().decode_digests(columns, keyspaces, epoch=epoch)
-        visitor = HERE.get()
-        if visitor.is_free or visitor.node:
+        caller = CALLER.get()
+        if caller.is_unrestricted or caller.node:
             return asks, answers
-        user, allowed = visitor.find(), []
+        user, allowed = caller.find(), []
         for ask in asks:
             key = b"" if is_part(ask.key) else decode_key(ask.key).partition_part
             if user is not None and user.may(Role.READ, ask.keyspace.name, key):
@@ -85,7 +85,7 @@ class AuthorizingValidator(Validator):
     ) -> tuple[list[ClientPut], list[Failure]]:
         """Return the valid and permitted puts of a frame, and a failure for each of the others."""
         puts, failures = super().decode_puts(columns, keyspaces, is_forwarded=is_forwarded)
-        return _judged(puts, failures, Outcome.NOT_APPLIED)
+        return _authorize_all(puts, failures, Outcome.NOT_APPLIED)
 
     def get(self, op_id: int, request: kv_pb2.GetRequest, timeout_ms: int) -> ClientGet:
         """Return the get of a unary call.
@@ -118,15 +118,17 @@ class AuthorizingValidator(Validator):
         return _required(put)
 
 
-def _judged(
+def _authorize_all(
     ops: list[Op], failures: list[Failure], outcome: Outcome
 ) -> tuple[list[Op], list[Failure]]:
-    visitor = HERE.get()
-    if visitor.is_free or visitor.node:  # a forwarding node has already checked its own callers
+    caller = CALLER.get()
+    if (
+        caller.is_unrestricted or caller.node
+    ):  # a forwarding node has already checked its own callers
         return ops, failures
-    user = visitor.find()
+    user = caller.find()
     if user is None:
-        _part(visitor)
+        _disconnect(caller)
     elif user.may(Role.READ) and user.may(Role.WRITE):
         return ops, failures
     allowed = []
@@ -141,19 +143,19 @@ def _judged(
 
 def _required(op: Op) -> Op:
     """Return `op` if the caller may run it, and raise InvalidOperation otherwise."""
-    visitor = HERE.get()
-    if visitor.is_free or visitor.node:
+    caller = CALLER.get()
+    if caller.is_unrestricted or caller.node:
         return op
-    if (user := visitor.find()) is None:
-        _part(visitor)
+    if (user := caller.find()) is None:
+        _disconnect(caller)
     if refusal := _refusal(user, op):
         raise refusal
     return op
 
 
-def _part(visitor: Principal) -> None:
+def _disconnect(caller: Principal) -> None:
     """Disconnect a deleted user, after a delay that lets the error reach the client."""
-    asyncio.get_running_loop().call_later(_LAST_WORDS_S, visitor.hang_up)
+    asyncio.get_running_loop().call_later(_FLUSH_S, caller.hang_up)
 
 
 def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation | None:
@@ -178,8 +180,8 @@ def _refusal(user: User | None, op: ClientGet | ClientPut) -> InvalidOperation |
 
 def limited_user() -> User | None:
     """Return the calling user, unless the caller may read and write everything."""
-    visitor = HERE.get()
-    if visitor.is_free or (user := visitor.find()) is None:
+    caller = CALLER.get()
+    if caller.is_unrestricted or (user := caller.find()) is None:
         return None  # A node, or a removed user whose operations have already been refused.
     return None if user.may(Role.READ) and user.may(Role.WRITE) else user
 
@@ -195,11 +197,11 @@ def list_for_caller(
     whole = request.what == kv_pb2.LIST_RECORDS  # No other kind of scan includes parts.
     prefix = request.collection or (b"" if whole else request.prefix)
     require(Role.READ, request.keyspace or DEFAULT_KEYSPACE, prefix)
-    judged = HERE.set(ANYBODY)
+    token = CALLER.set(ANYBODY)
     try:
         return list_of(validator, request, timeout_ms)
     finally:
-        HERE.reset(judged)
+        CALLER.reset(token)
 
 
 def denied(user: User, role: Role, keyspace: str) -> InvalidOperation:
@@ -245,15 +247,15 @@ def _caller() -> User:
     Raises:
         InvalidOperation: The caller is a node or a deleted user.
     """
-    visitor = HERE.get()
-    if (user := visitor.find()) is not None:
+    caller = CALLER.get()
+    if (user := caller.find()) is not None:
         return user
-    if visitor.node:
-        text = f"node {visitor.node} may not do this: it needs a user's certificate or password"
+    if caller.node:
+        text = f"node {caller.node} may not do this: it needs a user's certificate or password"
         raise InvalidOperation(text, ErrorCode.PERMISSION_DENIED)
     raise _user_removed()
 
 
 def _user_removed() -> InvalidOperation:
-    text = login_failed(HERE.get().name, "the user was removed after this connection was opened")
+    text = login_failed(CALLER.get().name, "the user was removed after this connection was opened")
     return InvalidOperation(text, ErrorCode.UNAUTHENTICATED)

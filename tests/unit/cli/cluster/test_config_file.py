@@ -24,7 +24,7 @@ client_bytes = 99_000_000
 
 def grown(settings: config.ClusterConfig) -> Topology:
     """Return the cluster's topology after one keyspace has been added."""
-    born = config.topology_at_birth(settings, b"c" * 16)
+    born = config.initial_topology(settings, b"c" * 16)
     return changed(born, [CreateKeyspace("carts", {"n": 2, "ttl_s": 60})], b"i" * 16)
 
 
@@ -54,7 +54,7 @@ def test_rendering_keeps_limits_and_data_paths_and_takes_the_rest_from_the_topol
 def test_rendering_keeps_limits_that_are_written_as_dotted_keys() -> None:
     text = "limits.value_bytes = 77\n[[node]]\nid = 'n1'\naddress = 'a:1'\n"
     before = config.parse(text)
-    born = config.topology_at_birth(before, b"c" * 16)
+    born = config.initial_topology(before, b"c" * 16)
     assert config.parse(render_topology(encode_topology(born), before, text)) == before
 
 

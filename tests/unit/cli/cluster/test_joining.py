@@ -20,7 +20,7 @@ from tests.unit.cli.fakes import FakeNode
 
 @pytest.fixture
 def seed() -> Iterator[str]:
-    born = config.topology_at_birth(config.default_config(3), b"c" * 16)
+    born = config.initial_topology(config.default_config(3), b"c" * 16)
     with FakeNode(topology=encode_topology(born)) as node:
         yield node.address
 

@@ -12,7 +12,7 @@ from kvnode.core.keys import encode_key
 from kvnode.core.versions.dvvset import Context, Dot, Record, Vote
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import encode, seal
-from kvnode.runtime.peers.topology_follower import TOPOLOGY
+from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.data_directory import DataDirectory
 from kvnode.storage.engine import open_engine

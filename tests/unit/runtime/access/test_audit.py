@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from kvnode.runtime.access.audit import note
-from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.lifecycle.logs import begin_logging
 from kvproto import kv_pb2
 
@@ -24,11 +24,11 @@ def logged(tmp_path, monkeypatch):
     handlers = [*root.handlers, *audit.handlers]
 
     def line(request, outcome="made, epoch 7") -> str:
-        here = HERE.set(Principal("root", address="10.0.0.9"))
+        here = CALLER.set(Principal("root", address="10.0.0.9"))
         try:
             note("change", outcome, request)
         finally:
-            HERE.reset(here)
+            CALLER.reset(here)
         (only,) = (tmp_path / "audit.log").read_text("utf-8").splitlines()
         return only
 

@@ -107,7 +107,7 @@ def connect(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[bytes, byte
 
 
 def metrics(certificates: Certificates) -> dict[str, float]:
-    return {name: value for _, name, _, value in certificates.figures()}
+    return {name: value for _, name, _, value in certificates.metrics()}
 
 
 FAULTS = {

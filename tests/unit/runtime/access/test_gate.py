@@ -16,9 +16,9 @@ from kvnode.core.settings import Limits
 from kvnode.core.users.rights import ADMINISTRATOR, Right, Role, User
 from kvnode.runtime.access import certificate_checks, route_permissions, unauthenticated
 from kvnode.runtime.access.certificates import Certificates
-from kvnode.runtime.access.gate import Gate, Way
+from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.interceptor import AuthInterceptor
-from kvnode.runtime.access.principals import HERE
+from kvnode.runtime.access.principals import CALLER
 from kvnode.runtime.access.route_permissions import Requirement
 from kvnode.runtime.grpc_wire import Stream, handlers, server_options
 from kvnode.runtime.listener import Listener
@@ -94,7 +94,7 @@ class House:
             await self.listener.close()
             await self._server.stop(None)
         assert not self.crashes
-        assert self.gate.ways == {}
+        assert self.gate.relayed == {}
 
     async def ask(self, method: str, tls: TLS | None) -> str:
         path = f"/test.T/{method}"
@@ -102,8 +102,8 @@ class House:
 
 
 async def _who(_: bytes, __: object) -> bytes:
-    visitor = HERE.get()
-    return f"{visitor.name} {visitor.node}".strip().encode()
+    caller = CALLER.get()
+    return f"{caller.name} {caller.node}".strip().encode()
 
 
 async def _talk(stream: Stream) -> None:
@@ -312,10 +312,12 @@ def test_a_starting_node_serves_peers_and_probes_and_makes_users_wait(authority)
             node = SimpleNamespace(topology=SimpleNamespace(epoch=1, user=users.get))
             house.gate.follow(node, lambda _: asyncio.sleep(0))
             held = asyncio.create_task(house.ask("Admin", TLS.of(authority.folder, "ada")))
-            await until(lambda: house.gate.ways or held.done())
+            await until(lambda: house.gate.relayed or held.done())
             assert await house.ask("Peer", TLS.of(authority.folder, "n2")) == "n2 n2"
             assert await house.ask("Probe", TLS(authority.ca)) == ""
-            by_http = house.gate.identify(Way(None, "host", lambda: None), "Basic YWRhOnB3")
+            by_http = house.gate.identify(
+                CallerConnection(None, "host", lambda: None), "Basic YWRhOnB3"
+            )
             assert (await refused(by_http))[0] is Code.UNAVAILABLE
             assert not held.done()
             users["ada"] = USERS["ada"]  # A peer reports that the right was revoked.

@@ -12,7 +12,7 @@ import pytest
 from kvnode.core.users.rights import User
 from kvnode.runtime import listener, relay
 from kvnode.runtime.access import unauthenticated
-from kvnode.runtime.access.gate import Gate, Way
+from kvnode.runtime.access.gate import CallerConnection, Gate
 from kvnode.runtime.access.unauthenticated import CONNECTION_BYTES_MAX
 from kvproto.frames import END_STREAM, STREAM_ID_MAX, Kind, frame
 from kvproto.status import Code, StreamEnded
@@ -210,18 +210,18 @@ def test_a_connection_keeps_its_login_until_it_guesses_itself_or_the_password_ch
     async def scenario() -> None:
         async with House(authority).opened() as house:
             HeldHasher(house.gate).may_finish.set()
-            own, shared, other = (Way(None, "host", print) for _ in range(3))
+            own, shared, other = (CallerConnection(None, "host", print) for _ in range(3))
 
-            async def gets_in(way: Way, password: str) -> bool:
+            async def gets_in(connection: CallerConnection, password: str) -> bool:
                 try:
-                    return (await house.gate.identify(way, basic("shop", password))).is_known
+                    return (await house.gate.identify(connection, basic("shop", password))).is_known
                 except StreamEnded as refused:
                     return refused.status.code is not Code.UNAUTHENTICATED
 
             assert await gets_in(own, "secret")
             assert await gets_in(shared, "secret")
             assert not any([await gets_in(shared, str(number)) for number in range(10)])
-            outcomes = [await gets_in(way, "secret") for way in (own, shared, other)]
+            outcomes = [await gets_in(connection, "secret") for connection in (own, shared, other)]
             assert outcomes == [True, False, False]
             USERS["shop"] = User(name="shop", password="new")
             assert not await gets_in(own, "secret")

@@ -50,7 +50,7 @@ class Desk:
     def __init__(self, fate: ProposalResult = ProposalResult.MADE, *, apart: str = "") -> None:
         served = node()
         self.members = served.agreement = Members(ProposalOutcome(fate, 2, "since it is so"))
-        self.calls = ChangeCalls(served, why_apart=lambda: apart, wake=lambda: None)
+        self.calls = ChangeCalls(served, why_isolated=lambda: apart, wake=lambda: None)
 
     def change(
         self, *changes: kv_pb2.Change, change_id: bytes = ID, cluster_id: bytes = b""
@@ -157,7 +157,7 @@ def test_changes_of_members_are_read_as_they_are_meant() -> None:
 
 def planned(served: Node) -> kv_pb2.TopologyPlan:
     """Return what it takes that n2 leaves."""
-    calls = ChangeCalls(served, why_apart=str, wake=lambda: None)
+    calls = ChangeCalls(served, why_isolated=str, wake=lambda: None)
     change = kv_pb2.Change(remove_node=kv_pb2.NodeLeaves(node="n2"))
 
     async def ask() -> bytes:

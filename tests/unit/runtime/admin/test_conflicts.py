@@ -326,6 +326,6 @@ def test_conflicts_that_cannot_be_or_have_no_room_are_refused() -> None:
 def test_figures_tell_open_ones_and_the_log() -> None:
     store = Store()
     store.settle(b"k")
-    figures = {name: value for _, name, _, value in store.conflicts.figures()}
+    figures = {name: value for _, name, _, value in store.conflicts.metrics()}
     assert figures["conflict_log_entries"] == 1
     assert figures["conflicts_open"] == figures["conflicts_settled"] == 0

@@ -79,7 +79,7 @@ def test_figures_add_up_over_owners() -> None:
     served = node()
     keep(served, 2)
     keep(served, 3)
-    shown = {name: value for _, name, _, value in care(served).figures()}
+    shown = {name: value for _, name, _, value in care(served).metrics()}
     assert shown["hints_pending"] == 2
     assert shown["hints_bytes"] == 2 * served.hints.ledgers[2].bytes
     assert shown["hints_delivered"] == shown["hints_dropped"] == shown["hints_refused"] == 0

@@ -34,7 +34,7 @@ class Site:
         self.readiness.is_live = lambda: self.is_live
         self.readiness.open()
         self.server = HttpServer(address_below(host, self.port), self.readiness)
-        self.server.figures = self._figures
+        self.server.metrics = self._metrics
 
     def page(self, path: str) -> tuple[int, str]:
         with closing(http.client.HTTPConnection(self.host, self.port, timeout=10)) as connection:
@@ -42,7 +42,7 @@ class Site:
             answer = connection.getresponse()
             return answer.status, answer.read().decode()
 
-    def _figures(self) -> Iterator[tuple[str, str, str, float]]:
+    def _metrics(self) -> Iterator[tuple[str, str, str, float]]:
         self.asked.release()
         assert self.may_answer.wait(10)
         yield "counter", "turns", "Turns of the core.", 7
@@ -97,7 +97,7 @@ def test_a_node_that_takes_no_requests_lives(site: Site, path: str) -> None:
 @pytest.mark.parametrize("path", ["/ready", "/readyz"])
 def test_a_node_that_takes_no_requests_says_why(site: Site, path: str) -> None:
     assert site.page(path) == (200, "ok\n")
-    site.readiness.heed(lambda: "its disk is full")
+    site.readiness.add_check(lambda: "its disk is full")
     assert site.page(path) == (503, "no: its disk is full\n")
     assert "kvnode_up 0.0\n" in site.page("/metrics")[1]
 
@@ -132,7 +132,7 @@ def test_the_page_is_told_why_there_is_no_cluster_yet_and_when_a_node_is_too_bus
             raise TimeoutError
         return b"%d" % epoch
 
-    site.server.tell_cluster = tell
+    site.server.cluster_json = tell
     assert site.page("/cluster.json") == (200, "-1")
     assert site.page("/cluster.json?epoch=3") == (200, "3")
     assert site.page("/cluster.json?epoch=-1") == (200, "-1")
@@ -144,7 +144,7 @@ def test_before_there_is_a_node_its_probes_are_answered() -> None:
     with open_site() as site:
         site.readiness._phase = "starting"
         site.readiness.begin("it opens its store")
-        site.server.figures = tuple
+        site.server.metrics = tuple
         assert site.page("/live") == (200, "ok\n")
         assert site.page("/ready") == (503, "no: it opens its store\n")
         assert "kvnode_up 0.0\n" in site.page("/metrics")[1]
@@ -221,7 +221,7 @@ def test_a_probe_is_answered_while_the_web_ui_waits_for_a_stalled_node(site: Sit
         site.asked.release()
         return await asyncio.Future()
 
-    site.server.tell_cluster = never
+    site.server.cluster_json = never
     with closing(http.client.HTTPConnection(site.host, site.port, timeout=10)) as waiting:
         waiting.request("GET", "/cluster.json")
         assert site.asked.acquire(timeout=10)

@@ -154,7 +154,7 @@ def test_idle_connections_do_not_evict_an_authenticated_scrape(secured, monkeypa
         assert may_end.wait(PATIENT_S)
         return ()
 
-    secured.server.figures = slow_figures
+    secured.server.metrics = slow_figures
     with ExitStack() as stack:
         scrape = stack.enter_context(secured.connect())
         scrape.sendall(metrics_as(b"secret"))

@@ -20,7 +20,7 @@ def test_it_refuses_as_long_as_anybody_has_a_reason() -> None:
     readiness = Readiness()
     readiness.open()
     for name in reasons:
-        readiness.heed(lambda name=name: reasons[name])
+        readiness.add_check(lambda name=name: reasons[name])
     assert (readiness.state, readiness.why_not) == ("refusing", "its disk is full")
     reasons.update(disk="", clock="its clock is off")
     assert readiness.why_not == "its clock is off"

@@ -214,7 +214,7 @@ def test_wrong_keys_and_keyspaces_are_refused() -> None:
 def test_figures_speak_of_upkeep() -> None:
     desk = Desk()
     desk.node.background.holdings.proving.doubt([P])
-    shown = {name: value for _, name, _, value in desk.standing.figures()}
+    shown = {name: value for _, name, _, value in desk.standing.metrics()}
     assert shown["partitions_unproven"] == 1
     assert shown["exchanges_under_way"] == shown["exchanges"] == shown["reaped"] == 0
 

@@ -43,7 +43,7 @@ class Bench:
 
     def later(self, ms: int) -> None:
         self.now = Instant(self.now + 1_000 * ms)
-        self.gate.look()
+        self.gate.poll()
 
     def gets(self, *ids: int) -> None:
         ops = [get()._replace(id=op_id, deadline_us=TIMELY) for op_id in ids]

@@ -11,7 +11,7 @@ import pytest
 from kvnode.core.messages import ErrorCode, Instant
 from kvnode.core.settings import Limits
 from kvnode.core.users.rights import Right, Role, User
-from kvnode.runtime.access.principals import HERE, Principal
+from kvnode.runtime.access.principals import CALLER, Principal
 from kvnode.runtime.clients.rights.permits import AuthorizingValidator, list_for_caller
 from kvnode.runtime.clients.validation import InvalidOperation, Validator
 from kvproto import kv_pb2
@@ -26,11 +26,11 @@ JUDGE = AuthorizingValidator(
 
 @contextmanager
 def calling(user: User | None = ADA) -> Iterator[None]:
-    here = HERE.set(Principal("ada", find=lambda: user))
+    here = CALLER.set(Principal("ada", find=lambda: user))
     try:
         yield
     finally:
-        HERE.reset(here)
+        CALLER.reset(here)
 
 
 def test_of_a_frame_each_operation_is_judged_for_itself():

@@ -35,7 +35,7 @@ class Bench(ColdReads):
         engine = MemoryEngine()
         engine.faults.cold.update(KEYS[:cold])
         self.heard: list[Event] = []
-        super().__init__(engine, plan, hear=self.heard.extend, on_crash=unexpected)
+        super().__init__(engine, plan, submit=self.heard.extend, on_crash=unexpected)
 
 
 def unexpected(error: BaseException) -> None:

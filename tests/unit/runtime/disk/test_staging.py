@@ -141,7 +141,7 @@ def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bo
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
         engine.faults.cold |= {KEY} if is_cold else set()
-        cold_reads = ColdReads(engine, _plan, hear=heard.extend, on_crash=unexpected)
+        cold_reads = ColdReads(engine, _plan, submit=heard.extend, on_crash=unexpected)
         small = put("small", key=encode_key("default", b"other"))
         event = ClientOps(SESSION, (), [put(value=LARGE), small])
         now = cold_reads.without_cold([event, PeerUp(2)], _plan([event]).records)
@@ -160,7 +160,7 @@ def test_what_becomes_a_hint_is_heard_once_it_is_written_ahead() -> None:
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
         needs = PrefetchKeys([], [hint_key(3, KEY)], [])
-        cold_reads = ColdReads(engine, lambda _: needs, hear=heard.extend, on_crash=unexpected)
+        cold_reads = ColdReads(engine, lambda _: needs, submit=heard.extend, on_crash=unexpected)
         event = PeerRequests(1, writes=[sent()._replace(stand_in_for=3)])
         assert cold_reads.without_cold([event], []) == []
         assert cold_reads.readers.waiting == 1
@@ -180,7 +180,7 @@ def test_a_large_value_that_this_node_does_not_own_is_left_to_the_turn() -> None
     async def test() -> None:
         engine = MemoryEngine()
         plan = PrefetchKeys([], [], [])
-        cold_reads = ColdReads(engine, lambda _: plan, hear=unexpected, on_crash=unexpected)  # type: ignore[arg-type]
+        cold_reads = ColdReads(engine, lambda _: plan, submit=unexpected, on_crash=unexpected)  # type: ignore[arg-type]
         event = ClientOps(SESSION, (), [put(value=LARGE)])
         assert cold_reads.without_cold([event], []) == [event]
         await turns()

@@ -41,7 +41,7 @@ def test_an_empty_folder_means_no_fault(monkeypatch: pytest.MonkeyPatch, tmp_pat
     monkeypatch.setenv(VARIABLE, str(tmp_path))
     faults = asked_for()
     assert faults is not None
-    faults.look()
+    faults.poll()
     assert faults.sync_delay_s == 0
     assert time.time_ns() // 1_000_000 <= wall_ms() <= time.time_ns() // 1_000_000
 
@@ -50,12 +50,12 @@ def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -
     faults = Faults(tmp_path)
     (tmp_path / "clock_offset_ms").write_text("300000\n")
     (tmp_path / "sync_delay_ms").write_text("20")
-    faults.look()
+    faults.poll()
     assert time.time_ns() // 1_000_000 + 300_000 <= wall_ms()
     assert faults.sync_delay_s == 0.02
     (tmp_path / "clock_offset_ms").write_text("0")
     (tmp_path / "sync_delay_ms").unlink()
-    faults.look()
+    faults.poll()
     assert time.time_ns() // 1_000_000 <= wall_ms() <= time.time_ns() // 1_000_000
     assert faults.sync_delay_s == 0
 
@@ -64,9 +64,9 @@ def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -
 def test_what_is_no_sensible_number_changes_nothing(tmp_path: Path, text: str) -> None:
     faults = Faults(tmp_path)
     (tmp_path / "sync_delay_ms").write_text("20")
-    faults.look()
+    faults.poll()
     (tmp_path / "sync_delay_ms").write_text(text)
-    faults.look()
+    faults.poll()
     assert faults.sync_delay_s == 0.02
 
 
@@ -84,8 +84,8 @@ def test_a_change_is_told_once(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     faults = Faults(tmp_path)
     (tmp_path / "clock_offset_ms").write_text("-5")
     with caplog.at_level(logging.WARNING):
-        faults.look()
-        faults.look()
+        faults.poll()
+        faults.poll()
     assert [record.getMessage() for record in caplog.records] == [
         "faults clock_offset_ms=-5 sync_delay_ms=0"
     ]

@@ -119,7 +119,7 @@ def test_nodes_that_were_added_to_the_file_are_told_and_not_heeded(
     added = replace(BORN.nodes[0], id="n5", address="127.0.0.1:7005")
     nodes = (*BORN.nodes[:place], added, *BORN.nodes[place:])
     opened = open_in(tmp_path, replace(BORN, nodes=nodes))
-    assert opened.node.topology == config.topology_at_birth(BORN, load(tmp_path).cluster_id)
+    assert opened.node.topology == config.initial_topology(BORN, load(tmp_path).cluster_id)
     assert "alarm nodes_not_heeded nodes=n5" in caplog.text
     opened.engine.close()
 
@@ -127,7 +127,7 @@ def test_nodes_that_were_added_to_the_file_are_told_and_not_heeded(
 def test_a_first_start_goes_by_nothing_yet(tmp_path: Path) -> None:
     for _ in range(2):
         opened = open_in(tmp_path)
-        assert "has not heard n2, n3 and n4 yet" in opened.identity.why_apart
+        assert "has not heard n2, n3 and n4 yet" in opened.identity.why_isolated
         opened.engine.close()
 
 
@@ -153,7 +153,7 @@ def test_addresses_and_rules_may_change_between_two_lives(tmp_path: Path) -> Non
     moved = config.default_config(4, 8001)
     changed = replace(moved, keyspaces=(replace(moved.keyspaces[0], r=1, w=3, sloppy=False),))
     opened = open_in(tmp_path, changed)
-    assert opened.node.topology == config.topology_at_birth(changed, load(tmp_path).cluster_id)
+    assert opened.node.topology == config.initial_topology(changed, load(tmp_path).cluster_id)
     assert not opened.node.replica.is_proven  # one owner is asked now, and two had what was written
     opened.engine.close()
 

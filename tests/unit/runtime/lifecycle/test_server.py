@@ -27,7 +27,7 @@ from kvnode.runtime.admin.http import HttpServer
 from kvnode.runtime.admin.readiness import Readiness
 from kvnode.runtime.lifecycle.cluster_key import create
 from kvnode.runtime.lifecycle.server import Server
-from kvnode.runtime.peers.topology_follower import TOPOLOGY
+from kvnode.runtime.peers.identity import TOPOLOGY
 from kvnode.runtime.pump import Pump
 from kvnode.runtime.settings import config
 from kvnode.runtime.settings.toml import HTTP_PORT_OFFSET, ServeError

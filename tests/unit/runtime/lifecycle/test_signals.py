@@ -32,14 +32,14 @@ def test_whoever_is_told_to_end_does_what_is_right_just_then(signals: Signals, n
     done: list[str] = []
     signals.end = lambda: done.append("in order")
     os.kill(os.getpid(), number)
-    assert (signals.is_told, done) == (True, ["in order"])
+    assert (signals.stop_requested, done) == (True, ["in order"])
 
 
 def test_a_hangup_opens_the_log_anew_and_ends_nothing(signals: Signals) -> None:
     done: list[str] = []
     signals.reopen = lambda: done.append("reopened")
     os.kill(os.getpid(), signal.SIGHUP)
-    assert (signals.is_told, done) == (False, ["reopened"])
+    assert (signals.stop_requested, done) == (False, ["reopened"])
 
 
 def test_a_hangup_by_a_terminal_that_is_gone_ends_what_ran_in_it(signals: Signals) -> None:
@@ -47,10 +47,10 @@ def test_a_hangup_by_a_terminal_that_is_gone_ends_what_ran_in_it(signals: Signal
     screen, terminal = pty.openpty()
     signals._terminals = [terminal]
     os.kill(os.getpid(), signal.SIGHUP)
-    assert not signals.is_told
+    assert not signals.stop_requested
     os.close(screen)
     os.kill(os.getpid(), signal.SIGHUP)
-    assert signals.is_told
+    assert signals.stop_requested
     os.close(terminal)
 
 
@@ -74,9 +74,9 @@ def test_what_comes_while_a_process_is_replaced_is_the_next_ones(signals: Signal
     signals.leave_to_next()
     # To this thread: one of another test's may have it open, and take what is for the process.
     signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
-    assert not signals.is_told
+    assert not signals.stop_requested
     signals.heed()  # as the next does first
-    assert signals.is_told
+    assert signals.stop_requested
 
 
 def test_a_handler_runs_although_its_signal_did_not_interrupt_a_blocking_call(

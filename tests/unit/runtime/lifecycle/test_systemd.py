@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from kvnode.runtime.admin.readiness import Readiness
-from kvnode.runtime.lifecycle.systemd import keep_told, words
+from kvnode.runtime.lifecycle.systemd import start_notifier, words
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def test_systemd_hears_it_again_and_again(readiness, tmp_path, monkeypatch):
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(10)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
-        over = keep_told(readiness, every_s=0.01)
+        over = start_notifier(readiness, every_s=0.01)
         assert systemd.recv(999).startswith(b"READY=1\n")
         readiness.open()
         while b"takes requests" not in systemd.recv(999):
@@ -46,5 +46,5 @@ def test_systemd_hears_it_again_and_again(readiness, tmp_path, monkeypatch):
 def test_whom_systemd_did_not_start_tells_nobody(readiness, monkeypatch):
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     before = threading.active_count()
-    keep_told(readiness)
+    start_notifier(readiness)
     assert threading.active_count() == before

@@ -8,9 +8,9 @@ from kvnode.core.ring.ballots import Ballot, BallotKind, Round
 from kvnode.core.ring.member_status import MemberStatus
 from kvnode.runtime.peers.ballot_codec import (
     decode_ballot,
-    decode_standing,
+    decode_status,
     encode_ballot,
-    encode_standing,
+    encode_status,
 )
 from kvproto import peer_pb2
 
@@ -28,4 +28,4 @@ def test_a_ballot_of_another_kind_is_none() -> None:
 
 def test_a_standing_survives_the_wire() -> None:
     standing = MemberStatus(7, frozenset({3, 1}), 1 << 40, 5, keeps=True)
-    assert decode_standing(encode_standing(standing)) == standing
+    assert decode_status(encode_status(standing)) == standing

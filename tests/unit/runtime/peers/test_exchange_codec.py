@@ -23,10 +23,10 @@ from kvnode.core.versions.record import Encoded
 from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
-    decode_asks,
-    decode_tells,
-    encode_asks,
-    encode_tells,
+    decode_exchange_requests,
+    decode_exchange_responses,
+    encode_exchange_requests,
+    encode_exchange_responses,
     payload,
 )
 from kvproto import peer_pb2
@@ -69,24 +69,24 @@ TELLS: list[Tell] = [
 
 def asks_of(*asks: Ask) -> peer_pb2.ExchangeAsks:
     columns = peer_pb2.ExchangeAsks()
-    encode_asks(columns, asks)
+    encode_exchange_requests(columns, asks)
     return peer_pb2.ExchangeAsks.FromString(columns.SerializeToString())
 
 
 def tells_of(*tells: Tell) -> peer_pb2.ExchangeTells:
     columns = peer_pb2.ExchangeTells()
-    encode_tells(columns, tells)
+    encode_exchange_responses(columns, tells)
     return peer_pb2.ExchangeTells.FromString(columns.SerializeToString())
 
 
 @pytest.mark.parametrize("ask", ASKS, ids=repr)
 def test_an_ask_comes_out_as_it_went_in(ask: Ask) -> None:
-    assert decode_asks(asks_of(ask)) == [ask]
+    assert decode_exchange_requests(asks_of(ask)) == [ask]
 
 
 @pytest.mark.parametrize("tell", TELLS, ids=repr)
 def test_a_tell_comes_out_as_it_went_in(tell: Tell) -> None:
-    assert decode_tells(tells_of(tell)) == [tell]
+    assert decode_exchange_responses(tells_of(tell)) == [tell]
 
 
 def test_a_frame_carries_all_of_them_from_one_node_to_another() -> None:
@@ -108,40 +108,40 @@ def test_columns_of_different_lengths_are_refused() -> None:
     asks = asks_of(ASKS[0])
     asks.roots[0].floors.append(3)
     with pytest.raises(BadExchange):
-        decode_asks(asks)
+        decode_exchange_requests(asks)
     tells = tells_of(TELLS[0])
     del tells.roots[0].report[-1]
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
     tells = tells_of(TELLS[3])
     tells.keys[0].hash.append(3)
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
     tells = tells_of(TELLS[5])
     del tells.keys[0].record[-1]
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
 
 
 def test_a_key_that_is_no_storage_key_is_refused() -> None:
     tells = tells_of(TELLS[3])
     tells.keys[0].key[0] = b"short"
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
 
 
 def test_a_verdict_that_there_is_not_is_refused() -> None:
     tells = tells_of(TELLS[0])
     tells.roots[0].verdict[0] = 9
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
 
 
 def test_more_than_a_list_may_have_is_refused() -> None:
     columns = peer_pb2.ExchangeTells()
     columns.hashes.add(id=1, known=True, hash=[0] * 65_537)
     with pytest.raises(BadExchange):
-        decode_tells(columns)
+        decode_exchange_responses(columns)
 
 
 @pytest.mark.parametrize("message", [*ASKS, *TELLS], ids=repr)
@@ -155,7 +155,7 @@ def test_more_rows_than_a_list_may_have_are_refused() -> None:
     columns = peer_pb2.ExchangeTells()
     columns.keys.add(id=1, known=True, key=[KEYS[0]] * 65_537, hash=[0] * 65_537)
     with pytest.raises(BadExchange):
-        decode_tells(columns)
+        decode_exchange_responses(columns)
 
 
 def test_a_frame_whose_exchanges_are_spoilt_is_a_bad_frame() -> None:

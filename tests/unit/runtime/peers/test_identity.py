@@ -13,9 +13,8 @@ from kvnode.core.batch import Family
 from kvnode.core.messages import TopologyChanged
 from kvnode.core.ring.topology import PLANNED_EPOCH, NodeId, Topology
 from kvnode.runtime.peers.codec import BadFrame, new_frame
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.incarnations import Incarnation
-from kvnode.runtime.peers.topology_follower import TOPOLOGY
 from kvnode.runtime.pump import wall_ms
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageDamaged
@@ -30,7 +29,7 @@ def start(
 ) -> NodeIdentity:
     """Begin a life on a store; n1 unless named."""
     identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
-    identity.begin_life()
+    identity.start_incarnation()
     return identity
 
 
@@ -194,7 +193,7 @@ def test_peers_remember_where_a_life_is_and_since_when() -> None:
     one = start(MemoryEngine(), 11, place=place)
     meet(one, start(engine, 22, name="n2"))
     engine.flush()
-    remembered = start(engine, 23, name="n2").known_life("n1")
+    remembered = start(engine, 23, name="n2").known_incarnation("n1")
     assert remembered == Incarnation(1, 11, one.claimed_ms, place)
     assert abs(one.claimed_ms - wall_ms()) < 10_000
 
@@ -208,7 +207,7 @@ def test_a_life_that_its_operator_vouches_for_follows_the_one_that_is_known() ->
     meet(restored, other)
     assert not is_proven(restored)
     assert restored.start_number == 4
-    assert other.known_life("n1") == Incarnation(4, 14, restored.claimed_ms, "b" * 32)
+    assert other.known_incarnation("n1") == Incarnation(4, 14, restored.claimed_ms, "b" * 32)
 
 
 def test_a_refused_life_gives_its_start_number_back_and_ends_the_node() -> None:
@@ -218,7 +217,7 @@ def test_a_refused_life_gives_its_start_number_back_and_ends_the_node() -> None:
         identity, pump = start(engine, life), Submitted()
         identity.pump = pump
         assert identity.start_number == 1
-        identity.on_refused_for_good("n1 is held by another")
+        identity.on_rejected_permanently("n1 is held by another")
         assert [str(exc) for exc in pump.failures] == ["n1 is held by another"]
         engine.crash()
     start(engine, 15)
@@ -230,7 +229,7 @@ def test_a_refused_life_that_cannot_give_its_number_back_says_so() -> None:
     identity = start(engine)
     identity.pump = pump
     engine.faults.is_full = True
-    identity.on_refused_for_good("no")
+    identity.on_rejected_permanently("no")
     assert "its start number stays 1" in str(pump.failures[0])
 
 
@@ -377,7 +376,7 @@ def new(name: str = "n1", **how: Any) -> NodeIdentity:
     """Begin a life on an empty store, by a cluster.toml of three nodes."""
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
     identity = NodeIdentity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
-    identity.begin_life()
+    identity.start_incarnation()
     identity.pump = Submitted()
     return identity
 
@@ -398,9 +397,9 @@ def link(one: NodeIdentity, other: NodeIdentity) -> None:
 def test_new_nodes_found_their_cluster_once_all_have_met() -> None:
     one, two, three = new("n1"), new("n2"), new("n3")
     link(one, two)
-    assert (one.topology.epoch, "n3" in one.why_apart) == (0, True)
+    assert (one.topology.epoch, "n3" in one.why_isolated) == (0, True)
     link(one, three)
-    assert (one.topology, one.why_apart) == (topology(), "")
+    assert (one.topology, one.why_isolated) == (topology(), "")
     link(two, three)
     link(two, one)
     assert two.topology == topology()
@@ -409,7 +408,7 @@ def test_new_nodes_found_their_cluster_once_all_have_met() -> None:
 def test_a_cluster_is_founded_once_whatever_was_still_to_come() -> None:
     waiting: list[Callable[[], None]] = []
     one = new(later=lambda _, act: waiting.append(act))
-    one.begin_founding()
+    one.start_bootstrap()
     link(one, new("n2"))
     link(one, new("n3"))
     one.install(encode_topology(newer()))
@@ -452,7 +451,9 @@ def test_a_node_that_is_no_member_of_the_living_cluster_stays_out_and_tells_once
     for _ in range(2):
         one.take(answer)
     assert (one.is_outside, one.topology.epoch) == (True, 0)
-    assert [each.getMessage().partition(" why=")[2] for each in caplog.records] == [one.why_apart]
+    assert [each.getMessage().partition(" why=")[2] for each in caplog.records] == [
+        one.why_isolated
+    ]
     hello = new_frame(one.header())
-    assert one.dissent(hello) == one.why_apart
+    assert one.dissent(hello) == one.why_isolated
     assert one.refuses(hello)

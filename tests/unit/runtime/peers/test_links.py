@@ -169,7 +169,7 @@ class Rig:
         self.limits = self.driven.node.limits
         self.events = Events()
         self.identity = NodeIdentity(self.driven.node, NodeId("n1"), self.driven.engine, 11)
-        self.identity.begin_life()
+        self.identity.start_incarnation()
         self.other = OtherNode(self.port, self.cluster)
         self.tasks = asyncio.TaskGroup()
 

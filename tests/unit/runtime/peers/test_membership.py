@@ -19,14 +19,14 @@ class Node:
         self.begun: list[Topology] = []
         self.later: list[Callable[[], None]] = []
         self.membership = Membership(
-            NodeId("n3"), PLANNED, meant=("n1", "n2", "n3"), begin_by=self.begun.append
+            NodeId("n3"), PLANNED, meant=("n1", "n2", "n3"), install_first=self.begun.append
         )
         self.membership.begin(lambda _, act: self.later.append(act))
 
 
 def test_it_waits_for_the_others_and_names_them() -> None:
     node = Node()
-    assert "n3 is new and has not heard n1 and n2 yet" in node.membership.why_apart
+    assert "n3 is new and has not heard n1 and n2 yet" in node.membership.why_isolated
     assert not node.membership.is_outside
 
 
@@ -48,19 +48,21 @@ def test_whoever_is_silent_for_a_moment_is_not_waited_for() -> None:
 
 def test_a_cluster_that_lives_without_a_node_keeps_it_from_founding_another() -> None:
     node = Node()
-    node.membership.on_told(topology(2))
+    node.membership.on_topology_received(topology(2))
     node.membership.on_new("n1")
     node.membership.on_new("n2")
     assert not node.begun
     assert node.membership.is_outside
-    assert "n3 is no member of cluster test (n1 and n2), which lives" in node.membership.why_apart
+    assert (
+        "n3 is no member of cluster test (n1 and n2), which lives" in node.membership.why_isolated
+    )
 
 
 def test_a_cluster_that_has_taken_a_node_in_is_followed_once_most_have_answered() -> None:
     node = Node()
-    node.membership.on_told(topology(2))
+    node.membership.on_topology_received(topology(2))
     joined = replace(topology(5, keyspaces=[NEWEST]), epoch=2)
-    node.membership.on_told(joined)
+    node.membership.on_topology_received(joined)
     assert not node.membership.is_outside
     for peer, epoch in (("n1", 2), ("n2", 1), ("n5", 3), ("n7", 2)):
         node.membership.on_hello(peer, epoch)
@@ -71,7 +73,7 @@ def test_a_cluster_that_has_taken_a_node_in_is_followed_once_most_have_answered(
 
 def test_whoever_does_not_answer_for_a_moment_is_not_waited_for() -> None:
     node = Node()
-    node.membership.on_told(topology())
+    node.membership.on_topology_received(topology())
     assert not node.begun
     (waited,) = node.later
     waited()
@@ -82,8 +84,8 @@ def test_a_member_that_is_behind_does_not_make_a_member_of_who_has_left() -> Non
     node = Node()
     (waited,) = node.later
     waited()
-    node.membership.on_told(replace(topology(2), epoch=3))
-    node.membership.on_told(replace(topology(3), epoch=2))
+    node.membership.on_topology_received(replace(topology(2), epoch=3))
+    node.membership.on_topology_received(replace(topology(3), epoch=2))
     assert node.membership.is_outside
     assert not node.begun
 

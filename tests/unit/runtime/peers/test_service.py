@@ -425,7 +425,7 @@ def answering(site: Site, life: int) -> list[tuple[str, str]]:
     return asked
 
 
-HERE, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
+CALLER, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
 
 
 async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
@@ -441,9 +441,9 @@ async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
 def test_a_second_life_is_refused_for_good_while_the_first_answers_at_its_address() -> None:
     async def test() -> None:
         async with Site() as site:
-            await linked(site, place=HERE)
+            await linked(site, place=CALLER)
             asked = answering(site, OTHERS_LIFE)
-            no = await refused(site, life=33, start=2, place=HERE)
+            no = await refused(site, life=33, start=2, place=CALLER)
             assert no.final
             assert f"alive as incarnation {OTHERS_LIFE:016x} at box:/n2" in no.reason
             member = site.identity.topology.member("n2")
@@ -458,7 +458,7 @@ def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> 
 
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(place=HERE).hello)
+            site.identity.on_hello(hello(place=CALLER).hello)
             answering(site, OTHERS_LIFE)
             assert (await refused(site, life=33, start=2, place=THERE)).final
             assert (await refused(site, life=33, start=2, place=THERE, restored=True)).final
@@ -471,10 +471,10 @@ def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> 
 def test_a_higher_start_from_elsewhere_is_a_move_if_the_known_life_is_gone(answers: int) -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(place=HERE).hello)
+            site.identity.on_hello(hello(place=CALLER).hello)
             answering(site, answers)
             await linked(site, life=33, start=2, place=THERE)
-            assert site.identity.known_life("n2").place == THERE
+            assert site.identity.known_incarnation("n2").place == THERE
 
     run(test)
 
@@ -486,7 +486,7 @@ def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_l
     async def test() -> None:
         async with Site(silence_ms=60_000) as site:
             copy = await linked(site, life=33, start=2, place=THERE)
-            node: dict[str, Any] = {"life": 44, "start": 3, "place": HERE}
+            node: dict[str, Any] = {"life": 44, "start": 3, "place": CALLER}
             site.identity.on_hello(hello(**node).hello)
             answering(site, 44)
             await linked(site, **node)
@@ -499,7 +499,7 @@ def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_l
 def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(start=2, place=HERE).hello)
+            site.identity.on_hello(hello(start=2, place=CALLER).hello)
             asked = answering(site, 0)
             no = await refused(site, life=33, start=2, place=THERE)
             assert no.final
@@ -514,9 +514,9 @@ def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
 def test_an_older_folder_in_its_own_place_is_let_in_and_told_what_is_known() -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(start=7, place=HERE).hello)
+            site.identity.on_hello(hello(start=7, place=CALLER).hello)
             talk = site.open("Peer/Link")
-            await talk.say(hello(life=33, start=2, place=HERE))
+            await talk.say(hello(life=33, start=2, place=CALLER))
             answer = (await heard(talk)).hello
             assert not answer.refused
             assert (answer.known_start, answer.known_incarnation) == (7, OTHERS_LIFE)

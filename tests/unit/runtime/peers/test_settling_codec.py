@@ -23,10 +23,10 @@ from kvnode.runtime.peers.codec import BadFrame
 from kvnode.runtime.peers.link import payload
 from kvnode.runtime.peers.settling_codec import (
     BadSettling,
-    decode_settle_asks,
-    decode_settle_tells,
-    encode_settle_asks,
-    encode_settle_tells,
+    decode_settle_requests,
+    decode_settle_responses,
+    encode_settle_requests,
+    encode_settle_responses,
 )
 from kvproto import peer_pb2
 from tests.unit.runtime.peers.test_codec import codec, sent
@@ -52,14 +52,16 @@ TELLS: list[SettleTell] = [
 
 def test_asks_come_back_as_they_were() -> None:
     rows = peer_pb2.SettleAsks()
-    encode_settle_asks(rows, ASKS)
-    assert decode_settle_asks(peer_pb2.SettleAsks.FromString(rows.SerializeToString())) == ASKS
+    encode_settle_requests(rows, ASKS)
+    assert decode_settle_requests(peer_pb2.SettleAsks.FromString(rows.SerializeToString())) == ASKS
 
 
 def test_tells_come_back_as_they_were() -> None:
     rows = peer_pb2.SettleTells()
-    encode_settle_tells(rows, TELLS)
-    assert decode_settle_tells(peer_pb2.SettleTells.FromString(rows.SerializeToString())) == TELLS
+    encode_settle_responses(rows, TELLS)
+    assert (
+        decode_settle_responses(peer_pb2.SettleTells.FromString(rows.SerializeToString())) == TELLS
+    )
 
 
 def test_they_travel_in_the_frames_of_peers() -> None:
@@ -105,7 +107,7 @@ def test_they_travel_in_the_frames_of_peers() -> None:
 )
 def test_what_cannot_be_is_refused(broken: peer_pb2.SettleAsks) -> None:
     with pytest.raises(BadSettling):
-        decode_settle_asks(broken)
+        decode_settle_requests(broken)
     with pytest.raises(BadFrame):
         codec().asks(2, peer_pb2.PeerFrame(settle_asks=broken))
 

@@ -12,10 +12,10 @@ from kvnode.core.scan_messages import KeyRange, SliceRequest, SliceResponse
 from kvnode.core.versions.record import FOREVER
 from kvnode.runtime.peers.exchange_codec import (
     BadExchange,
-    decode_asks,
-    decode_tells,
-    encode_asks,
-    encode_tells,
+    decode_exchange_requests,
+    decode_exchange_responses,
+    encode_exchange_requests,
+    encode_exchange_responses,
     payload,
 )
 from kvproto import peer_pb2
@@ -44,17 +44,22 @@ TELLS: list[Tell | SliceResponse] = [
 
 def test_slices_come_back_as_they_were() -> None:
     asks, tells = peer_pb2.ExchangeAsks(), peer_pb2.ExchangeTells()
-    encode_asks(asks, ASKS)
-    assert decode_asks(peer_pb2.ExchangeAsks.FromString(asks.SerializeToString())) == ASKS
-    encode_tells(tells, TELLS)
-    assert decode_tells(peer_pb2.ExchangeTells.FromString(tells.SerializeToString())) == TELLS
+    encode_exchange_requests(asks, ASKS)
+    assert (
+        decode_exchange_requests(peer_pb2.ExchangeAsks.FromString(asks.SerializeToString())) == ASKS
+    )
+    encode_exchange_responses(tells, TELLS)
+    assert (
+        decode_exchange_responses(peer_pb2.ExchangeTells.FromString(tells.SerializeToString()))
+        == TELLS
+    )
 
 
 def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
     asks = peer_pb2.ExchangeAsks()
-    encode_asks(asks, ASKS[1:2])
+    encode_exchange_requests(asks, ASKS[1:2])
     asks.keys[0].ClearField("slice")  # which it does not know
-    assert decode_asks(asks) == [
+    assert decode_exchange_requests(asks) == [
         KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
     ]
 
@@ -73,7 +78,7 @@ def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
 def test_what_cannot_be_is_refused(bad: dict[str, object]) -> None:
     tells = peer_pb2.ExchangeTells(slices=[peer_pb2.TellSlice(**bad)])  # type: ignore[arg-type]
     with pytest.raises(BadExchange):
-        decode_tells(tells)
+        decode_exchange_responses(tells)
 
 
 def test_records_count_for_what_a_frame_may_hold() -> None:

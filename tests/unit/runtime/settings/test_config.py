@@ -17,11 +17,11 @@ from kvnode.runtime.settings.config import (
     ConfigError,
     NodeConfig,
     default_config,
+    initial_topology,
     load,
     parse,
     render,
     render_defaults,
-    topology_at_birth,
 )
 from kvnode.runtime.settings.keys import CLUSTER, KEYSPACE, LIMITS, NODE
 from kvnode.runtime.settings.toml import NODE_ID, REQUIRED, Setting
@@ -434,7 +434,7 @@ def test_the_file_at_the_top_is_the_default_cluster_of_five() -> None:
 
 def test_nodes_are_numbered_in_the_order_of_the_file_at_birth() -> None:
     config = parse(THREE.replace("n2", "zz") + "rack = 'west'\nweight = 2\n[keyspace.a]\nn = 1\n")
-    born = topology_at_birth(config, b"c" * 16)
+    born = initial_topology(config, b"c" * 16)
     assert [(member.number, member.id) for member in born.members] == [
         (1, "n1"),
         (2, "zz"),
@@ -450,7 +450,7 @@ def test_nodes_are_numbered_in_the_order_of_the_file_at_birth() -> None:
 def test_who_has_the_weight_0_owns_nothing_and_somebody_must_own() -> None:
     idle = THREE.replace('id = "n2"', 'id = "n2"\nweight = 0')
     config = parse(idle + "[keyspace.default]\nn = 2\n")
-    born = topology_at_birth(config, b"c" * 16)
+    born = initial_topology(config, b"c" * 16)
     assert {number for row in born.owner_numbers for number in row} == {1, 3}
     with pytest.raises(ConfigError, match="every node has the weight 0"):
         parse('[[node]]\nid = "n1"\naddress = "a:1"\nweight = 0\n')

@@ -11,9 +11,8 @@ import pytest
 from kvnode.core.batch import Family
 from kvnode.core.ring.topology import PLANNED_EPOCH, Topology
 from kvnode.runtime.peers.codec import new_frame
-from kvnode.runtime.peers.identity import NodeIdentity
+from kvnode.runtime.peers.identity import TOPOLOGY, NodeIdentity
 from kvnode.runtime.peers.membership import RestartRequired
-from kvnode.runtime.peers.topology_follower import TOPOLOGY, TopologyFollower
 from kvnode.runtime.topology_codec import encode_topology
 from kvnode.storage.port import StorageFenced, StorageFull
 from tests.support.memory_engine import MemoryEngine
@@ -75,7 +74,7 @@ def test_who_waits_for_an_epoch_goes_on_as_it_comes() -> None:
     identity.attach(Submitted())
 
     async def wait() -> None:
-        waiting = asyncio.create_task(TopologyFollower.wait_for(identity, 3))
+        waiting = asyncio.create_task(identity.wait_for(3))
         await asyncio.sleep(0)
         assert not waiting.done()
         identity.on_decided(encoded(newer(2)))
@@ -134,4 +133,4 @@ def test_a_node_that_is_no_member_any_more_serves_nobody() -> None:
     members = topology().members
     identity.on_decided(encoded(topology().with_members(members[:2])))
     assert identity.is_removed
-    assert identity.why_apart == "n3 was removed by epoch 2"
+    assert identity.why_isolated == "n3 was removed by epoch 2"
