@@ -14,7 +14,7 @@ from tests.support.nodes import Nodes, free_base
 pytestmark = pytest.mark.slow
 
 ADDED = ("n4", "n5", "n6", "n7")
-OUT = "is no member of cluster kvnode (n1, n2 and n3), which lives"
+OUT = "is not a member of the running cluster kvnode (n1, n2 and n3)"
 
 
 def add(nodes: Nodes) -> LocalCluster:
@@ -48,7 +48,7 @@ def test_nodes_that_were_added_to_the_file_found_no_second_cluster(
             answer = connection.getresponse()
             assert (answer.status, OUT in answer.read().decode()) == (503, True)
             assert OUT in node.log.read_text()
-            with pytest.raises(kvclient.Unavailable, match="is no member"):
+            with pytest.raises(kvclient.Unavailable, match="is not a member"):
                 kvclient.Client(node.address, timeout=2.0)
         _, out = nodes.run("status")
         states = {line.split("\t")[0]: line.split("\t")[3] for line in out.splitlines()[1:]}

@@ -111,7 +111,7 @@ def test_a_foreign_cluster_is_denied(
 def test_who_is_no_member_is_denied(channel: grpc.Channel, topology: kv_pb2.Topology) -> None:
     with Stream(channel, "Peer/Link") as stream:
         stream.send(frame(topology, hello=peer_pb2.Hello(node="n4", incarnation=1)))
-        check_refused(stream.end(), StatusCode.PERMISSION_DENIED, "'n4' is no member")
+        check_refused(stream.end(), StatusCode.PERMISSION_DENIED, "'n4' is not a member")
 
 
 def test_a_second_life_beside_a_living_one_is_refused_and_told_who_lives(
@@ -153,7 +153,7 @@ def test_columns_that_do_not_fit_end_the_stream_only(
     link: Stream, topology: kv_pb2.Topology
 ) -> None:
     link.send(frame(topology, writes=peer_pb2.ReplicaWrites(id=[1, 2], key=[key_of(b"k")])))
-    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "a column of 1", "2 operations")
+    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "a column has 1 entries", "2 operations")
 
 
 def test_an_unknown_kind_of_write_ends_the_stream_only(
@@ -162,7 +162,7 @@ def test_an_unknown_kind_of_write_ends_the_stream_only(
     writes = write_of(key_of(b"k"), record_of(b"k", b"v"))
     writes.kind.append(9)
     link.send(frame(topology, writes=writes))
-    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "9 is none of WRITE, REPAIR")
+    check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "9 is not one of WRITE, REPAIR")
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ def test_what_an_older_log_has_lost_is_mended_and_dropped_by_nobody(cluster: Clu
     newest_log = newest(store, "*.log")
     assert cut_power(store, journal_of(folder), written=lambda log: float(log == newest_log)) > 0
     nodes.start("n1")
-    assert "store_damaged what=writes are gone" in nodes.log("n1")
+    assert "store_damaged what=writes are missing" in nodes.log("n1")
     with nodes.client() as client:
         client.wait_converged(_REST_S)
     nodes.kill()

@@ -197,7 +197,7 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
     assert "FAILED" in machines.run(f"{read} --user ada")
 
     # Who shows nothing has nothing, by any port of any machine.
-    assert "this node speaks TLS alone" in machines.run(f"kvnode get user:1{seeds}")
+    assert "this node requires TLS" in machines.run(f"kvnode get user:1{seeds}")
     script = machines.folder / "probe.py"
     script.write_text(PROBE)
     for number in "123":

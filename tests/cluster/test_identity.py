@@ -106,9 +106,7 @@ def test_a_copy_of_a_node_that_is_down_just_now_refuses_too(nodes: Nodes) -> Non
     nodes.kill("n3")
     for _ in range(2):
         said = refused(nodes)
-        assert (
-            f"n3 is held by a life at {_host_of(said)}:{nodes.node('n3').folder} (start 2" in said
-        )
+        assert f"n3 last ran at {_host_of(said)}:{nodes.node('n3').folder} (start 2" in said
         assert f"incarnation {incarnation:016x}, since 20" in said
         assert str(duplicate(nodes)) in said
         assert "--restored" in said
@@ -141,7 +139,7 @@ def test_what_its_operator_vouches_for_takes_over_and_the_first_is_refused_later
     failed = nodes.local.wait_ready(["n3"])
     until(lambda: "n3" not in nodes.local.running(), what="the first one's leaving")
     last = nodes.log("n3").splitlines()[-1]
-    assert f"n3 is held by a life at {_host_of(last)}:{duplicate(nodes)} (start 3" in last, failed
+    assert f"n3 last ran at {_host_of(last)}:{duplicate(nodes)} (start 3" in last, failed
 
 
 @pytest.fixture
@@ -205,7 +203,9 @@ def test_a_client_writes_nothing_into_another_cluster_that_has_taken_the_ports(
         (nodes.local.directory / "cluster.key").unlink()
         cluster_key.create(nodes.local.directory)
         nodes.start("n1")
-        with pytest.raises(kvclient.Unavailable, match="this node is of another cluster") as caught:
+        with pytest.raises(
+            kvclient.Unavailable, match="this node belongs to another cluster"
+        ) as caught:
             client.put("k", b"lost")
         assert caught.value.outcome == "not applied"
         with pytest.raises(kvclient.Unavailable, match="belongs to another cluster"):

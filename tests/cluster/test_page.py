@@ -80,7 +80,7 @@ def test_every_node_reports_the_whole_cluster(loaded: Nodes) -> None:
 def test_loopback_node_rejects_a_foreign_host_header(trio: Nodes) -> None:
     """This prevents DNS rebinding, by which another site's script could read the data."""
     status, body = trio.page("n1", "/cluster.json", host="evil.example:8001")
-    assert (status, "by that name" in body) == (403, True)
+    assert (status, "listens on loopback" in body) == (403, True)
     assert trio.page("n1", "/cluster.json", host="localhost:8001")[0] == 200
 
 

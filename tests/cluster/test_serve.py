@@ -157,7 +157,7 @@ def test_an_open_address_is_served_when_insisted_on_with_a_warning(alone: Nodes)
             process.terminate()
             process.wait(20)
         log = (data / "node.log").read_text()
-        assert "whoever reaches it may read, write and drop everything" in log
+        assert "anyone who can reach it may read, write and delete all data" in log
         (data / "node.log").write_text("")
 
 
@@ -239,7 +239,7 @@ def test_a_file_in_the_folders_place_is_refused(alone: Nodes, tmp_path: Path) ->
 def test_a_folder_of_something_else_is_refused_and_left_alone(alone: Nodes, tmp_path: Path) -> None:
     (tmp_path / "photos").mkdir()
     (tmp_path / "photos" / "cat.jpg").touch()
-    assert "not a kvnode folder" in refused(alone, data=tmp_path / "photos")
+    assert "does not belong to kvnode" in refused(alone, data=tmp_path / "photos")
     assert [path.name for path in (tmp_path / "photos").iterdir()] == ["cat.jpg"]
 
 
@@ -306,7 +306,7 @@ def test_a_file_that_gives_keys_other_owners_is_refused_and_the_start_says_why(
 def test_a_missing_or_broken_key_file_is_refused(alone: Nodes) -> None:
     key = alone.local.directory / "cluster.key"
     key.write_text("{}")
-    assert "is not a cluster's key file" in refused(alone)
+    assert "is not a valid cluster key file" in refused(alone)
     key.unlink()
     assert "cluster.key is missing" in refused(alone)
 

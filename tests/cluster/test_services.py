@@ -143,7 +143,7 @@ def test_a_new_node_without_its_peers_waits_for_them_and_says_so(
     nodes = cluster(3, start=False)
     nodes.local.start(["n1"])
     (why,) = nodes.local.wait_ready(["n1"]).values()
-    assert "n1 is new and has not heard n2 and n3 yet" in why
+    assert "n1 is new and has not reached n2 and n3 yet" in why
     status, said = nodes.page("n1", "/ready")
     assert (status, said) == (503, f"no: {nodes.status('n1').why}\n")
     nodes.start("n2")  # most of them, so the cluster begins

@@ -38,7 +38,7 @@ Pair = tuple[int, int]
 _TURNS, _TURN_US, _USES = 3, 2_000_000, 12
 """How often a keyspace comes or goes, how soon after the last time, and how often it is used."""
 _EXTRA_N_MAX = 4
-_HELD = "is held by a life"
+_HELD = "last ran at"
 """What a node says that finds its name in use."""
 _OPERATOR_US = 2_000_000
 """How often somebody looks for nodes that have died by themselves, and starts them."""

@@ -304,7 +304,7 @@ class Links:
         self, member: Member | None, frame: peer_pb2.PeerFrame
     ) -> incarnations.ClaimRefusal | None:
         if member is None:
-            return incarnations.ClaimRefusal(f"{frame.hello.node} is no member", is_final=False)
+            return incarnations.ClaimRefusal(f"{frame.hello.node} is not a member", is_final=False)
         number = member.number
         if self.host.is_blocked:
             return incarnations.ClaimRefusal(BLOCKED, is_final=False)

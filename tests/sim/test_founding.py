@@ -46,7 +46,7 @@ def test_they_found_no_cluster_either_while_all_members_are_silent(seed: int) ->
     world.run(60 * S)
     for host in added:
         assert host.identity is not None
-        assert "has not heard n1, n2 and n3 yet" in host.identity.why_isolated
+        assert "has not reached n1, n2 and n3 yet" in host.identity.why_isolated
     for host in world.hosts.values():
         host.start()
     world.run(10 * S)
@@ -63,7 +63,7 @@ def test_a_node_that_lost_its_disk_serves_once_it_has_heard_of_its_cluster(seed:
     lost.start()
     world.run(10 * S)
     assert lost.identity is not None
-    assert "has not heard n1 and n2 yet" in lost.identity.why_isolated
+    assert "has not reached n1 and n2 yet" in lost.identity.why_isolated
     world.heal()
     assert world.run(5 * S, until=lambda: not lost.identity or not lost.identity.why_isolated)
     assert lost.identity.topology == world.topology

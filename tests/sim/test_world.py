@@ -399,5 +399,5 @@ def test_of_a_copy_and_a_first_that_was_down_the_later_claimant_goes(seed: int) 
     cluster.hosts[3].start()
     cluster.run(5 * S)
     assert cluster.hosts[3].life is None
-    assert "held by a life at machine" in cluster.hosts[3].why_ended
+    assert "last ran at machine" in cluster.hosts[3].why_ended
     assert ghost.life is not None

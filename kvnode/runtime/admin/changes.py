@@ -74,7 +74,7 @@ class ChangeCalls:
         self._users = UserCalls(node, gate)
         self._tls = None if gate is None else gate.certificates.as_client
         self._node = node
-        self._why_apart = why_isolated
+        self._why_isolated = why_isolated
         self._wake = wake
         self._joining: dict[str, MemberStatus] = {}
         """The latest status of each node that was proposed to join, by address."""
@@ -92,7 +92,7 @@ class ChangeCalls:
                 return kv_pb2.ChangeTopologyResponse(epoch=made.epoch).SerializeToString()
         if not is_own_password(request.changes):
             await self._require_right("change", request, context)
-        if why := self._why_apart():
+        if why := self._why_isolated():
             await context.abort(grpc.StatusCode.UNAVAILABLE, why)
         if len(request.id) != _ID_BYTES:
             text = f"a change needs an id of {_ID_BYTES} bytes"

@@ -82,7 +82,7 @@ class ClientService:
         live cluster. `request_topology` asks the peers for their topology, and is called when a
         client knows a newer one.
         """
-        self._why_apart = why_isolated
+        self._why_isolated = why_isolated
         self._ask_for_news = request_topology
         self.validator = validator
         self.limits = limits
@@ -138,7 +138,7 @@ class ClientService:
     @property
     def _why_shut(self) -> str:
         """The reason why clients are not served at all, or "" if they are served."""
-        return BLOCKED if self._pump.is_blocked else self._why_apart()
+        return BLOCKED if self._pump.is_blocked else self._why_isolated()
 
     @property
     def is_idle(self) -> bool:

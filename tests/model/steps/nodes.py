@@ -163,7 +163,7 @@ class ChangeMembers(Step):
         if self.joining:
             _expect_empty_store(world, self.joining)  # It may have been a member before.
             # The node starts before it is added, and the log asks the operator to add it.
-            waits = f"why={self.joining} is no member of cluster"
+            waits = f"why={self.joining} is not a member of the running cluster"
             world.health.expect(self.joining, f"alarm apart {waits}")
         verb = "replace" if self.joining and self.leaving else "add" if self.joining else "remove"
         words = [verb, self.leaving, self.joining, "--lost" if self.is_lost else None]

@@ -218,7 +218,9 @@ class Crash(BaseException):
 def test_on_another_disk_it_is_rebuilt_again_as_the_refusal_says(path: Path) -> None:
     pairs = fill(path, 10)
     path.with_name("store.rebuilds").write_text("rebuilt: again\n" * REBUILDS_MAX)
-    with pytest.raises(StorageDamaged, match=r"Copy this node's folder there, without store\.re"):
+    with pytest.raises(
+        StorageDamaged, match=r"Copy this node's data directory there, without store\.re"
+    ):
         rebuild(path, "again", tuning=TUNING)
     other = path.parent.with_name("other")
     shutil.copytree(path.parent, other, ignore=shutil.ignore_patterns("store.rebuilds"))

@@ -53,17 +53,17 @@ def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
     old = kv_pb2.ListRequest(keyspace="carts", cursor=cursor(page, b"12345678"))
     assert list_of(validator(made), old, 1_000).span.start.startswith(b"12345678")
-    with pytest.raises(InvalidOperation, match="dropped since this listing began"):
+    with pytest.raises(InvalidOperation, match="dropped since this scan began"):
         list_of(validator(again), old, 1_000)
 
 
 @pytest.mark.parametrize(
     ("bad", "why"),
     [
-        ({"start": b"a"}, "in no order"),
-        ({"reverse": True}, "in no order"),
+        ({"start": b"a"}, "not ordered"),
+        ({"reverse": True}, "not ordered"),
         ({"cursor": b"x"}, "no cursor"),
-        ({"collection": b"room", "cursor": b"\x01" + bytes(17)}, "another listing"),
+        ({"collection": b"room", "cursor": b"\x01" + bytes(17)}, "different scan"),
         ({"what": 9}, "not known here"),
         ({"keyspace": "none"}, "does not exist"),
         ({"r": 4}, "r must be"),
@@ -137,7 +137,7 @@ def test_what_has_expired_is_left_out_and_what_is_no_record_is_refused() -> None
     with pytest.raises(InvalidOperation, match="does not exist"):
         writes_of(validator(), request, 1_000, now_ms=WALL_MS - 1)
     request.entries[0].value = b"v"
-    with pytest.raises(InvalidOperation, match="as LIST_RECORDS has told it"):
+    with pytest.raises(InvalidOperation, match="a record returned by LIST_RECORDS"):
         writes_of(validator(), request, 1_000, now_ms=WALL_MS)
 
 

@@ -127,7 +127,7 @@ def test_who_means_another_cluster_is_told_so_and_writes_nothing() -> None:
             await talk.say(request)
             code, text = await talk.end()
             assert code is grpc.StatusCode.PERMISSION_DENIED
-            assert text == f"this node is of another cluster ({ALONE.name})"
+            assert text == f"this node belongs to another cluster ({ALONE.name})"
             assert site.clients.operations == 1
 
     run(test)
@@ -167,7 +167,7 @@ def test_a_stream_that_changes_its_pair_or_its_part_in_it_ends_and_the_node_live
             await talk.say(request)
             code, text = await talk.end()
             assert code is grpc.StatusCode.INVALID_ARGUMENT
-            assert text == "a stream is of one pair, and keeps its part in it"
+            assert text == "a stream cannot change its pair or its role in the pair"
             assert site.clients._pairs.streams == {}
             assert not site.pump.failed.done()
 
@@ -243,7 +243,7 @@ def test_what_a_newer_epoch_may_have_is_refused_at_once_for_others_to_judge() ->
                 request.keyspaces.extend(["made since"])
                 answer = await asked(talk, request)
                 assert {one.code for one in answer.failures} == {kv_pb2.UNAVAILABLE}
-                assert "has yet to hear of epoch 2: " in answer.failures[0].message
+                assert "this node has not received epoch 2: " in answer.failures[0].message
             assert (await asked(talk, frame(puts=1, epoch=2))).puts.id == [101]
             assert asked_for == ["news"]
 
@@ -276,7 +276,7 @@ def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None
             for failure in answer.failures:
                 assert failure.code == kv_pb2.OVERLOADED
                 assert failure.retry_after_ms > 0
-                assert failure.message == "more than 4 operations of this client in flight"
+                assert failure.message == "this client has more than 4 operations in flight"
             outcomes = {failure.id: failure.outcome for failure in answer.failures}
             assert outcomes[1] == kv_pb2.OUTCOME_NONE
             assert outcomes[101] == kv_pb2.NOT_APPLIED
@@ -296,7 +296,7 @@ def test_beyond_the_bytes_that_a_client_may_have_in_flight_it_is_refused_until_a
             answer = await asked(talk, frame(puts=1, value=large))
             assert [failure.code for failure in answer.failures] == [kv_pb2.OVERLOADED]
             assert answer.failures[0].message == (
-                "more than 1,048,576 bytes of this client in flight"
+                "this client has more than 1,048,576 bytes in flight"
             )
             auto_sync(site)
             assert list((await heard(talk)).puts.id) == [101]
@@ -338,7 +338,7 @@ def test_the_answer_of_a_unary_call_counts_until_it_is_read() -> None:
             answers.take(400_000)  # others', which nobody reads
             status, failure = await unary.refused("Get", kv_pb2.GetRequest(key=b"k"))
             assert status is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert failure.message == "too many answers wait for clients to read them"
+            assert failure.message == "too many responses are waiting to be read by clients"
             answers.give_back(400_000)
             assert (await unary.call("Get", kv_pb2.GetRequest(key=b"k"))).found
             while answers.free < 1 << 20:
@@ -381,7 +381,7 @@ def test_a_client_that_only_asks_loses_its_stream_and_others_do_not_notice() -> 
                 while await slow.hear():
                     pass  # it reads at last
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-            assert "wait for this client to read them" in (failed.value.details() or "")
+            assert "this client reads too slowly" in (failed.value.details() or "")
 
     run(test)
 

@@ -129,8 +129,8 @@ def test_a_key_in_a_collection_is_its_sort_part() -> None:
 @pytest.mark.parametrize(
     ("columns", "text"),
     [
-        ({"collection": [b"room"]}, "must name that, and have the flag"),
-        ({"flags": [kv_pb2.IN_COLLECTION]}, "must name that, and have the flag"),
+        ({"collection": [b"room"]}, "requires both a collection name and the flag"),
+        ({"flags": [kv_pb2.IN_COLLECTION]}, "requires both a collection name and the flag"),
         (
             {"flags": [kv_pb2.IN_COLLECTION], "collection": [bytes(4_096)]},
             "must be at most 4,096 bytes, got 4,097",

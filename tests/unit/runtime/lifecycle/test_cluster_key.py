@@ -118,7 +118,7 @@ def test_a_missing_file_is_told_with_what_to_do(tmp_path: Path) -> None:
 )
 def test_what_is_no_key_file_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / FILE).write_text(text, encoding="utf-8")
-    with pytest.raises(ClusterKeyError, match="is not a cluster's key file"):
+    with pytest.raises(ClusterKeyError, match="is not a valid cluster key file"):
         load(tmp_path)
 
 

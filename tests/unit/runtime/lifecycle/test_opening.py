@@ -127,7 +127,7 @@ def test_nodes_that_were_added_to_the_file_are_told_and_not_heeded(
 def test_a_first_start_goes_by_nothing_yet(tmp_path: Path) -> None:
     for _ in range(2):
         opened = open_in(tmp_path)
-        assert "has not heard n2, n3 and n4 yet" in opened.identity.why_isolated
+        assert "has not reached n2, n3 and n4 yet" in opened.identity.why_isolated
         opened.engine.close()
 
 
@@ -314,7 +314,7 @@ def test_a_store_whose_older_log_lost_its_end_is_in_doubt_and_has_no_floors(
     log.write_bytes(content[: ends[0]])
     log.with_name("000900.log").write_bytes(content[ends[1] :])
     opened = open_in(tmp_path / "after")
-    assert f"store_damaged what=writes are gone at the end of {log.name}" in caplog.text
+    assert f"store_damaged what=writes are missing at the end of {log.name}" in caplog.text
     assert not opened.node.replica.is_proven
     assert opened.engine.scan(Family.FLOORS, b"", None, 9) == []
     opened.engine.close()

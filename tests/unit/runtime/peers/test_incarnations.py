@@ -28,7 +28,7 @@ def hello(**said: Any) -> peer_pb2.Hello:
 @pytest.mark.parametrize("start", [1, 5])
 def test_a_claim_from_elsewhere_without_a_higher_start_must_go(start: int) -> None:
     why = incarnations.judge("n2", KNOWN, hello(start_number=start))
-    assert "n2 is held by a life at box:/data/n2" in why
+    assert "n2 last ran at box:/data/n2" in why
     assert "start 5, incarnation 0000000000000016, since 2026-11-18 11:06:40 UTC" in why
     assert f"at box:/copy, is only start {start}" in why
     assert "--restored" in why

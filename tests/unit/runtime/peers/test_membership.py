@@ -26,7 +26,7 @@ class Node:
 
 def test_it_waits_for_the_others_and_names_them() -> None:
     node = Node()
-    assert "n3 is new and has not heard n1 and n2 yet" in node.membership.why_isolated
+    assert "n3 is new and has not reached n1 and n2 yet" in node.membership.why_isolated
     assert not node.membership.is_outside
 
 

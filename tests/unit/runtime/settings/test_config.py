@@ -222,7 +222,7 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ("[keyspace.a]\nn = 4\n", "11: keyspace a: n is 4, more than the number of nodes, 3"),
         (
             "weight = 0\n[keyspace.a]\nn = 3\n",
-            "12: keyspace a: n is 3, more than the number of nodes, 2 (without those of weight 0)",
+            "12: keyspace a: n is 3, more than the number of nodes, 2 (not counting nodes of weight 0)",
         ),
         (
             "[limits]\noutbox_bytes = 1048576\n",
@@ -242,19 +242,19 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
             '[keyspace."a\\u001b"]\n',
             '10: a keyspace\'s name must be printable text of 1 to 64 bytes, not "a\\x1b"',
         ),
-        ("[keyspace]\nn = 3\n", "10: keyspaces have names: write [keyspace.NAME]"),
+        ("[keyspace]\nn = 3\n", "10: a keyspace table needs a name: write [keyspace.NAME]"),
         ("[[limits]]\n", " [limits] must be a table, not a list"),
         (
             '[[node]]\nid = "n1"\naddress = "h:1"\n',
-            '11: two nodes have the id "n1": it stands here and in line 2',
+            '11: two nodes have the id "n1": here and on line 2',
         ),
         (
             '[[node]]\nid = "n4"\naddress = "127.0.0.1:7002"\n',
-            '12: two nodes have the address "127.0.0.1:7002": it stands here and in line 6',
+            '12: two nodes have the address "127.0.0.1:7002": here and on line 6',
         ),
         (
             '[[node]]\nid = "n4"\naddress = "127.0.0.1:8002"\n',
-            "6: node n2 has its metrics at port 8002 (its own and 1,000), which is that of node n4",
+            "6: node n2 serves metrics on port 8002 (its port plus 1,000), which node n4 already uses",
         ),
         (
             '[[node]]\nid = "n4"\naddress = "::1:7001"\n',
@@ -307,10 +307,10 @@ def test_all_attempts_at_a_put_must_fit_into_a_record() -> None:
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("", "cluster.toml: a cluster has 1 to 1000 nodes, each a [[node]], not 0"),
+        ("", "cluster.toml: a cluster needs 1 to 1000 [[node]] tables, not 0"),
         (
             '[node]\nid = "a"\n',
-            "cluster.toml:1: node is a list: write [[node]], once for each node",
+            "cluster.toml:1: node must be an array of tables: write [[node]] once for each node",
         ),
         (
             "a = " + "[" * 10_000,
@@ -328,7 +328,7 @@ def test_all_attempts_at_a_put_must_fit_into_a_record() -> None:
         ("node = [[]]\n", "cluster.toml: node 1 of the list must be a table, not a list"),
         (
             'node = [{id="a", address="h:1"}, {id="a", address="h:2"}]\n',
-            'cluster.toml: two nodes have the id "a": it stands here and at node 1 of the list',
+            'cluster.toml: two nodes have the id "a": here and at node 1 of the list',
         ),
     ],
 )
@@ -412,7 +412,7 @@ def test_the_documented_defaults_are_the_defaults() -> None:
 def test_every_key_is_documented_with_its_kind_unit_and_default(each: Setting) -> None:
     words = " ".join(line.lstrip("# ") for line in render_defaults().splitlines())
     assert each.doc in words
-    assert f"It is {each.kind.words}." in words
+    assert f"Must be {each.kind.words}." in words
     assert re.search(rf"\b{each.key} = ", words) or each.default is None
     assert each.default in (REQUIRED, None) or each.kind.allows(each.default)
 
@@ -452,5 +452,5 @@ def test_who_has_the_weight_0_owns_nothing_and_somebody_must_own() -> None:
     config = parse(idle + "[keyspace.default]\nn = 2\n")
     born = initial_topology(config, b"c" * 16)
     assert {number for row in born.owner_numbers for number in row} == {1, 3}
-    with pytest.raises(ConfigError, match="every node has the weight 0"):
+    with pytest.raises(ConfigError, match="every node has weight 0"):
         parse('[[node]]\nid = "n1"\naddress = "a:1"\nweight = 0\n')

@@ -142,7 +142,7 @@ def test_a_file_reads_the_same_whichever_editor_saved_it(
 def test_text_of_two_bytes_a_character_is_named(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(TEXT.encode(encoding))
-    with pytest.raises(ConfigError, match="is UTF-16 text: save it as UTF-8"):
+    with pytest.raises(ConfigError, match="the file is UTF-16; save it as UTF-8"):
         Source.read(path)
 
 
