@@ -221,7 +221,7 @@ def test_a_port_in_use_is_named(alone: Nodes, taken: Callable[[int], None], offs
     assert "in use" in said
 
 
-# ---- the data folder ---------------------------------------------------------------------------
+# ---- the data directory ---------------------------------------------------------------------------
 
 
 def test_a_folder_in_use_is_refused_with_its_process(cluster: Cluster) -> None:
@@ -244,7 +244,7 @@ def test_a_folder_of_something_else_is_refused_and_left_alone(alone: Nodes, tmp_
 
 
 def identity(alone: Nodes, folder: Path, **changes: object) -> Path:
-    """Make a data folder of this cluster's n1, but for `changes`."""
+    """Make a data directory of this cluster's n1, but for `changes`."""
     folder.mkdir()
     known = {
         "cluster_id": alone.birth.cluster_id.hex(),

@@ -120,10 +120,10 @@ class Certificates:
     async def watch(self) -> None:
         """Poll for as long as the node runs, so that an idle node also notices new files."""
         while True:
-            self.look(asyncio.get_running_loop().time())
+            self.poll(asyncio.get_running_loop().time())
             await asyncio.sleep(_POLL_S)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Reload changed files, and log the expiry alarms that are due at monotonic time `now`."""
         with self._lock:
             if self._fault:  # A certificate that was not valid yet becomes valid without a change.

@@ -66,7 +66,7 @@ def open_node(
     *,
     node_id: str,
     config: ClusterConfig,
-    birth: ClusterKey,
+    cluster_key: ClusterKey,
     folder: DataDirectory,
     incarnation: int,
     sync_journal: Path | None,
@@ -92,7 +92,7 @@ def open_node(
         )
         try:
             return _start_node(
-                engine, folder, config, birth, node_id, incarnation, is_restored=is_restored
+                engine, folder, config, cluster_key, node_id, incarnation, is_restored=is_restored
             )
         except BaseException:
             engine.close(clean=False)
@@ -167,7 +167,7 @@ def _start_node(
     engine: RocksEngine,
     folder: DataDirectory,
     config: ClusterConfig,
-    birth: ClusterKey,
+    cluster_key: ClusterKey,
     node_id: str,
     incarnation: int,
     *,
@@ -177,15 +177,15 @@ def _start_node(
         node_id=node_id,
         incarnation=incarnation,
         limits=config.limits,
-        cluster_key=birth.key,
+        cluster_key=cluster_key.key,
         boot=this_boot(),
         place=place_of(folder.path),
         is_restored=is_restored,
-        meant=birth.nodes,
+        meant=cluster_key.nodes,
         config_epoch=config.epoch,
         job_failures=inherited_failures(),
     )
-    planned = replace(initial_topology(config, birth.cluster_id), epoch=PLANNED_EPOCH)
+    planned = replace(initial_topology(config, cluster_key.cluster_id), epoch=PLANNED_EPOCH)
     begun = start_incarnation(engine, folder, start, born=planned)
     engine.end_start(config.limits.min_free_bytes)
     folder.note_begun()

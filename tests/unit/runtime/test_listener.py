@@ -300,7 +300,7 @@ def test_a_call_that_comes_while_the_node_stops_is_unavailable_and_not_cancelled
         async with House() as house, grpc.aio.insecure_channel(house.address) as channel:
             say: Any = channel.unary_unary("/test.Echo/Say")
             assert await say(b"x") == b"x"
-            (near,) = house.listener._through
+            (near,) = house.listener._relays
             # The call must be sent before the client sees GOAWAY, and be read only afterwards.
             near.pause_reading()
             late = say(b"late" * 1000)

@@ -33,7 +33,7 @@ from tests.support.collector import collecting
 from tests.support.nodes import until
 from tests.unit.core.builders import KEY
 
-CALLER = Trace(b"t" * 16, b"caller--")
+HERE = Trace(b"t" * 16, b"caller--")
 
 
 class Spans:
@@ -85,9 +85,9 @@ def got(number: int) -> GetResult:
 
 def test_owners_hear_under_which_trace_they_are_asked():
     traces = tracing_of({101: (5, 1), 102: (5, 2)})
-    traces.on_client_frame(5, gets(g1=CALLER))
+    traces.on_client_frame(5, gets(g1=HERE))
     told = propagated(traces, read(101), read(102), read(103))
-    assert told == {101: CALLER}, "the client's own trace, where nobody collects spans"
+    assert told == {101: HERE}, "the client's own trace, where nobody collects spans"
     traces.end(5, [got(2), got(1)])
     assert traces.open == {}
     assert propagated(traces, read(101)) == {}
@@ -96,16 +96,16 @@ def test_owners_hear_under_which_trace_they_are_asked():
 def test_where_spans_are_collected_what_follows_lies_within_them():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
-    traces.on_client_frame(5, gets(g1=CALLER))
-    assert propagated(traces, read(101)) == {101: CALLER._replace(parent_id=b"get-----")}
+    traces.on_client_frame(5, gets(g1=HERE))
+    assert propagated(traces, read(101)) == {101: HERE._replace(parent_id=b"get-----")}
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
-    assert spans.ended == [("get", CALLER, "timeout")]
+    assert spans.ended == [("get", HERE, "timeout")]
 
 
 def test_an_owner_tells_of_its_part_and_answers_do_not_pass_for_questions():
     spans = Spans()
     traces = tracing_of({101: (5, 1)}, spans)
-    frame = peer_pb2.PeerFrame(trace=pack([(101, CALLER), (102, CALLER)]))
+    frame = peer_pb2.PeerFrame(trace=pack([(101, HERE), (102, HERE)]))
     frame.reads.id.append(101)
     traces.on_peer_frame(2, frame)
     answer = ReplicaReadReply(101, Status.DONE, Encoded(b""), True)
@@ -113,13 +113,13 @@ def test_an_owner_tells_of_its_part_and_answers_do_not_pass_for_questions():
     traces.end(-3, [answer])
     assert spans.ended == []
     traces.end(-2, [answer])
-    assert spans.ended == [("replica get", CALLER, "")]
+    assert spans.ended == [("replica get", HERE, "")]
 
 
 def replicating(spans: Spans, *numbers: int) -> Tracing:
     """Return the tracing of a replica that has received these traced writes from node 2."""
     traces = tracing_of({}, spans)
-    frame = peer_pb2.PeerFrame(trace=pack((number, CALLER) for number in numbers))
+    frame = peer_pb2.PeerFrame(trace=pack((number, HERE) for number in numbers))
     frame.writes.id.extend(numbers)
     traces.on_peer_frame(2, frame)
     return traces
@@ -129,20 +129,20 @@ def test_an_ack_range_ends_the_spans_of_all_its_writes():
     spans = Spans()
     traces = replicating(spans, 11, 12, 13)
     traces.end(-2, [ReplicaWriteReply(10, Status.DONE, Encoded(b""), more=2)])
-    assert spans.ended == [("replica put", CALLER, "")] * 2
+    assert spans.ended == [("replica put", HERE, "")] * 2
     assert [*traces.open] == [(-2, 13)]
 
 
 def test_the_span_of_a_replica_that_refuses_has_an_error():
     spans = Spans()
     replicating(spans, 11).end(-2, [ReplicaWriteReply(11, Status.REFUSED_FULL, Encoded(b""))])
-    assert spans.ended == [("replica put", CALLER, "refused_full")]
+    assert spans.ended == [("replica put", HERE, "refused_full")]
 
 
 def test_a_node_that_stops_ends_its_open_spans():
     spans = Spans()
     replicating(spans, 11, 12).close()
-    assert spans.ended == [("replica put", CALLER, "gone")] * 2
+    assert spans.ended == [("replica put", HERE, "gone")] * 2
 
 
 def test_a_collector_that_hangs_does_not_keep_a_node_from_stopping(monkeypatch, caplog):
@@ -158,7 +158,7 @@ def test_what_nobody_waits_for_is_forgotten_and_what_is_kept_is_bounded(monkeypa
     monkeypatch.setattr(tracing, "OPEN_MAX", 2)
     spans = Spans()
     traces = tracing_of({}, spans)
-    traces.on_client_frame(5, gets(g1=CALLER, g2=CALLER, g3=CALLER))
+    traces.on_client_frame(5, gets(g1=HERE, g2=HERE, g3=HERE))
     assert len(traces.open) == 2
     traces.end(6, [PutResult(1, b"", (), 0)])
     traces.forget(5)
@@ -171,10 +171,10 @@ def test_a_call_that_is_answered_ends_all_that_is_traced_of_it():
     spans = Spans()
     traces = tracing_of({}, spans)
     for number in (1, 2):
-        traces.begin(5, number, "put", CALLER)
+        traces.begin(5, number, "put", HERE)
     traces.end_call(5, PutResult(1, b"", (), 0))
     assert traces.open == {}
-    assert spans.ended == [("put", CALLER, "")] * 2
+    assert spans.ended == [("put", HERE, "")] * 2
 
 
 def test_a_step_ends_as_its_work_does():
@@ -186,9 +186,9 @@ def test_a_step_ends_as_its_work_does():
 
     async def test():
         late = never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")
-        assert await traces.step("list", CALLER, fail(late)) is late
+        assert await traces.step("list", HERE, fail(late)) is late
         with pytest.raises(asyncio.CancelledError):
-            await traces.step("list", CALLER, leave())
+            await traces.step("list", HERE, leave())
         assert await traces.step("list", None, fail(1)) == 1
 
     spans = Spans()
@@ -217,13 +217,13 @@ def test_opentelemetrys_spans_are_children_of_the_callers():
     kept, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(kept))
     traces = tracing_of({101: (5, 1)}, span_export.SpanExporter(provider).begin_span)
-    traces.on_client_frame(5, gets(g1=CALLER))
+    traces.on_client_frame(5, gets(g1=HERE))
     (within,) = propagated(traces, read(101)).values()
     traces.end(5, [never_begun(1, Outcome.NONE, ErrorCode.TIMEOUT, "late")])
     (span,) = kept.get_finished_spans()
     assert span.name == "get"
-    assert span.parent.span_id.to_bytes(8, "big") == CALLER.parent_id
-    assert span.context.trace_id.to_bytes(16, "big") == within.trace_id == CALLER.trace_id
+    assert span.parent.span_id.to_bytes(8, "big") == HERE.parent_id
+    assert span.context.trace_id.to_bytes(16, "big") == within.trace_id == HERE.trace_id
     assert span.context.span_id.to_bytes(8, "big") == within.parent_id
     assert span.attributes == {"error.type": "timeout"}
     assert span.status.status_code.name == "ERROR"
@@ -245,7 +245,7 @@ def test_the_environment_overrides_the_default_resource(variables, expected, mon
         for name, value in (collector.variables | variables).items():
             monkeypatch.setenv(name, value)
         exporter = span_export.exporter_for("n1")
-        exporter.begin_span("get", CALLER).end("")
+        exporter.begin_span("get", HERE).end("")
         exporter.close()
         ((resource, _),) = until(lambda: collector.spans)
     assert (resource["service.name"], resource["service.instance.id"]) == expected

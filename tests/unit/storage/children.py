@@ -74,7 +74,7 @@ def write_without_log_and_die(path: str) -> None:
 
 
 def open_folder(path: str) -> None:
-    """Open a data folder; print what came of it."""
+    """Open a data directory; print what came of it."""
     try:
         DataDirectory.open(Path(path), cluster_id="c", node_id="n1").close()
     except DataDirectoryError as error:
@@ -91,7 +91,7 @@ def open_folder_unprivileged(path: str) -> None:
 
 
 def hold_folder_and_die(path: str) -> None:
-    """Open a data folder and die with it open."""
+    """Open a data directory and die with it open."""
     DataDirectory.open(Path(path), cluster_id="c", node_id="n1")
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -109,7 +109,7 @@ def _keep(engine: RocksEngine, name: bytes, end: bytes) -> None:
 def test_chunks_go_also_where_it_was_forgotten_that_their_record_has_any(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunks, "_MET_MAX", 2)
+    monkeypatch.setattr(chunks, "_RECENT_MAX", 2)
     names = [b"%d" % number for number in range(12)]
     with opened(path) as engine:
         store = engine._open_store()

@@ -1,4 +1,4 @@
-"""The data folder: whose it is, that one process has it, and the marker of a clean stop."""
+"""The data directory: whose it is, that one process has it, and the marker of a clean stop."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_folder_that_may_not_be_written_is_refused(path: Path, tmp_path: Path)
     for above in (tmp_path, *tmp_path.parents[:3], path.parent):
         above.chmod(above.stat().st_mode | 0o055)
     text = json.loads(run_child(f"{_CHILDREN}:open_folder_unprivileged", path).stdout)
-    assert text == f"cannot use data folder {path}: Permission denied"
+    assert text == f"cannot use data directory {path}: Permission denied"
 
 
 def test_a_file_is_refused(path: Path) -> None:

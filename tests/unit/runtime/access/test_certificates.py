@@ -51,16 +51,16 @@ def test_a_certificate_near_its_end_is_told_of_once_a_day(authority, caplog, mon
     certificates = Certificates(authority.folder, "n1")
     assert 9 * 86_400 < certificates.seconds_left() < 10 * 86_400
     for now in (0.0, 3_600.0, 90_000.0):
-        certificates.look(now)
+        certificates.poll(now)
     told = [each for each in caplog.records if each.levelno == logging.ERROR]
     assert len(told) == 2
     assert "certificate_ends_soon" in caplog.text
     monkeypatch.setattr("kvnode.runtime.access.certificates.datetime", InTwentyDays)
-    certificates.look(200_000.0)
+    certificates.poll(200_000.0)
     assert "certificate_has_expired" in caplog.text
     authority.node("n1", "127.0.0.1", days=90)
     caplog.clear()
-    certificates.look(400_000.0)
+    certificates.poll(400_000.0)
     assert "alarm" not in caplog.text
 
 
@@ -154,7 +154,7 @@ def test_a_bad_certificate_at_reload_raises_one_alarm_and_is_not_used(authority,
     first, _ = connect(certificates.for_streams(), certificates.as_client.context())
     FAULTS[cause](authority)
     for now in (0.0, 5.0):
-        certificates.look(now)
+        certificates.poll(now)
     for server in (certificates.for_streams(), certificates.for_pages()):
         assert connect(server, certificates.as_client.of_node("n1").context()) == (first, first)
     (alarm,) = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
@@ -178,7 +178,7 @@ def test_a_certificate_that_becomes_valid_is_loaded_without_another_change(autho
     file, _ = authority.node("n1", days=10)
     certificates = Certificates(authority.folder, "n1")
     rewrite(file, starts_s=2)
-    until(lambda: certificates.look(0.0) or round(certificates.seconds_left() / DAY_S) == 90)
+    until(lambda: certificates.poll(0.0) or round(certificates.seconds_left() / DAY_S) == 90)
 
 
 def test_the_expiry_of_the_authority_is_watched_but_not_that_of_an_unused_one(authority, caplog):
@@ -188,16 +188,16 @@ def test_the_expiry_of_the_authority_is_watched_but_not_that_of_an_unused_one(au
     rewrite(authority.ca, ends_s=20 * DAY_S)
     authority.ca.write_bytes(unused.ca.read_bytes() + authority.ca.read_bytes())
     certificates = Certificates(authority.folder, "n1")
-    certificates.look(0.0)
+    certificates.poll(0.0)
     assert "alarm authority_ends_soon" in caplog.text
     assert round(metrics(certificates)["authority_seconds_left"] / DAY_S) == 20
 
 
 def test_a_certificate_without_the_nodes_address_causes_a_warning(authority, caplog):
     authority.node("n1", "10.0.0.1")
-    Certificates(authority.folder, "n1", "10.0.0.1").look(0.0)
+    Certificates(authority.folder, "n1", "10.0.0.1").poll(0.0)
     assert "certificate_lacks_address" not in caplog.text
-    Certificates(authority.folder, "n1", "10.0.0.2").look(0.0)
+    Certificates(authority.folder, "n1", "10.0.0.2").poll(0.0)
     assert "certificate_lacks_address" in caplog.text
 
 

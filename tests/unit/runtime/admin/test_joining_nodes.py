@@ -12,7 +12,7 @@ from kvproto import kv_pb2
 from kvproto.status import Code, StreamEnded
 from tests.unit.core.builders import topology
 
-CALLER = "127.0.0.1:7004"
+HERE = "127.0.0.1:7004"
 OWN = topology().cluster_id
 
 
@@ -25,7 +25,7 @@ def meet(
         return status.SerializeToString()
 
     monkeypatch.setattr(joining_nodes, "ask", ask)
-    return asyncio.run(joining_nodes.meet(CALLER, node, topology()))
+    return asyncio.run(joining_nodes.meet(HERE, node, topology()))
 
 
 def test_an_empty_node_of_this_cluster_may_join(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,9 +38,9 @@ def test_an_empty_node_of_this_cluster_may_join(monkeypatch: pytest.MonkeyPatch)
     [
         (
             None,
-            f"n4 does not answer at {CALLER}: start it there with kvnode serve --node n4 --join",
+            f"n4 does not answer at {HERE}: start it there with kvnode serve --node n4 --join",
         ),
-        (kv_pb2.Status(node="n9", cluster_id=OWN), f"n9 answers at {CALLER}, not n4"),
+        (kv_pb2.Status(node="n9", cluster_id=OWN), f"n9 answers at {HERE}, not n4"),
         (kv_pb2.Status(node="n4", cluster_id=b"x"), "another cluster: it needs this one's"),
         (kv_pb2.Status(node="n4", cluster_id=OWN, records=5_000), "keeps 5,000 records"),
     ],

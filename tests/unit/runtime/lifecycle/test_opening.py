@@ -40,12 +40,12 @@ def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedSto
         return open_node(
             node_id="n1",
             config=settings,
-            birth=birth,
+            cluster_key=birth,
             folder=folder,
             incarnation=7,
             sync_journal=None,
             is_restored=False,
-            tell=[].append,
+            report=[].append,
         )
     finally:
         folder.close()

@@ -14,7 +14,7 @@ from typing import NoReturn
 import pytest
 
 from kvnode.core.ring.topology import Durability, Keyspace
-from kvnode.runtime.lifecycle.serve import _until_told
+from kvnode.runtime.lifecycle.serve import _run_until_stopped
 from kvnode.runtime.lifecycle.server import Server
 from kvnode.storage.damage import known_damage
 from kvnode.storage.data_directory import DataDirectory
@@ -49,5 +49,5 @@ def test_what_was_acknowledged_before_a_sync_that_failed_is_in_doubt(
     folder = DataDirectory.open(tmp_path, cluster_id="c", node_id="n1")
     folder.store_path.mkdir()
     with contextlib.closing(folder), pytest.raises(SystemExit, match="70"):
-        asyncio.run(_until_told(Failing(durability), folder, ""))
+        asyncio.run(_run_until_stopped(Failing(durability), folder, ""))
     assert known_damage(folder.store_path) == told

@@ -56,7 +56,7 @@ class Node:
         self.server = Server.open(
             node_id=f"n{number}",
             config=cluster.config,
-            birth=cluster.birth,
+            cluster_key=cluster.birth,
             folder=self.folder,
             listen=self.address,
             overrides={},

@@ -15,9 +15,9 @@ from kvnode.runtime.peers.incarnations import NOBODY, Incarnation
 from kvproto import kv_pb2, peer_pb2
 from tests.unit.runtime.builders import Site, run
 
-CALLER = f"{'a' * 32} box:/data/n2"
+HERE = f"{'a' * 32} box:/data/n2"
 THERE = f"{'b' * 32} box:/copy"
-KNOWN = Incarnation(5, 22, 1_795_000_000_000, CALLER)
+KNOWN = Incarnation(5, 22, 1_795_000_000_000, HERE)
 
 
 def hello(**said: Any) -> peer_pb2.Hello:
@@ -55,8 +55,8 @@ def test_every_other_claim_may_stay(said: dict[str, Any]) -> None:
     [
         ({"incarnation": 22}, False, False),
         ({"incarnation": 22}, True, True),
-        ({"start_number": 6, "place": CALLER}, False, False),
-        ({"start_number": 6, "place": CALLER}, True, True),
+        ({"start_number": 6, "place": HERE}, False, False),
+        ({"start_number": 6, "place": HERE}, True, True),
         ({"start_number": 6}, False, True),
         ({}, False, True),
     ],

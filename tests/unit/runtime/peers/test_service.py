@@ -388,8 +388,8 @@ def test_a_silent_bulk_stream_does_not_let_a_copy_in() -> None:
     async def test() -> None:
         async with Site(silence_ms=50) as site:
             link, _ = await linked(site), await linked(site, "Bulk")
-            site.peers._streams[(2, "Bulk")].heard_us = Instant(0)
-            site.peers._streams[(2, "Link")].heard_us = Instant(now_us() + 10_000_000)
+            site.peers._streams[(2, "Bulk")].received_us = Instant(0)
+            site.peers._streams[(2, "Link")].received_us = Instant(now_us() + 10_000_000)
             talk = site.open("Peer/Bulk")
             await talk.say(hello(life=33, start=2))
             assert (await heard(talk)).hello.refused
@@ -403,7 +403,7 @@ def test_a_new_life_follows_one_that_has_fallen_silent_and_ends_its_streams() ->
         async with Site() as site:
             old = [await linked(site), await linked(site, "Bulk")]
             for accepted in site.peers._streams.values():
-                accepted.heard_us = Instant(0)
+                accepted.received_us = Instant(0)
             await linked(site, life=33, start=2)
             for talk in old:
                 await talk.end()
@@ -425,7 +425,7 @@ def answering(site: Site, life: int) -> list[tuple[str, str]]:
     return asked
 
 
-CALLER, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
+HERE, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
 
 
 async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
@@ -441,9 +441,9 @@ async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
 def test_a_second_life_is_refused_for_good_while_the_first_answers_at_its_address() -> None:
     async def test() -> None:
         async with Site() as site:
-            await linked(site, place=CALLER)
+            await linked(site, place=HERE)
             asked = answering(site, OTHERS_LIFE)
-            no = await refused(site, life=33, start=2, place=CALLER)
+            no = await refused(site, life=33, start=2, place=HERE)
             assert no.final
             assert f"alive as incarnation {OTHERS_LIFE:016x} at box:/n2" in no.reason
             member = site.identity.topology.member("n2")
@@ -458,7 +458,7 @@ def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> 
 
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(place=CALLER).hello)
+            site.identity.on_hello(hello(place=HERE).hello)
             answering(site, OTHERS_LIFE)
             assert (await refused(site, life=33, start=2, place=THERE)).final
             assert (await refused(site, life=33, start=2, place=THERE, restored=True)).final
@@ -471,7 +471,7 @@ def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> 
 def test_a_higher_start_from_elsewhere_is_a_move_if_the_known_life_is_gone(answers: int) -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(place=CALLER).hello)
+            site.identity.on_hello(hello(place=HERE).hello)
             answering(site, answers)
             await linked(site, life=33, start=2, place=THERE)
             assert site.identity.known_incarnation("n2").place == THERE
@@ -486,7 +486,7 @@ def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_l
     async def test() -> None:
         async with Site(silence_ms=60_000) as site:
             copy = await linked(site, life=33, start=2, place=THERE)
-            node: dict[str, Any] = {"life": 44, "start": 3, "place": CALLER}
+            node: dict[str, Any] = {"life": 44, "start": 3, "place": HERE}
             site.identity.on_hello(hello(**node).hello)
             answering(site, 44)
             await linked(site, **node)
@@ -499,7 +499,7 @@ def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_l
 def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(start=2, place=CALLER).hello)
+            site.identity.on_hello(hello(start=2, place=HERE).hello)
             asked = answering(site, 0)
             no = await refused(site, life=33, start=2, place=THERE)
             assert no.final
@@ -514,9 +514,9 @@ def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
 def test_an_older_folder_in_its_own_place_is_let_in_and_told_what_is_known() -> None:
     async def test() -> None:
         async with Site() as site:
-            site.identity.on_hello(hello(start=7, place=CALLER).hello)
+            site.identity.on_hello(hello(start=7, place=HERE).hello)
             talk = site.open("Peer/Link")
-            await talk.say(hello(life=33, start=2, place=CALLER))
+            await talk.say(hello(life=33, start=2, place=HERE))
             answer = (await heard(talk)).hello
             assert not answer.refused
             assert (answer.known_start, answer.known_incarnation) == (7, OTHERS_LIFE)
