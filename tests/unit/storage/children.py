@@ -1,4 +1,4 @@
-"""What tests of the store run in a process of its own; each prints what it saw, as JSON."""
+"""Functions that storage tests run in a child process. Each prints its observations as JSON."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.stores import put, set_byte
 
 
 def meet_failing_sync(path: str) -> None:
-    """Write, flush, then go on while every sync fails."""
+    """Write and flush once, then keep writing and flushing while every sync fails."""
     engine = open_engine(Path(path))
     put(engine, (b"before", b"1"))
     engine.flush()
@@ -40,7 +40,7 @@ def meet_failing_sync(path: str) -> None:
 
 
 def write_and_die(path: str, journal: str) -> None:
-    """Write ten records, flush, write five more, die."""
+    """Write ten records, flush, write five more, and kill the process."""
     engine = open_engine(Path(path), sync_journal=Path(journal))
     for number in range(15):
         put(engine, (b"%02d" % number, b"v"))
@@ -50,7 +50,9 @@ def write_and_die(path: str, journal: str) -> None:
 
 
 def write_until_a_second_log_and_die(path: str, journal: str) -> None:
-    """Write records, some of them synced, until a log is full and another has begun; die."""
+    """Write records, syncing only the first ten, until a second log starts. Then kill the
+    process.
+    """
     tuning = Tuning(write_buffer=128 << 10)
     engine = open_engine(Path(path), tuning=tuning, sync_journal=Path(journal))
     number = 0
@@ -63,7 +65,7 @@ def write_until_a_second_log_and_die(path: str, journal: str) -> None:
 
 
 def write_without_log_and_die(path: str) -> None:
-    """Write one record with and one without the write-ahead log, die."""
+    """Write one record with the write-ahead log and one without it, and kill the process."""
     options = rocksdict.Options(raw_mode=True)
     store = rocksdict.Rdict(path, options)
     store.put(b"logged", b"1")
@@ -74,7 +76,7 @@ def write_without_log_and_die(path: str) -> None:
 
 
 def open_folder(path: str) -> None:
-    """Open a data directory; print what came of it."""
+    """Open a data directory, and print "opened" or the error."""
     try:
         DataDirectory.open(Path(path), cluster_id="c", node_id="n1").close()
     except DataDirectoryError as error:
@@ -84,21 +86,23 @@ def open_folder(path: str) -> None:
 
 
 def open_folder_unprivileged(path: str) -> None:
-    """As `open_folder`, as nobody: root may write anywhere."""
+    """Run `open_folder` as the user nobody, because root can write anywhere."""
     if os.geteuid() == 0:
         os.setuid(65534)
     open_folder(path)
 
 
 def hold_folder_and_die(path: str) -> None:
-    """Open a data directory and die with it open."""
+    """Open a data directory, and kill the process while it is open."""
     DataDirectory.open(Path(path), cluster_id="c", node_id="n1")
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def open_spoilt(file: str, places: str) -> None:
-    """Open a store for each place of a file at which another byte is, as who only reads it, then as
-    its node; print what both are told."""
+    """For each (offset, byte) pair, corrupt a copy of the file and open its store.
+
+    Print the damage that a read-only opening and a writable opening each report.
+    """
     spoilt, told = Path(file), []
     for at, value in json.loads(places):
         copy = spoilt.parent.with_name("spoilt")
@@ -117,5 +121,5 @@ def open_spoilt(file: str, places: str) -> None:
 
 
 def rebuild_store(path: str) -> None:
-    """Rebuild a store; print what became of it."""
+    """Rebuild a store, and print the statistics."""
     print(json.dumps(str(rebuild(Path(path), "a test", tuning=Tuning()))))

@@ -1,4 +1,4 @@
-"""Stores that several test files look at."""
+"""Store fixtures that several test files share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.stores import COUNT, flip_bit, make_table
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """Where a store may be made."""
+    """A path at which a test can create a store."""
     return tmp_path / "store"
 
 

@@ -1,4 +1,4 @@
-"""Records in chunks are whole or absent, and no chunk outlives its record."""
+"""A chunked record is either complete or absent, and its chunks are removed with it."""
 
 from __future__ import annotations
 
@@ -48,14 +48,14 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", _SMALL)
 
 
-def test_a_store_without_large_records_has_nothing_of_chunks(path: Path) -> None:
+def test_store_has_no_chunks_family_until_a_value_is_staged(path: Path) -> None:
     with opened(path) as engine:
         put(engine, (b"a", LARGE))
         assert not engine._open_store().has_chunks
 
 
 def test_an_older_kvnode_refuses_a_store_with_chunks(path: Path) -> None:
-    """It names the families that it knows, and says to use the newer one: `_NEWER` in rocks."""
+    """An older version opens only the column families that it knows; see `_NEWER` in rocks.py."""
     with opened(path) as engine:
         put_ahead(engine, b"a", LARGE)
     known = dict.fromkeys(COLUMNS.values(), rocksdict.Options(raw_mode=True))
@@ -63,7 +63,7 @@ def test_an_older_kvnode_refuses_a_store_with_chunks(path: Path) -> None:
         rocksdict.Rdict(str(path), rocksdict.Options(raw_mode=True), column_families=known)
 
 
-def test_chunks_go_with_what_replaces_or_deletes_their_record(path: Path) -> None:
+def test_replacing_or_deleting_a_record_deletes_its_chunks(path: Path) -> None:
     with opened(path) as engine:
         for name in (b"a", b"b", b"c"):
             put_ahead(engine, name, LARGE)
@@ -77,8 +77,7 @@ def test_chunks_go_with_what_replaces_or_deletes_their_record(path: Path) -> Non
         assert records(engine) == {b"a": OTHER, b"b": b"small"}
 
 
-def test_chunks_of_hints_are_their_own(path: Path) -> None:
-    """Whatever becomes of a record whose key is the same."""
+def test_hint_chunks_are_independent_of_a_record_with_the_same_key(path: Path) -> None:
     with opened(path) as engine:
         put_ahead(engine, b"a", LARGE)
         for name, value in ((b"a", OTHER), (b"b", LARGE)):
@@ -98,7 +97,7 @@ def test_chunks_of_hints_are_their_own(path: Path) -> None:
 
 
 def _keep(engine: RocksEngine, name: bytes, end: bytes) -> None:
-    """Store a hint whose end was written ahead."""
+    """Stage the tail of a hint, and then store the hint."""
     for _ in engine.stage(Family.HINTS, name, end):
         pass
     batch = WriteBatch()
@@ -106,7 +105,7 @@ def _keep(engine: RocksEngine, name: bytes, end: bytes) -> None:
     engine.write(batch)
 
 
-def test_chunks_go_also_where_it_was_forgotten_that_their_record_has_any(
+def test_sweep_removes_chunks_of_records_that_are_no_longer_tracked(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "_RECENT_MAX", 2)
@@ -125,10 +124,12 @@ def test_chunks_go_also_where_it_was_forgotten_that_their_record_has_any(
 
 
 @pytest.mark.parametrize("has_titles", [True, False])
-def test_chunks_go_that_a_life_has_left_and_the_next_one_knows_nothing_of(
+def test_sweep_removes_orphaned_chunks_after_a_restart(
     path: Path, monkeypatch: pytest.MonkeyPatch, has_titles: bool
 ) -> None:
-    """Killed between the reading and the replacing. Stores may be of before there were titles."""
+    """The records are replaced without being read first. Older stores have chunks without
+    titles.
+    """
     monkeypatch.setattr(chunks, "_SWEPT", 2)
     names = [b"a", b"a\x00", b"a\x00\x01", b"b"]
     with opened(path) as engine:
@@ -155,13 +156,13 @@ def test_chunks_go_that_a_life_has_left_and_the_next_one_knows_nothing_of(
 
 
 def _sweep(store: chunks.ChunkedStore) -> None:
-    """Have a store look at all titles, as it does in its time."""
+    """Run a complete sweep."""
     store.sweep()
     while store._swept is not None:
         store.sweep()
 
 
-def test_the_last_of_several_changes_of_a_record_counts(path: Path) -> None:
+def test_last_change_of_a_key_in_a_batch_wins(path: Path) -> None:
     with opened(path) as engine:
         for _ in engine.stage(Family.RECORDS, b"a", LARGE):
             pass
@@ -170,14 +171,14 @@ def test_the_last_of_several_changes_of_a_record_counts(path: Path) -> None:
         assert chunks_held(engine) == chunks_needed(engine) != []
 
 
-def test_what_was_staged_and_never_came_is_let_go(path: Path) -> None:
+def test_staged_chunks_are_dropped_if_their_record_never_arrives(path: Path) -> None:
     with opened(path) as engine:
         for _ in engine.stage(Family.RECORDS, b"a", LARGE):
             pass
         store = engine._open_store()
         store.drop_unclaimed()
         put(engine, (b"b", b""))
-        assert len(chunks_held(engine)) == 8  # it may still come
+        assert len(chunks_held(engine)) == 8  # the record may still arrive
         store.drop_unclaimed()
         put(engine, (b"b", b""))
         assert chunks_held(engine) == []
@@ -186,7 +187,7 @@ def test_what_was_staged_and_never_came_is_let_go(path: Path) -> None:
 
 
 @pytest.mark.parametrize("taken", [0, 2])
-def test_what_a_store_that_stalls_did_not_take_ahead_harms_no_later_attempt(
+def test_stall_during_staging_does_not_affect_a_later_attempt(
     path: Path, monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     with opened(path) as engine:
@@ -206,7 +207,7 @@ def _stall(*_: object) -> None:
     raise StorageStalled("a test")
 
 
-def test_where_a_chunk_is_missing_the_records_own_checksum_tells(path: Path) -> None:
+def test_missing_chunk_fails_the_record_checksum(path: Path) -> None:
     key = encode_key("default", b"key")
     version = seal(
         key, dot=Dot(1, 1), timestamp=Timestamp(1), write_id=bytes(16), value=os.urandom(99)
@@ -222,7 +223,7 @@ def test_where_a_chunk_is_missing_the_records_own_checksum_tells(path: Path) -> 
                 verify(key, found)
 
 
-def test_a_rebuilt_store_has_records_whole_and_so_has_who_only_reads(path: Path) -> None:
+def test_read_only_and_salvage_openings_reassemble_chunked_records(path: Path) -> None:
     with opened(path) as engine:
         put_ahead(engine, b"a", LARGE)
         engine.flush()
@@ -239,8 +240,10 @@ def test_a_rebuilt_store_has_records_whole_and_so_has_who_only_reads(path: Path)
 
 @pytest.fixture
 def cut(path: Path) -> tuple[Path, int, int]:
-    """Return the newest log of a store in which one large record took another's place since the
-    last sync; up to where it was synced, and how long it is."""
+    """Return the log of a store in which one chunked record replaced another.
+
+    Also return the log's length before and after the replacement.
+    """
     with opened(path) as engine:
         put_ahead(engine, b"a", LARGE)
         engine.flush()
@@ -254,7 +257,7 @@ def cut(path: Path) -> tuple[Path, int, int]:
 
 
 @pytest.mark.slow
-def test_wherever_a_crash_cuts_the_log_a_record_is_the_old_one_or_the_new(
+def test_log_truncated_anywhere_leaves_the_old_or_the_new_record(
     cut: tuple[Path, int, int], tmp_path: Path
 ) -> None:
     log, synced, size = cut
@@ -274,7 +277,7 @@ def test_wherever_a_crash_cuts_the_log_a_record_is_the_old_one_or_the_new(
 
 
 @pytest.mark.slow
-def test_replaced_chunks_give_their_room_back(
+def test_space_of_replaced_chunks_is_reclaimed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 64 << 10)
@@ -296,7 +299,7 @@ def test_replaced_chunks_give_their_room_back(
 
 
 @pytest.mark.slow
-def test_what_deleted_records_were_in_gives_its_room_back_once_nobody_writes(
+def test_space_of_deleted_chunks_is_reclaimed_on_an_idle_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 64 << 10)
@@ -322,7 +325,7 @@ _NAMES = st.sampled_from([b"a", b"a\x00", b"a\x00\x01", b"a\xff", b"b"])
 
 
 class _ChunksAgainstDict(RuleBasedStateMachine):
-    """Records are read before they are written over, as a node's turn does."""
+    """Compares a chunked store with a dict under random writes, sweeps and crashes."""
 
     @initialize()
     def start(self) -> None:

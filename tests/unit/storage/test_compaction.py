@@ -1,4 +1,4 @@
-"""Small disks that are filled and emptied: RocksDB keeps the room unless it is asked."""
+"""The compactor reclaims the space of deleted data, which RocksDB would otherwise keep."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.stores import small_disk, wait_until
 _MIB = 1 << 20
 
 
-class Told:
-    """A store of ten large records with as many new entries in memory; notes what it is told."""
+class FakeStore:
+    """A fake store with large records and ten memtable entries, which records option changes."""
 
     def __init__(self) -> None:
         self.written = 0
-        self.figures = {"num-entries-active-mem-table": 10}
+        self.properties = {"num-entries-active-mem-table": 10}
         self.triggers: list[str] = []
 
     @property
@@ -33,7 +33,7 @@ class Told:
         return [*Family]
 
     def int_property(self, family: Family, name: str) -> int:
-        return self.figures.get(name, 0)
+        return self.properties.get(name, 0)
 
     def last_write(self) -> int:
         return self.written
@@ -48,49 +48,49 @@ class Told:
         self.triggers.append(options["level0_file_num_compaction_trigger"])
 
     def write_out(self, family: Family) -> None:
-        self.figures = {"num-running-flushes": 1}
+        self.properties = {"num-running-flushes": 1}
 
     def write(self, changes: list[Change]) -> None:
         raise AssertionError(changes)
 
 
-def test_what_may_replace_others_is_merged_once_nobody_writes_and_until_that_is_done(
+def test_idle_store_forces_compaction_until_it_has_finished(
     tmp_path: Path,
 ) -> None:
-    store, tidying = Told(), Compactor(tmp_path)
+    store, compactor = FakeStore(), Compactor(tmp_path)
     for store.written in (1, 2):
-        tidying.poll(store)
+        compactor.poll(store)
     assert store.triggers == []
     for _ in range(3):
-        tidying.poll(store)
+        compactor.poll(store)
     assert store.triggers == ["1"]
-    store.figures = {}
-    tidying.poll(store)
+    store.properties = {}
+    compactor.poll(store)
     assert store.triggers == ["1", str(MERGED_FROM)]
 
 
-def test_ranges_that_are_emptied_one_after_another_cost_one_merge_unless_room_is_short(
+def test_consecutive_range_deletions_share_one_compaction_unless_space_is_low(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each time that RocksDB is told to merge, and to stop that, the node stands still."""
-    store, tidying = Told(), Compactor(tmp_path)
-    store.figures = {}
+    """Starting and stopping a forced compaction each stall the node."""
+    store, compactor = FakeStore(), Compactor(tmp_path)
+    store.properties = {}
     for _ in range(20):
-        tidying.has_emptied = True
-        tidying.poll(store)
+        compactor.has_emptied = True
+        compactor.poll(store)
     assert store.triggers == []
     for _ in range(CALM_POLLS):
-        tidying.poll(store)
+        compactor.poll(store)
     assert store.triggers == ["1"]
     monkeypatch.setattr(compaction_policy, "free_bytes", lambda _: store.size_bytes() - 1)
-    short, tidying = Told(), Compactor(tmp_path)
-    tidying.has_emptied = True
-    tidying.poll(short)
+    short, compactor = FakeStore(), Compactor(tmp_path)
+    compactor.has_emptied = True
+    compactor.poll(short)
     assert short.triggers == ["1"]
 
 
-def test_a_range_that_was_emptied_gives_its_room_back_on_a_large_disk_too(tmp_path: Path) -> None:
-    """RocksDB counts it as one change: nothing would ask for a merge, with room for years."""
+def test_range_deletion_is_compacted_even_on_a_large_disk(tmp_path: Path) -> None:
+    """RocksDB counts a range deletion as one change, which would never trigger a compaction."""
     with closing(RocksStore(tmp_path / "store", tuning=Tuning(write_buffer=4 * _MIB))) as store:
         for first in range(0, 20_000, 1_000):
             names = [b"%08d" % number for number in range(first, first + 1_000)]
@@ -107,10 +107,10 @@ def test_a_range_that_was_emptied_gives_its_room_back_on_a_large_disk_too(tmp_pa
 @pytest.mark.slow
 @pytest.mark.root
 @pytest.mark.parametrize("length", [2_000, 200_000])
-def test_a_disk_that_is_filled_and_emptied_has_as_much_room_each_time(
+def test_disk_regains_its_space_each_time_it_is_filled_and_emptied(
     tmp_path: Path, length: int
 ) -> None:
-    """With nothing written after the deletes."""
+    """Nothing is written after the deletes."""
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         counts = []
         for _ in range(3):
@@ -122,8 +122,8 @@ def test_a_disk_that_is_filled_and_emptied_has_as_much_room_each_time(
 
 
 @pytest.mark.root
-def test_what_is_replaced_by_less_gives_its_room_back_once_nobody_writes(tmp_path: Path) -> None:
-    """As a value by the marker of its deletion, which stays while an owner is away."""
+def test_space_of_values_replaced_by_smaller_ones_is_reclaimed_when_idle(tmp_path: Path) -> None:
+    """This happens when tombstones replace values, and stay because a replica is down."""
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000)
         store.write_blocking([(Family.RECORDS, name, b"gone") for name in names])
@@ -131,8 +131,10 @@ def test_what_is_replaced_by_less_gives_its_room_back_once_nobody_writes(tmp_pat
 
 
 @pytest.mark.root
-def test_what_is_half_deleted_gives_back_half(tmp_path: Path) -> None:
-    """Though each file holds large records that stay, and there is no room to write all anew."""
+def test_deleting_half_of_the_records_frees_half_of_the_space(tmp_path: Path) -> None:
+    """Every blob file still has live records, and there is no space to rewrite all of them at
+    once.
+    """
     with small_disk(tmp_path / "disk", 64) as disk, closing(_store_on(disk)) as store:
         names = _fill(store, disk, 200_000)
         store.write_blocking([(Family.RECORDS, name, None) for name in names[::2]])
@@ -152,7 +154,7 @@ def _store_on(disk: Path) -> RocksStore:
 
 
 def _fill(store: RocksStore, disk: Path, length: int) -> list[bytes]:
-    """Put records until a quarter of the disk is left; return their keys."""
+    """Write records until a quarter of the disk is free, and return their keys."""
     names: list[bytes] = []
     while free_bytes(disk) > 16 << 20:
         some = [b"%08d" % number for number in range(len(names), len(names) + 200_000 // length)]

@@ -1,4 +1,4 @@
-"""What RocksDB really does on damaged, failing and full disks, beside what we make of it."""
+"""How RocksDB behaves on damaged, failing and full disks, and how the engine handles that."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def _open_in_mode(path: Path, mode: rocksdict.DBRecoveryMode | None) -> int:
         store.close()
 
 
-def test_a_bit_flipped_inside_a_synced_log_is_loud_and_keeps_what_precedes_it(path: Path) -> None:
+def test_bit_flip_in_a_synced_log_is_reported_and_earlier_writes_are_kept(path: Path) -> None:
     log = copy_of_live_log(path, writes=100)
     flip_bit(log, log.stat().st_size // 2)
     with opened(log.parent) as engine:
@@ -66,8 +66,8 @@ def test_a_bit_flipped_inside_a_synced_log_is_loud_and_keeps_what_precedes_it(pa
     assert sorted(left) == [key(number) for number in range(len(left))]
 
 
-def test_damage_is_told_at_every_opening_until_it_is_forgotten(path: Path) -> None:
-    """Opened up to the damage, a store looks sound the next time: so it is noted on disk first."""
+def test_damage_is_reported_at_every_opening_until_it_is_cleared(path: Path) -> None:
+    """After the log is truncated the store looks healthy, so the damage is recorded first."""
     log = copy_of_live_log(path, writes=10)
     flip_bit(log, log.stat().st_size // 2)
     with opened(log.parent) as engine:
@@ -82,8 +82,10 @@ def test_damage_is_told_at_every_opening_until_it_is_forgotten(path: Path) -> No
         assert engine.damage == ()
 
 
-def test_the_default_mode_opens_a_damaged_log_without_a_word(path: Path) -> None:
-    """It drops what follows a flipped bit. Ours forgives a torn end alone."""
+def test_rocksdb_default_recovery_mode_silently_accepts_a_damaged_log(path: Path) -> None:
+    """It drops everything after a flipped bit. The mode that kvnode uses tolerates only a torn
+    end.
+    """
     log = copy_of_live_log(path, writes=100)
     flip_bit(log, log.stat().st_size // 2)
     with pytest.raises(Exception, match=r"^Corruption"):
@@ -92,7 +94,7 @@ def test_the_default_mode_opens_a_damaged_log_without_a_word(path: Path) -> None
 
 
 @pytest.mark.slow
-def test_a_log_cut_anywhere_in_its_last_record_opens_quietly_without_it(path: Path) -> None:
+def test_log_truncated_in_its_last_record_opens_without_damage(path: Path) -> None:
     """Nothing in a torn end was acknowledged."""
     log = copy_of_live_log(path, writes=4, value=b"v")
     content = log.read_bytes()
@@ -106,7 +108,7 @@ def test_a_log_cut_anywhere_in_its_last_record_opens_quietly_without_it(path: Pa
             assert sorted(records(engine)) == [key(number) for number in range(3)], f"at {cut}"
 
 
-def test_a_large_record_cut_at_the_edge_of_a_log_block_opens_quietly_without_it(path: Path) -> None:
+def test_large_record_truncated_at_a_block_boundary_is_dropped_without_damage(path: Path) -> None:
     log = copy_of_live_log(path, writes=2, value=b"v" * 100_000)
     content = log.read_bytes()
     block = 32_768
@@ -120,9 +122,10 @@ def test_a_large_record_cut_at_the_edge_of_a_log_block_opens_quietly_without_it(
             assert list(records(engine)) == [key(0)], f"cut at {cut}"
 
 
-def test_a_bad_last_record_is_loud_and_loses_only_itself(path: Path) -> None:
-    """A record of full length with a wrong byte may be torn, too, and is taken for damage."""
-    # It may be a torn write or a synced one: nobody can tell, so it counts as damage.
+def test_corrupt_last_record_is_reported_and_is_the_only_loss(path: Path) -> None:
+    """A full-length record with a wrong byte may be torn or may have been synced, so it is
+    damage.
+    """
     log = copy_of_live_log(path, writes=10)
     flip_bit(log, log.stat().st_size - 10)
     with opened(log.parent) as engine:
@@ -130,11 +133,12 @@ def test_a_bad_last_record_is_loud_and_loses_only_itself(path: Path) -> None:
         assert len(records(engine)) == 9
 
 
-def test_an_older_log_that_lost_its_end_is_opened_without_a_word_and_its_tail_tells(
+def test_truncated_older_log_is_missed_by_rocksdb_but_found_by_tail_check(
     path: Path,
 ) -> None:
-    """RocksDB takes it for a torn end, as it does a hole in a log: so the logs are read first, and
-    numbers of changes that are missing are damage."""
+    """RocksDB treats it as a torn end, so kvnode checks the logs' sequence numbers before
+    opening.
+    """
     log = copy_of_live_log(path, writes=9)
     split_log(log, 4, of=9)
     os.truncate(log, log.stat().st_size * 3 // 4)
@@ -145,7 +149,7 @@ def test_an_older_log_that_lost_its_end_is_opened_without_a_word_and_its_tail_te
 
 
 def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
-    """Else the store stays shut ("SST file is ahead of WALs"): so all are written out at once."""
+    """Without atomic flush, the store would fail to open with "SST file is ahead of WALs"."""
     engine = open_engine(path, tuning=Tuning(write_buffer=256 << 10))
     for number in range(60):
         batch = WriteBatch()
@@ -155,7 +159,7 @@ def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
     engine.flush()
     assert engine._store is not None
     store = engine._store
-    # One memtable is full; the thread that writes it out is RocksDB's own.
+    # One memtable is full, and RocksDB flushes it in a background thread.
     wait_until(lambda: store.int_property(Family.RECORDS, "num-files-at-level0") == 1)
     copy = copy_live(path)
     engine.close(clean=False)
@@ -172,7 +176,7 @@ def test_no_family_is_ahead_of_another_after_a_damaged_log(path: Path) -> None:
 
 
 def test_a_bad_block_fails_compaction_and_then_every_write(bad_block: Path) -> None:
-    """So a node ends at the first one, and rebuilds its store."""
+    """A node therefore stops at the first bad block, and rebuilds its store."""
     engine = open_engine(bad_block)
     put(engine, (key(0), b"new"), (key(COUNT), b"new"))
     assert engine._store is not None
@@ -186,9 +190,10 @@ def test_a_bad_block_fails_compaction_and_then_every_write(bad_block: Path) -> N
 
 
 @pytest.mark.parametrize("damage", ["cut", "missing"])
-def test_a_table_file_cut_or_missing_is_refused_with_its_name(path: Path, damage: str) -> None:
-    """Of one with large records opening notices nothing: there the seal tells, or the read that
-    fails."""
+def test_truncated_or_missing_table_fails_the_opening_with_its_name(
+    path: Path, damage: str
+) -> None:
+    """Opening does not notice this for blob files. The seal or a failed read detects that case."""
     table = make_table(path, COUNT)
     if damage == "cut":
         table.write_bytes(table.read_bytes()[: table.stat().st_size // 2])
@@ -198,12 +203,12 @@ def test_a_table_file_cut_or_missing_is_refused_with_its_name(path: Path, damage
         open_engine(path)
 
 
-def test_without_its_current_file_a_store_is_made_anew_over_the_tables_and_ours_refuses(
+def test_store_without_current_file_is_rejected_because_rocksdb_would_wipe_it(
     path: Path,
 ) -> None:
     table = make_table(path, COUNT)
     (path / "CURRENT").unlink()
-    for log in path.glob("*.log"):  # with one left RocksDB notices by itself
+    for log in path.glob("*.log"):  # RocksDB notices by itself if a log remains
         log.unlink()
     with pytest.raises(StorageDamaged, match="CURRENT"):
         open_engine(path)
@@ -215,10 +220,10 @@ def test_without_its_current_file_a_store_is_made_anew_over_the_tables_and_ours_
 
 
 @pytest.mark.slow
-def test_a_manifest_that_lost_its_end_opens_without_a_word_and_the_seal_tells(
+def test_truncated_manifest_is_missed_by_rocksdb_but_breaks_the_seal(
     tmp_path: Path,
 ) -> None:
-    """It tells of an older store, and newer tables are removed."""
+    """The manifest then describes an older store, and RocksDB deletes the newer tables."""
     folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     engine = open_engine(folder.store_path)
     put(engine, *((key(number), bytes(100)) for number in range(COUNT)))
@@ -238,8 +243,8 @@ def test_a_manifest_that_lost_its_end_opens_without_a_word_and_the_seal_tells(
     folder.close()
 
 
-def test_a_salvage_reads_what_is_not_in_a_missing_table(path: Path) -> None:
-    """With `paranoid_checks` off a store opens without it: only to salvage, and read-only."""
+def test_salvage_opening_reads_the_data_outside_a_missing_table(path: Path) -> None:
+    """With `paranoid_checks` off, the store opens without the table. Only a rebuild uses that."""
     with opened(path) as engine:
         batch = WriteBatch()
         batch.put(Family.META, b"fact", b"kept")
@@ -258,7 +263,7 @@ def test_a_salvage_reads_what_is_not_in_a_missing_table(path: Path) -> None:
     store.close()
 
 
-def test_repair_throws_everything_away(bad_block: Path) -> None:
+def test_rocksdb_repair_discards_most_of_the_data(bad_block: Path) -> None:
     options = rocksdict.Options(raw_mode=True)
     rocksdict.Rdict.repair(str(bad_block), options)
     left = rocksdict.Rdict.list_cf(str(bad_block), options)
@@ -270,12 +275,12 @@ def test_repair_throws_everything_away(bad_block: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
-def test_a_large_record_that_does_not_read_is_damage_and_never_absent(
+def test_unreadable_large_record_is_reported_as_damage_not_as_absent(
     path: Path, damage: str
 ) -> None:
     large, pairs = make_large(path, 10)
     harm(large, damage)
-    # RocksDB opens such a store without a word: reads have to tell.
+    # RocksDB opens such a store without an error, so the reads must report it.
     with opened(path) as engine:
         found = dict(zip(pairs, engine.multi_get(Family.RECORDS, list(pairs)), strict=True))
     bad = {name for name, value in found.items() if isinstance(value, ReadFailure)}
@@ -292,8 +297,7 @@ def test_a_large_record_that_does_not_read_is_damage_and_never_absent(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not syncfault.is_supported(), reason=syncfault.NEEDED)
-def test_after_a_failed_sync_nothing_is_called_durable_again(path: Path) -> None:
-    """What the sync covered may be there or not."""
+def test_no_write_becomes_durable_after_a_failed_sync(path: Path) -> None:
     child = run_child(f"{_CHILDREN}:meet_failing_sync", path)
     assert child.returncode == 0, child.stderr
     seen, is_found, durable, fenced = json.loads(child.stdout)
@@ -302,13 +306,15 @@ def test_after_a_failed_sync_nothing_is_called_durable_again(path: Path) -> None
     assert is_found == [True, True]
     assert durable == 1
     with opened(path) as engine:
-        # What the failed sync covered may be there or not: it is uncertain.
+        # The write that the failed sync covered may or may not have survived.
         assert records(engine).keys() - {b"during"} == {b"before"}
 
 
 @pytest.mark.root
-def test_a_full_disk_is_refused_at_the_watermark_and_recovers_when_freed(tmp_path: Path) -> None:
-    """RocksDB goes on refusing writes when there is room again: so it never gets that far."""
+def test_writes_are_rejected_below_the_reserve_and_resume_when_space_is_freed(
+    tmp_path: Path,
+) -> None:
+    """RocksDB would keep failing after space is freed, so it must never see a full disk."""
     with small_disk(tmp_path / "disk", 16) as disk:
         ballast = disk / "ballast"
         engine = open_engine(disk / "store")
@@ -338,8 +344,8 @@ def test_a_full_disk_is_refused_at_the_watermark_and_recovers_when_freed(tmp_pat
 
 
 @pytest.mark.root
-def test_a_start_may_use_what_is_kept_free(tmp_path: Path) -> None:
-    """Else a node that went on with deletes on a full disk could not be started again."""
+def test_startup_may_use_the_reserved_space(tmp_path: Path) -> None:
+    """Otherwise a node that kept accepting deletes on a full disk could not be restarted."""
     with small_disk(tmp_path / "disk", 16) as disk:
         open_engine(disk / "store").close()
         (disk / "ballast").write_bytes(bytes(14 << 20))
@@ -352,7 +358,7 @@ def test_a_start_may_use_what_is_kept_free(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-def test_a_disk_that_is_really_full_fences_until_opened_anew(tmp_path: Path) -> None:
+def test_really_full_disk_fences_the_engine_until_it_is_reopened(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 16) as disk:
         engine = open_engine(disk / "store", min_free_bytes=0)
         written = 0

@@ -1,4 +1,4 @@
-"""The data directory: whose it is, that one process has it, and the marker of a clean stop."""
+"""The data directory's owner, lock, clean-stop marker and seal."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _refusal(path: Path, *, cluster_id: str = "c", node_id: str = "n1") -> str:
     return str(caught.value)
 
 
-def test_a_missing_folder_is_created_and_knows_its_node_afterwards(path: Path) -> None:
+def test_missing_directory_is_created_and_records_its_owner(path: Path) -> None:
     _open(path).close()
     opened = _open(path)
     assert opened.identity == DirectoryIdentity(cluster_id="c", cluster_name="demo", node_id="n1")
@@ -53,7 +53,7 @@ def test_a_missing_folder_is_created_and_knows_its_node_afterwards(path: Path) -
     opened.close()
 
 
-def test_what_logs_and_file_systems_leave_does_not_make_a_folder_somebody_elses(
+def test_logs_and_file_system_entries_do_not_count_as_foreign_files(
     path: Path,
 ) -> None:
     path.mkdir(parents=True)
@@ -64,7 +64,7 @@ def test_what_logs_and_file_systems_leave_does_not_make_a_folder_somebody_elses(
 
 
 @pytest.mark.slow
-def test_a_folder_in_use_is_refused_with_the_pid_of_who_uses_it(path: Path) -> None:
+def test_directory_in_use_is_refused_with_the_pid_of_its_user(path: Path) -> None:
     held = _open(path)
     assert f"in use by process {os.getpid()}" in _refusal(path)
     child = run_child(f"{_CHILDREN}:open_folder", path)
@@ -85,7 +85,7 @@ def test_a_refused_opening_leaves_no_lock(path: Path) -> None:
     _open(path).close()
 
 
-def test_a_folder_that_may_not_be_written_is_refused(path: Path, tmp_path: Path) -> None:
+def test_unwritable_directory_is_refused(path: Path, tmp_path: Path) -> None:
     path.mkdir(parents=True)
     path.chmod(0o555)
     for above in (tmp_path, *tmp_path.parents[:3], path.parent):
@@ -100,24 +100,24 @@ def test_a_file_is_refused(path: Path) -> None:
     assert "is a file" in _refusal(path)
 
 
-def test_a_folder_below_a_file_is_refused(path: Path) -> None:
+def test_directory_below_a_file_is_refused(path: Path) -> None:
     path.parent.touch()
     assert "Not a directory" in _refusal(path)
 
 
-def test_the_folder_of_another_cluster_is_refused_by_name(path: Path) -> None:
+def test_directory_of_another_cluster_is_refused_with_its_name(path: Path) -> None:
     _open(path).close()
     assert "belongs to another cluster: demo, node n1" in _refusal(path, cluster_id="d")
 
 
-def test_the_folder_of_another_node_is_refused_by_name(path: Path) -> None:
+def test_directory_of_another_node_is_refused_with_its_name(path: Path) -> None:
     _open(path).close()
     assert "belongs to node n1, not n2" in _refusal(path, node_id="n2")
 
 
 def test_a_newer_format_is_refused_with_both_numbers(path: Path) -> None:
     path.mkdir(parents=True)
-    # Of a newer format only the version is known for sure.
+    # The version is the only field that a newer format is sure to have.
     (path / "identity.json").write_text(json.dumps({"format_version": 7}))
     text = _refusal(path)
     assert "has format 7" in text
@@ -131,14 +131,14 @@ def test_a_damaged_identity_is_refused(path: Path, content: str) -> None:
     assert "identity.json is damaged" in _refusal(path)
 
 
-def test_a_folder_with_files_but_no_identity_is_refused_untouched(path: Path) -> None:
+def test_directory_with_foreign_files_is_refused_and_left_unchanged(path: Path) -> None:
     path.mkdir(parents=True)
     (path / "thesis.txt").touch()
-    assert "holds thesis.txt but no identity.json" in _refusal(path)
+    assert "contains thesis.txt but no identity.json" in _refusal(path)
     assert [entry.name for entry in path.iterdir()] == ["thesis.txt"]
 
 
-def test_a_look_from_outside_needs_a_data_folder_and_no_lock(path: Path) -> None:
+def test_read_identity_needs_a_data_directory_but_not_its_lock(path: Path) -> None:
     with pytest.raises(DataDirectoryError, match=r"has no identity\.json"):
         read_identity(path)
     held = _open(path)
@@ -146,7 +146,7 @@ def test_a_look_from_outside_needs_a_data_folder_and_no_lock(path: Path) -> None
     held.close()
 
 
-def test_a_clean_stop_is_told_once(path: Path) -> None:
+def test_clean_stop_is_reported_only_once(path: Path) -> None:
     opened = _open(path)
     assert not opened.take_clean_stop()
     opened.mark_clean_stop()
@@ -157,7 +157,7 @@ def test_a_clean_stop_is_told_once(path: Path) -> None:
     opened.close()
 
 
-def test_a_new_folder_is_on_the_disk_with_those_above_it(
+def test_new_directory_and_its_parents_are_synced(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[Path] = []
@@ -168,7 +168,7 @@ def test_a_new_folder_is_on_the_disk_with_those_above_it(
     assert len(synced) == 3
 
 
-def test_a_sealed_store_that_nobody_touched_is_as_it_was_left(tmp_path: Path) -> None:
+def test_unchanged_store_matches_its_seal(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
     assert with_folder(tmp_path, DataDirectory.check_seal) == ""
@@ -178,7 +178,7 @@ def test_a_sealed_store_that_nobody_touched_is_as_it_was_left(tmp_path: Path) ->
 
 @pytest.mark.parametrize("name", ["CURRENT", "MANIFEST-000005", "000009.sst", "000004.log"])
 @pytest.mark.parametrize("change", ["cut", "gone", "more"])
-def test_a_broken_seal_is_told_with_the_files_name_until_it_is_noted(
+def test_changed_file_is_reported_by_name_until_the_seal_is_discarded(
     tmp_path: Path, name: str, change: str
 ) -> None:
     file = fill_store(tmp_path / "n1" / "store") / name
@@ -187,27 +187,27 @@ def test_a_broken_seal_is_told_with_the_files_name_until_it_is_noted(
         file.unlink()
     else:
         file.write_bytes(file.read_bytes()[:-1] if change == "cut" else b"12345678901")
-    for _ in range(2):  # a crash may come before it is noted
+    for _ in range(2):  # the node may crash before it has recorded the mismatch
         wrong = with_folder(tmp_path, DataDirectory.check_seal)
-        assert wrong == f"not as the clean stop left it: {name}"
+        assert wrong == f"files changed since the clean stop: {name}"
     with_folder(tmp_path, DataDirectory.break_seal)
     assert with_folder(tmp_path, DataDirectory.check_seal) == ""
 
 
-def test_a_byte_of_a_small_file_breaks_the_seal_and_of_a_note_does_not(tmp_path: Path) -> None:
+def test_seal_covers_the_content_of_current_but_not_rocksdbs_info_log(tmp_path: Path) -> None:
     store = fill_store(tmp_path / "n1" / "store")
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (store / "LOG").write_bytes(b"other notes")
     (store / "CURRENT").write_bytes(b"0123456780")
     wrong = with_folder(tmp_path, DataDirectory.check_seal)
-    assert wrong == "not as the clean stop left it: CURRENT"
+    assert wrong == "files changed since the clean stop: CURRENT"
 
 
-def test_a_seal_that_cannot_be_read_is_broken(tmp_path: Path) -> None:
+def test_unreadable_seal_counts_as_a_mismatch(tmp_path: Path) -> None:
     fill_store(tmp_path / "n1" / "store")
     with_folder(tmp_path, DataDirectory.mark_clean_stop)
     (tmp_path / "n1" / "clean-stop").write_text("{")
-    assert "not as the clean stop left it" in with_folder(tmp_path, DataDirectory.check_seal)
+    assert "files changed since the clean stop" in with_folder(tmp_path, DataDirectory.check_seal)
 
 
 def test_without_a_clean_stop_nothing_is_sealed(tmp_path: Path) -> None:
@@ -226,19 +226,19 @@ def test_a_file_that_cannot_be_read_breaks_the_seal(
         raise OSError(errno.EIO, "Input/output error")
 
     monkeypatch.setattr(hashlib, "file_digest", fail)
-    with_folder(tmp_path, DataDirectory.mark_clean_stop)  # not even while it was sealed
+    with_folder(tmp_path, DataDirectory.mark_clean_stop)  # it is unreadable during sealing too
     assert "CURRENT" in with_folder(tmp_path, DataDirectory.check_seal)
 
 
-def test_a_store_that_was_there_and_is_gone_is_lost(tmp_path: Path) -> None:
+def test_store_that_once_existed_is_reported_as_missing(tmp_path: Path) -> None:
     assert with_folder(tmp_path, DataDirectory.lost_store) == ""
     with_folder(tmp_path, DataDirectory.note_begun)
-    assert with_folder(tmp_path, DataDirectory.lost_store) == "the store is gone"
+    assert with_folder(tmp_path, DataDirectory.lost_store) == "the store is missing"
     fill_store(tmp_path / "n1" / "store")
     assert with_folder(tmp_path, DataDirectory.lost_store) == ""
 
 
-def test_a_folder_that_was_removed_moved_or_replaced_is_missed(tmp_path: Path) -> None:
+def test_removed_moved_or_replaced_directory_is_detected(tmp_path: Path) -> None:
     def remove(path: Path) -> None:
         shutil.rmtree(path)
 
@@ -258,7 +258,7 @@ def test_a_folder_that_was_removed_moved_or_replaced_is_missed(tmp_path: Path) -
         held.close()
 
 
-def test_a_rebuild_is_asked_for_until_it_is_done(tmp_path: Path) -> None:
+def test_rebuild_request_persists_until_it_is_done(tmp_path: Path) -> None:
     assert with_folder(tmp_path, DataDirectory.rebuild_asked) == ""
     with_folder(tmp_path, lambda folder: folder.ask_rebuild("a bad\nblock"))
     assert with_folder(tmp_path, DataDirectory.rebuild_asked) == "a bad block"
@@ -267,7 +267,7 @@ def test_a_rebuild_is_asked_for_until_it_is_done(tmp_path: Path) -> None:
 
 
 def fill_store(store: Path) -> Path:
-    """Make what looks like a store."""
+    """Create files with the names of a store's files."""
     store.mkdir(parents=True)
     (store.parent / "identity.json").write_text(
         json.dumps({"cluster_id": "c", "cluster_name": "", "node_id": "n1", "format_version": 1})
@@ -278,7 +278,7 @@ def fill_store(store: Path) -> Path:
 
 
 def with_folder(tmp_path: Path, what: Callable[[DataDirectory], Any]) -> Any:
-    """Do something with the folder in a life of its own."""
+    """Open the data directory, call `what` on it, and close it again."""
     folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     try:
         return what(folder)
@@ -286,7 +286,7 @@ def with_folder(tmp_path: Path, what: Callable[[DataDirectory], Any]) -> Any:
         folder.close()
 
 
-def test_a_folder_is_left_once_nobody_uses_it_that_did(tmp_path: Path) -> None:
+def test_is_left_is_true_only_for_a_used_directory_that_is_now_unlocked(tmp_path: Path) -> None:
     assert not is_left(tmp_path / "data")
     folder = DataDirectory.open(tmp_path / "data", cluster_id="c", node_id="n1")
     assert not is_left(tmp_path / "data")
@@ -294,10 +294,12 @@ def test_a_folder_is_left_once_nobody_uses_it_that_did(tmp_path: Path) -> None:
     assert is_left(tmp_path / "data")
 
 
-def test_a_store_without_its_identity_is_not_to_be_left_behind(tmp_path: Path) -> None:
-    """Whoever begins with an empty folder in its place may lose the only copy."""
+def test_error_for_a_store_without_identity_advises_restoring_the_file(tmp_path: Path) -> None:
+    """An operator who started over with an empty directory could lose the only copy of some
+    data.
+    """
     (tmp_path / "store").mkdir()
     with pytest.raises(
-        DataDirectoryError, match=r"lost its identity\.json: put it back from a copy"
+        DataDirectoryError, match=r"lost its identity\.json: restore it from a copy"
     ):
         _open(tmp_path)

@@ -1,4 +1,4 @@
-"""Small files: on the disk when the call returns, as before when it fails."""
+"""A file is durable when the write returns, and unchanged when the write fails."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return paths
 
 
-def test_a_file_is_synced_before_it_is_named_and_its_folder_after(
+def test_file_is_synced_before_the_rename_and_its_directory_afterwards(
     tmp_path: Path, synced: list[str]
 ) -> None:
     durable.write_file(tmp_path / "a", "text")
@@ -41,10 +41,12 @@ def test_a_file_is_synced_before_it_is_named_and_its_folder_after(
 
 
 @pytest.mark.parametrize("answer", [0, errno.ENOTSUP, errno.EIO])
-def test_where_fsync_ends_at_the_drives_cache_the_drive_is_told_too(
+def test_full_fsync_is_used_where_the_system_has_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, synced: list[str], answer: int
 ) -> None:
-    """On macOS. A file system that cannot do it gets an fsync; a disk that fails is an error."""
+    """This is for macOS. An unsupporting file system falls back to fsync, and an I/O error is
+    raised.
+    """
     told: list[int] = []
 
     def control(descriptor: int, command: int) -> int:
@@ -61,7 +63,9 @@ def test_where_fsync_ends_at_the_drives_cache_the_drive_is_told_too(
     assert bool(synced) == (answer == errno.ENOTSUP)
 
 
-def test_a_removal_is_synced_when_there_was_something(tmp_path: Path, synced: list[str]) -> None:
+def test_removal_syncs_the_directory_only_if_the_file_existed(
+    tmp_path: Path, synced: list[str]
+) -> None:
     assert not durable.remove_file(tmp_path / "a")
     assert synced == []
     (tmp_path / "a").touch()
@@ -69,7 +73,7 @@ def test_a_removal_is_synced_when_there_was_something(tmp_path: Path, synced: li
     assert synced == [str(tmp_path)]
 
 
-def test_a_failed_write_leaves_what_was_there(
+def test_failed_write_keeps_the_previous_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     durable.write_file(tmp_path / "a", "old")

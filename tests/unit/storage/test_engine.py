@@ -1,4 +1,4 @@
-"""The engine on RocksDB: what one fault means for all that comes after, and the sync journal."""
+"""The RocksDB engine: the effect of a fault on later calls, the sync journal, and caching."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.stores import COUNT, key, make_table, opened, put
 
 
 class FailingStore(ChunkedStore):
-    """A store whose next call fails with a text that RocksDB was seen to raise."""
+    """A store whose next call fails with an error text that RocksDB really produces."""
 
     next_write: str | None = None
     next_sync: str | None = None
@@ -58,7 +58,7 @@ def engine(store: FailingStore, tmp_path: Path) -> Iterator[RocksEngine]:
     made.close(clean=False)
 
 
-def test_a_stall_passes(engine: RocksEngine, store: FailingStore) -> None:
+def test_write_stall_does_not_fence_the_engine(engine: RocksEngine, store: FailingStore) -> None:
     store.next_write = "Result incomplete: Write stall"
     with pytest.raises(StorageStalled):
         put(engine, (b"a", b"1"))
@@ -67,11 +67,8 @@ def test_a_stall_passes(engine: RocksEngine, store: FailingStore) -> None:
     assert put(engine, (b"a", b"1")) == 1
 
 
-def test_as_a_node_starts_a_write_waits_for_its_store_and_later_on_it_does_not(
-    store: FailingStore, tmp_path: Path
-) -> None:
-    """Whoever was killed under load leaves more files than RocksDB writes beside: no reason not to
-    start."""
+def test_write_waits_out_a_stall_only_during_startup(store: FailingStore, tmp_path: Path) -> None:
+    """A node that was killed under load may start with enough level-0 files to stall writes."""
     engine = RocksEngine(store, tmp_path / "store", is_start=True)
     store.next_write = "Result incomplete: Write stall"
     assert put(engine, (b"a", b"1")) == 1
@@ -90,7 +87,7 @@ def test_as_a_node_starts_a_write_waits_for_its_store_and_later_on_it_does_not(
         ("IO error: While appending to file: Input/output error", StorageFenced),
     ],
 )
-def test_any_other_failed_write_fences(
+def test_write_error_other_than_a_stall_fences_the_engine(
     engine: RocksEngine, store: FailingStore, text: str, kind: type[StorageError]
 ) -> None:
     put(engine, (b"a", b"1"))
@@ -105,9 +102,7 @@ def test_any_other_failed_write_fences(
     assert (engine.written, engine.durable) == (1, 0)
 
 
-def test_a_sync_that_would_work_again_is_not_tried(
-    engine: RocksEngine, store: FailingStore
-) -> None:
+def test_failed_sync_is_never_retried(engine: RocksEngine, store: FailingStore) -> None:
     put(engine, (b"a", b"1"))
     engine.flush()
     put(engine, (b"b", b"1"))
@@ -120,15 +115,15 @@ def test_a_sync_that_would_work_again_is_not_tried(
         engine.close(clean=True)
 
 
-def test_where_a_sync_ends_at_the_drives_cache_the_drive_is_emptied_before_anything_is_durable(
+def test_drive_cache_is_flushed_before_a_write_counts_as_durable(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On macOS, where an fsync promises no more."""
+    """This is for macOS, where fsync only reaches the drive's cache."""
     told: list[tuple[int, int]] = []
     control_any, folder = fcntl.fcntl, engine._path.stat().st_ino
 
     def control(descriptor: int, command: int, *more: int) -> int:
-        if os.fstat(descriptor).st_ino != folder:  # others of this process have files, too
+        if os.fstat(descriptor).st_ino != folder:  # a call for some other file of this process
             return 0 if command == 51 else control_any(descriptor, command, *more)
         told.append((command, engine.durable))
         if len(told) > 1:
@@ -159,7 +154,7 @@ def test_a_write_during_a_flush_is_not_covered_by_it(
     assert (engine.written, engine.durable) == (2, 1)
 
 
-def test_the_journal_notes_each_log_as_long_as_a_completed_sync_covered_it(
+def test_sync_journal_records_the_synced_length_of_each_log(
     tmp_path: Path,
 ) -> None:
     journal = tmp_path / "syncs"
@@ -185,10 +180,10 @@ def test_records_are_cold_until_they_were_read_and_absent_ones_are_not(tmp_path:
         assert engine.cold(Family.RECORDS, [key(COUNT // 2)]) == [key(COUNT // 2)]
 
 
-def test_where_all_tables_are_in_the_cache_no_key_is_looked_for(
+def test_cold_check_is_skipped_when_the_store_fits_in_the_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Asking costs as much as a read from memory."""
+    """The check costs as much as a cached read."""
     make_table(tmp_path / "store", COUNT)
     with opened(tmp_path / "store") as engine:
         everything = [key(number) for number in range(COUNT)]
@@ -200,7 +195,7 @@ def test_where_all_tables_are_in_the_cache_no_key_is_looked_for(
         assert engine.cold(Family.RECORDS, everything) == []
 
 
-def test_a_store_is_tidied_now_and_then_and_flushes_do_not_care_how_that_ends(
+def test_tidy_is_rate_limited_and_its_errors_do_not_affect_flushes(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tidied: list[int] = []
@@ -225,7 +220,7 @@ def test_a_store_is_tidied_now_and_then_and_flushes_do_not_care_how_that_ends(
 def test_records_are_warmed_one_by_one(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All at once, large ones would take as much memory as they have bytes."""
+    """Reading all at once would hold every large value in memory at the same time."""
     put(engine, (b"a", b"1"), (b"b", b"22"))
     asked: list[int] = []
     real = RocksStore.get
@@ -239,7 +234,7 @@ def test_records_are_warmed_one_by_one(
     assert asked == [1, 1, 1]
 
 
-def test_warming_leaves_errors_for_the_read_that_decides(engine: RocksEngine) -> None:
+def test_warm_ignores_errors_that_a_later_read_reports(engine: RocksEngine) -> None:
     engine.close(clean=False)
     engine.warm(Family.RECORDS, [b"a"])
     with pytest.raises(StorageFenced):

@@ -1,4 +1,4 @@
-"""What the engine in memory can do besides: keep part of a log's end, and fail on demand."""
+"""The in-memory engine's features for tests: partial loss in a crash, and injected faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The power-cut helper catches a missing sync, and a kill would not have."""
+"""The power-failure helper exposes a missing sync, which a kill would hide."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_a_kill_hides_a_missing_sync_and_a_power_cut_shows_it(tmp_path: Path) ->
     assert child.returncode == -9, child.stderr
     shutil.copytree(store, tmp_path / "copy")
     assert cut_power(tmp_path / "copy", journal) > 0
-    # Fifteen acknowledged, ten of them synced.
+    # Fifteen records were written, and ten of them were synced.
     with opened(store) as engine:
         assert len(records(engine)) == 15
     with opened(tmp_path / "copy") as engine:
@@ -23,7 +23,7 @@ def test_a_kill_hides_a_missing_sync_and_a_power_cut_shows_it(tmp_path: Path) ->
         assert engine.damage == ()
 
 
-def test_the_last_line_counts_only_when_complete(tmp_path: Path) -> None:
+def test_incomplete_last_line_of_the_sync_journal_is_ignored(tmp_path: Path) -> None:
     journal = tmp_path / "syncs"
     assert synced_lengths(journal) == {}
     journal.write_text("000004.log 10\n000004.log 30\n000007.log 5\n000004.log 12")

@@ -1,4 +1,4 @@
-"""What threads have read of large records is given once, and never once it is outdated."""
+"""A buffered large record is returned once, and never after it has been overwritten."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _emptied() -> WriteBatch:
     return batch
 
 
-def test_a_large_record_is_given_once_and_what_the_cache_holds_is_not_kept() -> None:
+def test_only_large_records_are_buffered_and_each_is_returned_once() -> None:
     ahead = ReadAhead()
     ahead.read(b"a", lambda: LARGE)
     ahead.read(b"small", lambda: LARGE[1:])
@@ -41,7 +41,7 @@ def test_a_large_record_is_given_once_and_what_the_cache_holds_is_not_kept() -> 
     assert [ahead.take(b"a"), ahead.take(b"a"), ahead.take(b"small")] == [LARGE, None, None]
 
 
-def test_what_cannot_be_read_is_told_and_leaves_nothing() -> None:
+def test_read_error_is_raised_and_leaves_no_slot() -> None:
     def get() -> Found:
         raise StorageDamaged("a bad block")
 
@@ -52,7 +52,7 @@ def test_what_cannot_be_read_is_told_and_leaves_nothing() -> None:
 
 
 @pytest.mark.parametrize("batch", [_changed(b"a", OTHER), _changed(b"a", None), _emptied()])
-def test_what_is_written_while_a_record_is_read_or_afterwards_outdates_it(
+def test_write_during_or_after_a_read_invalidates_the_buffered_record(
     batch: WriteBatch,
 ) -> None:
     ahead = ReadAhead()
@@ -69,7 +69,7 @@ def test_what_is_written_while_a_record_is_read_or_afterwards_outdates_it(
     assert ahead.take(b"a") is None
 
 
-def test_what_is_taken_while_it_is_read_is_read_by_whoever_takes_it() -> None:
+def test_take_during_a_read_returns_nothing_and_discards_the_result() -> None:
     ahead = ReadAhead()
 
     def get() -> Found:
@@ -80,7 +80,7 @@ def test_what_is_taken_while_it_is_read_is_read_by_whoever_takes_it() -> None:
     assert ahead.take(b"a") is None
 
 
-def test_no_more_is_kept_than_a_few_turns_read() -> None:
+def test_buffer_size_is_bounded() -> None:
     ahead = ReadAhead()
     record = bytes(TURN_BYTES)
     for number in range(9):
@@ -91,7 +91,7 @@ def test_no_more_is_kept_than_a_few_turns_read() -> None:
     assert ahead.take(b"8") == record
 
 
-def test_a_turn_does_not_read_again_what_a_thread_has_read_for_it(
+def test_multi_get_uses_the_buffered_record_instead_of_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[list[bytes]] = []
@@ -114,7 +114,7 @@ def _noting(asked: list[list[bytes]]) -> Callable[[RocksStore, Family, list[byte
     return get
 
 
-def test_an_engine_gives_what_was_written_last(tmp_path: Path) -> None:
+def test_engine_returns_the_latest_write_despite_read_ahead(tmp_path: Path) -> None:
     with opened(tmp_path / "store") as engine:
         put(engine, (b"a", LARGE))
         for change in (_changed(b"a", OTHER), _changed(b"a", None), _emptied()):
@@ -126,9 +126,7 @@ def test_an_engine_gives_what_was_written_last(tmp_path: Path) -> None:
             put(engine, (b"a", LARGE))
 
 
-def test_what_nobody_has_asked_for_is_let_go_as_the_store_is_tidied(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tidy_drops_unclaimed_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvnode.storage.engine._TIDY_EVERY_S", 0.0)
     with opened(tmp_path / "store") as engine:
         put(engine, (b"a", LARGE))

@@ -1,4 +1,4 @@
-"""What of a damaged store is kept, and that no damage yields a wrong byte or goes unsaid."""
+"""A rebuild keeps the readable data, and damage never causes wrong data or an unreported loss."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ _PLACES = scaled(40, soak=1_000)
 def record(
     number: int, *, siblings: int = 1, is_tombstone: bool = False, times: int = 10
 ) -> tuple[StorageKey, bytes]:
-    """Return (storage key, encoded record) of a number; its values repeat so many `times`."""
+    """Return the storage key and encoded record for a number. `times` scales the value's size."""
     key = encode_key("default", b"key%06d" % number)
     versions = tuple(
         seal(
@@ -59,7 +59,7 @@ def record(
 
 
 def fill(path: Path, count: int = COUNT) -> dict[bytes, bytes]:
-    """Make a store of records and one entry of each other family; all of it in tables."""
+    """Create a closed store with records and one entry in each other column family."""
     pairs: dict[bytes, bytes] = dict(record(number) for number in range(count))
     batch = WriteBatch()
     for key, data in pairs.items():
@@ -82,8 +82,8 @@ def largest_table(path: Path) -> Path:
     return max(path.glob("*.sst"), key=lambda file: file.stat().st_size)
 
 
-def test_what_reads_is_kept_around_every_bad_block(path: Path) -> None:
-    """An iterator fails as a whole there: so rebuilding seeks past it, by strides and bisection."""
+def test_rebuild_keeps_the_records_around_each_bad_block(path: Path) -> None:
+    """An iterator cannot pass a bad block, so the rebuild searches for the next readable key."""
     pairs = fill(path)
     table = largest_table(path)
     for eighth in (1, 3, 5):
@@ -97,7 +97,7 @@ def test_what_reads_is_kept_around_every_bad_block(path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing"])
-def test_around_large_records_that_do_not_read_all_others_are_kept(path: Path, damage: str) -> None:
+def test_rebuild_keeps_all_records_except_unreadable_large_ones(path: Path, damage: str) -> None:
     small = dict(record(number) for number in range(0, 200, 2))
     large = dict(record(number, times=BLOB_BYTES) for number in range(1, 20, 2))
     engine = open_engine(path)
@@ -111,7 +111,9 @@ def test_around_large_records_that_do_not_read_all_others_are_kept(path: Path, d
     assert salvage.gaps == len(large) + len(small) - len(kept)
 
 
-def test_facts_hints_and_the_conflict_log_are_kept_floors_and_trees_are_not(path: Path) -> None:
+def test_rebuild_keeps_metadata_hints_and_conflict_log_but_not_node_clock_or_trees(
+    path: Path,
+) -> None:
     fill(path)
     rebuild(path, "doubt", tuning=TUNING)
     with opened(path) as engine:
@@ -120,7 +122,7 @@ def test_facts_hints_and_the_conflict_log_are_kept_floors_and_trees_are_not(path
     assert kept == [Family.META, Family.HINTS, Family.CONFLICT_LOG]
 
 
-def test_what_was_cleaned_may_be_back_and_is_cleaned_again(path: Path) -> None:
+def test_rebuild_resets_the_cleanup_progress(path: Path) -> None:
     fill(path, 1)
     with opened(path) as engine:
         batch = WriteBatch()
@@ -131,7 +133,7 @@ def test_what_was_cleaned_may_be_back_and_is_cleaned_again(path: Path) -> None:
         assert engine.multi_get(Family.META, [CLEANED, b"entry"]) == [None, b"META"]
 
 
-def test_the_index_of_conflicts_is_made_anew_from_the_records(path: Path) -> None:
+def test_rebuild_recreates_the_conflict_index_from_the_records(path: Path) -> None:
     alive, torn, dead = record(1), record(2, siblings=2), record(3, is_tombstone=True)
     engine = open_engine(path)
     batch = WriteBatch()
@@ -142,11 +144,11 @@ def test_the_index_of_conflicts_is_made_anew_from_the_records(path: Path) -> Non
     rebuild(path, "doubt", tuning=TUNING)
     with opened(path) as engine:
         assert engine.scan(Family.CONFLICTS, b"", None, 9) == [(torn[0], b"")]
-        # Of tombstones it is when the trees are (kvnode.core.antientropy.tree_rebuild).
+        # The tombstone index is recreated with the trees (kvnode.core.antientropy.tree_rebuild).
         assert engine.scan(Family.TOMBSTONES, b"", None, 9) == []
 
 
-def test_a_record_with_a_wrong_byte_inside_a_sound_block_is_dropped(path: Path) -> None:
+def test_rebuild_drops_a_record_with_a_bad_checksum_in_a_valid_block(path: Path) -> None:
     sound, spoilt = record(1), record(2)
     engine = open_engine(path)
     batch = WriteBatch()
@@ -159,13 +161,13 @@ def test_a_record_with_a_wrong_byte_inside_a_sound_block_is_dropped(path: Path) 
     assert held(path) == dict([sound])
 
 
-def test_the_new_store_says_that_it_is_damaged_until_that_is_forgotten(path: Path) -> None:
+def test_rebuilt_store_reports_damage_until_it_is_cleared(path: Path) -> None:
     fill(path, 10)
     rebuild(path, "two\nlines", tuning=TUNING)
     for _ in range(2):
         with opened(path) as engine:
             (line,) = engine.damage
-            kept = "13 entries kept, 0 damaged records dropped, 0 unreadable stretches"
+            kept = "13 entries kept, 0 damaged records dropped, 0 unreadable ranges"
             assert line == f"rebuilt: two lines; {kept}"
     with opened(path) as engine:
         engine.forget_damage()
@@ -176,7 +178,9 @@ def test_the_new_store_says_that_it_is_damaged_until_that_is_forgotten(path: Pat
 
 
 @pytest.mark.parametrize("missing", ["MANIFEST-*", "CURRENT"])
-def test_what_cannot_be_opened_by_any_means_is_set_aside_whole(path: Path, missing: str) -> None:
+def test_store_that_cannot_be_opened_is_set_aside_and_replaced_by_an_empty_one(
+    path: Path, missing: str
+) -> None:
     fill(path)
     newest(path, missing).unlink()
     with pytest.raises(StorageDamaged):
@@ -189,7 +193,9 @@ def test_what_cannot_be_opened_by_any_means_is_set_aside_whole(path: Path, missi
 
 
 @pytest.mark.parametrize("damage", ["cut", "missing"])
-def test_a_table_cut_or_missing_takes_no_other_family_with_it(path: Path, damage: str) -> None:
+def test_truncated_or_missing_table_does_not_affect_other_column_families(
+    path: Path, damage: str
+) -> None:
     fill(path)
     harm(largest_table(path), damage)
     rebuild(path, "a table is not whole", tuning=TUNING)
@@ -198,7 +204,7 @@ def test_a_table_cut_or_missing_takes_no_other_family_with_it(path: Path, damage
         assert not any(isinstance(one, ReadFailure) for one in engine.multi_get(Family.META, [b""]))
 
 
-def test_one_old_store_is_kept_and_rebuilding_ends_after_a_few(path: Path) -> None:
+def test_one_old_store_is_kept_and_consecutive_rebuilds_are_limited(path: Path) -> None:
     fill(path, 10)
     for number in range(REBUILDS_MAX):
         rebuild(path, f"damage {number}", tuning=TUNING)
@@ -212,10 +218,10 @@ def test_one_old_store_is_kept_and_rebuilding_ends_after_a_few(path: Path) -> No
 
 
 class Crash(BaseException):
-    """The process dies here."""
+    """Simulates the death of the process."""
 
 
-def test_on_another_disk_it_is_rebuilt_again_as_the_refusal_says(path: Path) -> None:
+def test_copy_to_another_disk_can_be_rebuilt_as_the_error_advises(path: Path) -> None:
     pairs = fill(path, 10)
     path.with_name("store.rebuilds").write_text("rebuilt: again\n" * REBUILDS_MAX)
     with pytest.raises(
@@ -233,9 +239,9 @@ def test_on_another_disk_it_is_rebuilt_again_as_the_refusal_says(path: Path) -> 
 def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
-    """Steps are the renames, removals and syncs of the swap; the next start cleans up."""
+    """The steps are the renames, removals and syncs of the swap. The next start cleans up."""
     pairs = fill(path, 50)
-    rebuild(path, "earlier", tuning=TUNING)  # so that there is an old one to remove
+    rebuild(path, "earlier", tuning=TUNING)  # so that there is an old store to remove
     with opened(path) as engine:
         engine.forget_damage()
     left = [step]
@@ -259,7 +265,7 @@ def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
             real_swap(store, new)
 
         patch.setattr(rebuilding, "_swap", swap)
-        # What a real crash would not run either: the removal of the draft.
+        # Like a real crash, this leaves the new directory behind.
         try:
             rebuild(path, "now", tuning=TUNING)
             assert step == 5, "no step is left to die at"
@@ -272,7 +278,7 @@ def test_a_crash_at_any_step_leaves_the_old_store_or_the_finished_new_one(
     assert not path.with_name("store.new").exists()
 
 
-def test_an_unfinished_draft_is_discarded(path: Path) -> None:
+def test_unfinished_rebuild_is_discarded(path: Path) -> None:
     pairs = fill(path, 10)
     shutil.copytree(path, path.with_name("store.new"))
     finish_rebuild(path)
@@ -281,7 +287,7 @@ def test_an_unfinished_draft_is_discarded(path: Path) -> None:
 
 
 @pytest.mark.root
-def test_without_room_for_both_the_old_store_stays_as_it_was(tmp_path: Path) -> None:
+def test_rebuild_without_enough_space_leaves_the_old_store_unchanged(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 16) as disk:
         store = disk / "store"
         engine = open_engine(store, min_free_bytes=0)
@@ -300,7 +306,7 @@ def test_without_room_for_both_the_old_store_stays_as_it_was(tmp_path: Path) -> 
         assert not (disk / "store.new").exists()
 
 
-# --- the end of what does not read ----------------------------------------------------------------
+# --- the end of an unreadable range ---------------------------------------------------------------
 
 
 def _number(place: bytes) -> int:
@@ -323,11 +329,11 @@ def test_the_end_of_a_gap_is_found_exactly_and_within_few_probes(first: int, len
     assert probes <= 256
 
 
-# --- any damage at all ----------------------------------------------------------------------------
+# --- random damage --------------------------------------------------------------------------------
 
 
 def spoil(folder: Path, chance: random.Random) -> str:
-    """Flip one bit, or cut a file, anywhere in a store; return what was done."""
+    """Flip one bit or truncate one file anywhere in a store, and return a description."""
     files = sorted(
         file for file in folder.iterdir() if file.stat().st_size and not file.match("LOG*")
     )
@@ -343,10 +349,12 @@ def spoil(folder: Path, chance: random.Random) -> str:
 
 
 @pytest.mark.slow
-def test_no_single_damage_yields_a_wrong_byte_or_an_absence_that_is_not_told(
+def test_random_damage_never_causes_wrong_data_or_an_unreported_loss(
     tmp_path: Path, rng: random.Random
 ) -> None:
-    """The store of a clean stop, spoilt anywhere: what is read is right, refused, or doubted."""
+    """Each read of a cleanly stopped, then damaged store is correct, fails, or is marked
+    unproven.
+    """
     folder = DataDirectory.open(tmp_path / "n1", cluster_id="c", node_id="n1")
     pairs = fill(folder.store_path, 500)
     large = [record(number, times=BLOB_BYTES) for number in range(500, 505)]
@@ -366,7 +374,7 @@ def test_no_single_damage_yields_a_wrong_byte_or_an_absence_that_is_not_told(
 
 
 def check(copy: Path, pairs: dict[bytes, bytes], what: str) -> bool:
-    """Start on a spoilt folder as a node does; return whether it had to be doubted."""
+    """Open a damaged data directory as a node does, and return whether damage was reported."""
     opened_folder = DataDirectory.open(copy, cluster_id="c", node_id="n1")
     with closing(opened_folder) as folder:
         store, keys = folder.store_path, list(pairs)

@@ -1,4 +1,4 @@
-"""The shim: which error a text stands for. What its calls do is in test_traps.py."""
+"""The RocksDB wrapper's error translation and options. test_traps.py covers its calls."""
 
 from __future__ import annotations
 
@@ -44,15 +44,17 @@ _LONG = b"what all keys of a collection begin with"
         ("something never seen before", StorageFenced),
     ],
 )
-def test_an_error_is_known_by_how_its_text_begins(text: str, meaning: type[StorageError]) -> None:
-    """Those of rocksdict are bare exceptions. What is unknown counts as the worst."""
+def test_errors_are_translated_by_the_prefix_of_their_text(
+    text: str, meaning: type[StorageError]
+) -> None:
+    """The library raises bare exceptions. An unknown one is treated as the worst case."""
     translated = translate(Exception(text))
     assert type(translated) is meaning
     assert str(translated) == text
 
 
-def test_a_store_has_the_column_families_that_every_store_has(tmp_path: Path) -> None:
-    """They are found by name: one that is called otherwise would no longer be opened."""
+def test_column_family_names_never_change(tmp_path: Path) -> None:
+    """Existing stores are opened by these names."""
     RocksStore(tmp_path / "store", tuning=Tuning()).close()
     names = rocksdict.Rdict.list_cf(str(tmp_path / "store"), rocksdict.Options(raw_mode=True))
     kept = "records floors meta conflicts hints graves trees conflict_log"
@@ -60,7 +62,7 @@ def test_a_store_has_the_column_families_that_every_store_has(tmp_path: Path) ->
 
 
 def test_writes_are_stopped_and_never_slowed_down(tmp_path: Path) -> None:
-    """RocksDB mends options that contradict each other: what it says is what is in force."""
+    """RocksDB adjusts conflicting options, so this checks the OPTIONS file that it writes."""
     RocksStore(tmp_path / "store", tuning=Tuning(stop_at_files=20)).close()
     told = max((tmp_path / "store").glob("OPTIONS-*")).read_text()
     for option in (
@@ -76,14 +78,14 @@ def test_writes_are_stopped_and_never_slowed_down(tmp_path: Path) -> None:
     assert soft == hard
 
 
-def test_notes_of_rocksdb_are_bounded(tmp_path: Path) -> None:
+def test_number_of_rocksdb_info_logs_is_bounded(tmp_path: Path) -> None:
     for _ in range(8):
         RocksStore(tmp_path / "store", tuning=Tuning()).close()
     assert len(list((tmp_path / "store").glob("LOG*"))) <= 6
 
 
-def test_a_small_record_is_read_without_the_large_ones_around_it(path: Path) -> None:
-    """A block holds whole records: so large ones have files of their own."""
+def test_large_records_are_stored_in_blob_files(path: Path) -> None:
+    """Otherwise reading a small record would also read the large ones in its block."""
     large, pairs = make_large(path, 20)
     assert large.stat().st_size > 20 * BLOB_BYTES
     assert sum(table.stat().st_size for table in path.glob("*.sst")) < BLOB_BYTES
@@ -93,14 +95,14 @@ def test_a_small_record_is_read_without_the_large_ones_around_it(path: Path) -> 
 
 @pytest.fixture
 def many(path: Path) -> Iterator[RocksStore]:
-    """Return a store of many blocks, of which none is in memory."""
+    """A store with many blocks, none of which is cached."""
     make_table(path, COUNT, prefix=_LONG)
     with closing(RocksStore(path, tuning=Tuning(), read_only=True)) as store:
         yield store
 
 
-def test_an_index_holds_little_more_than_what_differs_between_keys(many: RocksStore) -> None:
-    """With whole keys that of ten million records takes the cache, and each read a part of it."""
+def test_table_index_is_delta_encoded(many: RocksStore) -> None:
+    """With full keys, the index of ten million records would fill the cache."""
     told = many._families[Family.RECORDS].property_value("rocksdb.aggregated-table-properties")
     blocks, size = (
         int(re.findall(rf"{name}[^=;]*(?:\([^)]*\))?=(\d+)", str(told))[0])
@@ -111,11 +113,8 @@ def test_an_index_holds_little_more_than_what_differs_between_keys(many: RocksSt
 
 
 @pytest.mark.skipif(not _IO.exists(), reason="told from /proc only")
-def test_a_short_scan_asks_the_disk_once_and_a_salvage_for_no_more_than_it_must(
-    many: RocksStore, path: Path
-) -> None:
-    """What it needs is in several blocks, and to ask takes longer than to read them; but where one
-    does not read, those before it must."""
+def test_short_scan_reads_ahead_except_in_salvage_mode(many: RocksStore, path: Path) -> None:
+    """One larger read is faster than one per block, but must not reach a bad block in a salvage."""
     scans = range(100, COUNT - 50, 100)
     with closing(RocksStore(path, tuning=Tuning(), read_only=True, is_salvage=True)) as salvage:
         asked = []
@@ -130,22 +129,20 @@ def test_a_short_scan_asks_the_disk_once_and_a_salvage_for_no_more_than_it_must(
 
 
 def _reads() -> int:
-    """Return how often this process has asked the system to read."""
+    """Return the number of read system calls that this process has made."""
     return int(re.findall(r"syscr: (\d+)", _IO.read_text())[0])
 
 
 @pytest.fixture
 def store(path: Path) -> Iterator[RocksStore]:
-    """Return a store that writes tables often."""
+    """A store with small buffers, which flushes often."""
     with closing(RocksStore(path, tuning=Tuning(write_buffer=_MIB, log_total=_MIB))) as store:
         yield store
 
 
 @pytest.mark.slow
-def test_large_records_that_were_replaced_give_their_room_back(
-    store: RocksStore, path: Path
-) -> None:
-    """Also where each file holds one that was not."""
+def test_space_of_overwritten_large_records_is_reclaimed(store: RocksStore, path: Path) -> None:
+    """This must work even if every blob file still has a live record."""
     for kept in range(60):
         _write_large(store, key(kept))
         for number in range(30):
@@ -154,11 +151,12 @@ def test_large_records_that_were_replaced_give_their_room_back(
     wait_until(lambda: _large_bytes(path) < 3 * 65 * BLOB_BYTES)
 
 
-def test_large_records_are_not_written_again_while_they_are_up_to_date(
+def test_blob_files_are_not_rewritten_while_they_have_no_garbage(
     store: RocksStore, path: Path
 ) -> None:
-    """Collecting rewrites the oldest files, superseded or not: so only while half of all is
-    superseded, or of what is free, and half of that at a time."""
+    """Collection rewrites the oldest files whether or not they have garbage, so it must stay
+    off.
+    """
     for number in range(100):
         _write_large(store, key(number))
     wait_until(lambda: any(path.glob("*.blob")))

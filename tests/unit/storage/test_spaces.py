@@ -1,4 +1,4 @@
-"""Spaces of keys in memory: what can be read, what cannot, and taking changes back."""
+"""The in-memory key spaces of the test engine: unreadable keys, scans, and undoing changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def contents(of: Spaces) -> list[dict[bytes, bytes]]:
     return [dict(family) for family in of.families]
 
 
-def test_an_unreadable_key_is_a_failure_alone_and_ends_a_scan() -> None:
+def test_unreadable_key_fails_only_its_own_read_and_ends_a_scan() -> None:
     found = spaces()
     found.unreadable[RECORDS, b"b"] = BAD
     assert found.multi_get(RECORDS, [b"a", b"b", b"d"]) == [b"aa", ReadFailure(BAD), None]
@@ -33,7 +33,7 @@ def test_an_unreadable_key_is_a_failure_alone_and_ends_a_scan() -> None:
     assert found.scan(RECORDS, b"b\x00", None, 9) == ([(b"c", b"cc")], None)
 
 
-def test_an_engine_that_meets_an_unreadable_key_returns_nothing_of_a_scan() -> None:
+def test_engine_scan_raises_at_an_unreadable_key() -> None:
     engine = MemoryEngine()
     engine.spaces = spaces()
     engine.spaces.unreadable[RECORDS, b"b"] = BAD
@@ -41,7 +41,7 @@ def test_an_engine_that_meets_an_unreadable_key_returns_nothing_of_a_scan() -> N
         engine.scan(RECORDS, b"", None, 9)
 
 
-def test_a_scan_ends_before_its_end_and_at_its_limit() -> None:
+def test_scan_stops_at_its_end_key_and_at_its_limit() -> None:
     assert [key for key, _ in spaces().scan(RECORDS, b"a", b"c", 9)[0]] == [b"a", b"b"]
     assert [key for key, _ in spaces().scan(RECORDS, b"a", b"c", 1)[0]] == [b"a"]
 
@@ -54,7 +54,7 @@ def test_writing_an_unreadable_key_makes_it_readable(value: bytes | None) -> Non
     assert found.multi_get(RECORDS, [b"b"]) == [value]
 
 
-def test_changes_are_taken_back_to_what_was_there_also_of_one_key_changed_twice() -> None:
+def test_take_back_undoes_changes_even_to_a_key_changed_twice() -> None:
     found = spaces()
     was = contents(found)
     changes: list[Change] = [
@@ -72,7 +72,7 @@ def test_changes_are_taken_back_to_what_was_there_also_of_one_key_changed_twice(
     assert contents(found) == was
 
 
-def test_ranges_are_emptied_first_and_taken_back_too() -> None:
+def test_range_deletions_apply_before_changes_and_can_be_undone() -> None:
     found = spaces()
     was = contents(found)
     found.unreadable[RECORDS, b"b"] = BAD
@@ -83,7 +83,7 @@ def test_ranges_are_emptied_first_and_taken_back_too() -> None:
     assert contents(found) == was
 
 
-def test_the_count_is_of_records_and_the_size_of_all() -> None:
+def test_count_covers_only_records_and_size_covers_all_families() -> None:
     found = spaces()
     found.apply([(META, b"name", b"value")])
     assert found.count() == 3

@@ -1,9 +1,8 @@
-"""What RocksDB through rocksdict really does: each trap shown beside what we do instead.
+"""The pitfalls of RocksDB and rocksdict, each shown next to kvnode's way around it.
 
-Damaged, failing and full disks are in test_damage.py.
-
-The first half of each test pins the trap. If one fails after an upgrade of rocksdict, the trap has
-changed: decide anew what we do (docs/internals/storage-engine.md) before changing the test.
+The first half of each test demonstrates the pitfall. If it fails after an upgrade of rocksdict, the
+behavior has changed: review the workaround (docs/internals/storage-engine.md) before changing the
+test. test_damage.py covers damaged, failing and full disks.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ _DELETED = 200_000
 
 @contextmanager
 def _switches_during() -> Iterator[Callable[[Callable[[], object]], int]]:
-    """Yield a function that tells how often another thread ran during a call."""
+    """Yield a function that counts how often another thread ran during a call."""
     ran = 0
     is_over = False
 
@@ -57,7 +56,7 @@ def _switches_during() -> Iterator[Callable[[Callable[[], object]], int]]:
         nonlocal ran
         while not is_over:
             ran += 1
-            time.sleep(0)  # offers the interpreter lock
+            time.sleep(0)  # releases the GIL
 
     def during(call: Callable[[], object]) -> int:
         before = ran
@@ -65,7 +64,7 @@ def _switches_during() -> Iterator[Callable[[Callable[[], object]], int]]:
         return ran - before
 
     interval = sys.getswitchinterval()
-    # Nobody is made to give up the lock: who loses it has let it go.
+    # Disable forced switches, so that the other thread runs only if a call releases the GIL.
     sys.setswitchinterval(30)
     thread = threading.Thread(target=spin)
     thread.start()
@@ -78,8 +77,9 @@ def _switches_during() -> Iterator[Callable[[Callable[[], object]], int]]:
 
 
 def test_a_synced_write_holds_the_interpreter_lock_and_a_flush_frees_it(path: Path) -> None:
-    """`sync=True` holds it for the whole fsync. So writes go unsynced, and the storage thread syncs
-    the log."""
+    """`sync=True` holds the GIL for the whole fsync, so the storage thread syncs the log
+    instead.
+    """
     synced = rocksdict.WriteOptions()
     synced.sync = True
     with opened(path) as engine, _switches_during() as switches:
@@ -95,7 +95,7 @@ def test_a_synced_write_holds_the_interpreter_lock_and_a_flush_frees_it(path: Pa
 
 
 def test_reading_one_key_holds_the_interpreter_lock_and_a_list_frees_it(path: Path) -> None:
-    """So do steps of an iterator, during reads of the disk: scans are in short slices."""
+    """Iterator steps also hold the GIL during disk reads, which is why scans are short."""
     keys = [key(number) for number in range(COUNT)]
     with opened(path) as engine, _switches_during() as switches:
         put(engine, *((name, b"v") for name in keys))
@@ -110,11 +110,10 @@ def test_reading_one_key_holds_the_interpreter_lock_and_a_list_frees_it(path: Pa
 # --- writes ---------------------------------------------------------------------------------------
 
 
-def test_a_write_that_meets_a_stall_is_refused_in_full_and_the_rest_stays_durable(
+def test_stalled_write_is_rejected_atomically_and_earlier_writes_stay_durable(
     path: Path,
 ) -> None:
-    """It would wait with the interpreter lock held: so `no_slowdown`, and who writes hears of the
-    stall."""
+    """A stalled write would wait with the GIL held, so `no_slowdown` makes it raise instead."""
     engine = open_engine(path, tuning=Tuning(write_buffer=70_000, stop_at_files=2))
     assert engine._store is not None
     engine._store._families[Family.RECORDS].set_options({"disable_auto_compactions": "true"})
@@ -133,7 +132,7 @@ def test_a_write_that_meets_a_stall_is_refused_in_full_and_the_rest_stays_durabl
 
 
 @pytest.mark.slow
-def test_without_the_log_a_kill_loses_what_was_written(path: Path) -> None:
+def test_kill_loses_writes_that_bypass_the_log(path: Path) -> None:
     run_child(f"{_CHILDREN}:write_without_log_and_die", path)
     store = rocksdict.Rdict(str(path), rocksdict.Options(raw_mode=True))
     try:
@@ -145,8 +144,8 @@ def test_without_the_log_a_kill_loses_what_was_written(path: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["disable_wal", "repair", "set_iterate_lower_bound", "no_checksum", "items", "destroy"]
 )
-def test_the_shim_never_calls_what_is_a_trap(name: str) -> None:
-    """What each of these costs is shown by the tests around."""
+def test_wrapper_never_uses_an_unsafe_rocksdict_call(name: str) -> None:
+    """The other tests in this file show why each of these is unsafe."""
     tree = ast.parse(Path(rocks.__file__).read_text(encoding="utf-8"))
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     assert hasattr(rocksdict, "Rdict")
@@ -157,10 +156,10 @@ def test_the_shim_never_calls_what_is_a_trap(name: str) -> None:
 # --- reads and scans ------------------------------------------------------------------------------
 
 
-def test_one_bad_key_fails_a_whole_multi_get_and_ours_fails_for_bad_keys_only(
+def test_bad_key_fails_a_whole_rocksdb_multi_get_but_only_itself_in_the_engine(
     bad_block: Path,
 ) -> None:
-    """What fails is read again key by key."""
+    """After a failure, the engine reads the keys one at a time."""
     keys = [key(number) for number in range(COUNT)]
     with opened(bad_block) as engine:
         assert engine._store is not None
@@ -174,9 +173,8 @@ def test_one_bad_key_fails_a_whole_multi_get_and_ours_fails_for_bad_keys_only(
     assert len(found) == COUNT
 
 
-def test_items_ends_early_at_a_bad_block_and_our_scan_says_so(bad_block: Path) -> None:
-    """`items()` and `keys()` end without a word: so an `RdictIter`, and its `status()` after each
-    slice."""
+def test_items_stops_silently_at_a_bad_block_but_the_engine_scan_raises(bad_block: Path) -> None:
+    """The engine therefore uses an `RdictIter`, and checks its `status()` after each scan."""
     with opened(bad_block) as engine:
         assert engine._store is not None
         family = engine._store._families[Family.RECORDS]
@@ -197,7 +195,7 @@ def test_without_block_checksums_wrong_bytes_come_back_and_stay_cached(path: Pat
         assert engine._store is not None
         family = engine._store._families[Family.RECORDS]
         assert dict(family.items(read_opt=careless)) != true
-        # One careless reader spoils the careful ones.
+        # One unchecked read poisons the cache for checked reads.
         assert engine.multi_get(Family.RECORDS, list(true)) != list(true.values())
         del family
     with opened(path) as engine:
@@ -206,7 +204,7 @@ def test_without_block_checksums_wrong_bytes_come_back_and_stay_cached(path: Pat
         assert isinstance(value, ReadFailure) or value == written
 
 
-def test_the_lower_bound_is_an_upper_bound_so_we_seek(path: Path) -> None:
+def test_rocksdict_lower_bound_acts_as_an_upper_bound_so_scans_seek_instead(path: Path) -> None:
     with opened(path) as engine:
         put(engine, (b"a", b""), (b"b", b""), (b"c", b""))
         assert engine._store is not None
@@ -217,8 +215,8 @@ def test_the_lower_bound_is_an_upper_bound_so_we_seek(path: Path) -> None:
         assert [name for name, _ in engine.scan(Family.RECORDS, b"b", None, 9)] == [b"b", b"c"]
 
 
-def test_a_scan_runs_over_nothing_that_was_deleted_behind_its_end(path: Path) -> None:
-    """Without a bound it looks for the next key that is there, over however many that are not."""
+def test_scan_does_not_step_over_deleted_keys_after_its_end(path: Path) -> None:
+    """Without an upper bound, the iterator skips any number of deleted keys to find a live one."""
     with opened(path) as engine:
         put(engine, (b"a", b"1"), (b"z", b"1"))
         for first in range(0, _DELETED, 1_000):
@@ -228,7 +226,7 @@ def test_a_scan_runs_over_nothing_that_was_deleted_behind_its_end(path: Path) ->
             engine.write(batch)
         assert engine._store is not None
         cursor = engine._store._families[Family.RECORDS].iter()
-        began = time.thread_time()  # on a busy machine anything may take long
+        began = time.thread_time()  # CPU time, because the machine may be busy
         cursor.seek(b"b")
         unbounded = time.thread_time() - began
         assert cursor.key() == b"z"
@@ -241,8 +239,10 @@ def test_a_scan_runs_over_nothing_that_was_deleted_behind_its_end(path: Path) ->
 # --- closing --------------------------------------------------------------------------------------
 
 
-def test_an_iterator_keeps_a_closed_folder_locked_and_ours_leave_none(bad_block: Path) -> None:
-    """So does a family, if only in a traceback: all are dropped before `close`."""
+def test_live_iterator_keeps_a_closed_store_locked_but_engine_scans_leave_none(
+    bad_block: Path,
+) -> None:
+    """So does a column family object, even in a traceback. All are dropped before `close`."""
     store = RocksStore(bad_block, tuning=Tuning())
     iterator = store._families[Family.RECORDS].iter()
     store.close()
@@ -263,8 +263,8 @@ def test_a_second_opening_is_refused(path: Path) -> None:
         open_engine(path)
 
 
-def test_close_syncs_what_no_flush_did(path: Path) -> None:
-    # So a power-cut test copies the open store: after a close there is nothing left to lose.
+def test_close_persists_unflushed_writes(path: Path) -> None:
+    # This is why power-failure tests copy the store while it is open.
     engine = open_engine(path)
     put(engine, (b"a", b"1"))
     assert not list(path.glob("*.sst"))
@@ -275,7 +275,7 @@ def test_close_syncs_what_no_flush_did(path: Path) -> None:
 # --- the rest -------------------------------------------------------------------------------------
 
 
-def test_a_stopped_or_running_store_can_be_read_beside_its_owner(path: Path) -> None:
+def test_store_can_be_opened_read_only_while_it_is_open_for_writing(path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         open_read_only(path)
     with opened(path) as engine:
@@ -287,7 +287,7 @@ def test_a_stopped_or_running_store_can_be_read_beside_its_owner(path: Path) -> 
         put(engine, (b"b", b"1"))
 
 
-def test_keys_and_values_other_than_bytes_are_a_bug_that_writes_nothing(path: Path) -> None:
+def test_value_that_is_not_bytes_asserts_and_writes_nothing(path: Path) -> None:
     with opened(path) as engine:
         with pytest.raises(AssertionError, match="values must be bytes"):
             put(engine, (b"a", b"1"), (b"b", bytearray(b"1")))  # type: ignore[arg-type]

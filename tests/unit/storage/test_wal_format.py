@@ -1,7 +1,6 @@
-"""A header of a log or the manifest that none can have: an opening comes back, and tells of it.
+"""Opening a store with an invalid log or manifest header terminates and reports the damage.
 
-RocksDB might not, with the interpreter lock held: so all openings are in a process that can be
-ended.
+RocksDB could hang with the GIL held, so every opening runs in a child process that can be killed.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from tests.support.stores import copy_live, newest, opened, run_child, set_byte
 
 _CHILDREN = "tests.unit.storage.children"
 _USED_AGAIN = 5
-"""The type of a whole record in a log that is used again: one bit beside that of ours."""
+"""The type of a whole record in a recycled log. It differs from kvnode's by one bit."""
 
 
 @pytest.fixture
@@ -34,7 +33,7 @@ def store(path: Path) -> Path:
 
 
 def headers(file: Path) -> Iterator[int]:
-    """Yield where the length and type of each fragment of a file of one block lie."""
+    """Yield the offset of each fragment's length and type, in a file of one block."""
     content, at = file.read_bytes(), 4
     assert len(content) < BLOCK_BYTES
     while at < len(content):
@@ -44,11 +43,10 @@ def headers(file: Path) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
-def test_an_opening_comes_back_and_tells_whichever_header_is_wrong(
-    store: Path, pattern: str
-) -> None:
-    """Else a node hangs at a wrong type. And a log is dropped unsaid from where a length leads past
-    the end of the block or the file, or whole if its first type is wrong."""
+def test_opening_terminates_and_reports_any_invalid_header(store: Path, pattern: str) -> None:
+    """Without the check, RocksDB hangs at a bad type, or silently drops a part or all of the
+    log.
+    """
     file = newest(store, pattern)
     types = [(at + 2, _USED_AGAIN) for at in headers(file)]
     lengths = [(at + 1, high) for at in headers(file) for high in (0xFF, 0x10)]
@@ -63,7 +61,9 @@ def test_an_opening_comes_back_and_tells_whichever_header_is_wrong(
 @pytest.mark.parametrize(
     ("pattern", "kept"), [("*.log", "1 entries kept"), ("MANIFEST-*", "nothing in it")]
 )
-def test_a_rebuild_keeps_what_precedes_a_wrong_type(store: Path, pattern: str, kept: str) -> None:
+def test_rebuild_keeps_the_writes_before_an_invalid_fragment_type(
+    store: Path, pattern: str, kept: str
+) -> None:
     file = newest(store, pattern)
     _, second, *_ = headers(file)
     set_byte(file, second + 2, _USED_AGAIN)

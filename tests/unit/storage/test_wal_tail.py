@@ -1,5 +1,4 @@
-"""The ends of logs: torn if and only if the last record is not whole, and what is missing between
-writes that are there is told."""
+"""The detection of torn ends and gaps in write-ahead logs."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def test_a_log_that_ends_with_a_whole_record_is_not_torn(path: Path, size: int) 
         assert tail_of(log.parent).torn is None
 
 
-def test_a_last_record_cut_at_any_byte_is_torn_by_so_much(path: Path) -> None:
+def test_truncated_last_record_is_torn_by_its_remaining_bytes(path: Path) -> None:
     log = copy_of_live_log(path, writes=3, value=b"v" * 50)
     content = log.read_bytes()
     record = len(content) // 3
@@ -57,8 +56,7 @@ def test_a_record_over_several_blocks_cut_anywhere_is_torn(
     assert torn.log == log.name
 
 
-def test_what_is_not_torn_is_recovered_whole_and_what_is_is_not(path: Path) -> None:
-    """The engine's own view agrees."""
+def test_rocksdb_drops_exactly_the_record_that_is_reported_as_torn(path: Path) -> None:
     log = copy_of_live_log(path, writes=3, value=b"v" * 50)
     size = log.stat().st_size
     for cut, count in ((size, 3), (size - 1, 2), (2 * size // 3, 2)):
@@ -71,7 +69,7 @@ def test_what_is_not_torn_is_recovered_whole_and_what_is_is_not(path: Path) -> N
             assert engine.damage == ()
 
 
-def test_room_set_aside_after_the_last_record_is_not_torn(path: Path) -> None:
+def test_preallocated_space_after_the_last_record_is_not_torn(path: Path) -> None:
     log = copy_of_live_log(path, writes=2)
     with log.open("ab") as file:
         file.write(bytes(3_000))
@@ -85,7 +83,7 @@ def test_no_log_or_an_empty_one_is_not_torn(path: Path) -> None:
     assert tail_of(path).torn is None
 
 
-def test_an_older_log_that_does_not_read_lacks_all_it_had(path: Path) -> None:
+def test_unreadable_older_log_is_reported_as_a_gap(path: Path) -> None:
     log = copy_of_live_log(path, writes=9)
     split_log(log, 4, of=9)
     log.unlink()
@@ -107,26 +105,24 @@ def test_fragments_of_one_record_are_dropped_together_also_within_a_block(path: 
         assert tail_of(path).torn == TornLog(log.name, len(first + last) - cut)
 
 
-# ---- what is missing between others --------------------------------------------------------------
+# ---- gaps ----------------------------------------------------------------------------------------
 
 
-def test_logs_of_which_each_begins_where_the_last_one_ended_lack_nothing(path: Path) -> None:
+def test_consecutive_logs_have_no_gap(path: Path) -> None:
     log = copy_of_live_log(path, writes=9)
     assert tail_of(log.parent) == (None, "")
     third = split_log(split_log(log, 4, of=9), 3, of=5)
     assert tail_of(log.parent) == (None, "")
-    third.with_name("000999.log").touch()  # begun, and nothing written yet
+    third.with_name("000999.log").touch()  # a new log that is still empty
     assert tail_of(log.parent) == (None, "")
 
 
 @pytest.mark.parametrize("lost", [0.5, 1, 1.5, 4])
-def test_an_older_log_without_its_end_lacks_what_later_writes_followed(
-    path: Path, lost: float
-) -> None:
+def test_truncated_older_log_is_a_gap_only_if_later_writes_exist(path: Path, lost: float) -> None:
     log = copy_of_live_log(path, writes=9)
     newer = split_log(log, 4, of=9)
     os.truncate(log, int(log.stat().st_size * (4 - lost) / 4))
-    told = f"writes are gone at the end of {log.name}, and later ones are there, in {newer.name}"
+    told = f"writes are missing at the end of {log.name}, although {newer.name} has later ones"
     assert tail_of(log.parent) == (None, told)
     os.truncate(newer, 0)
     torn = tail_of(log.parent).torn
@@ -134,8 +130,8 @@ def test_an_older_log_without_its_end_lacks_what_later_writes_followed(
     assert tail_of(log.parent).missing == ""
 
 
-def test_a_log_in_which_pages_never_reached_the_disk_lacks_what_was_there(path: Path) -> None:
-    # Each record fills a block but for a few bytes, so that RocksDB meets no half of one.
+def test_zeroed_block_inside_a_log_is_reported_as_a_gap(path: Path) -> None:
+    # Each record almost fills one block, so that RocksDB sees no partial record.
     log = copy_of_live_log(path, writes=1, value=b"")
     room = 32_768 - log.stat().st_size - 4
     shutil.rmtree(path.parent)
@@ -151,14 +147,14 @@ def test_a_log_in_which_pages_never_reached_the_disk_lacks_what_was_there(path: 
         assert list(records(engine)) == [key(number) for number in (0, 2, 3)]
 
 
-def test_a_kill_right_after_a_log_was_begun_leaves_nothing_out(path: Path) -> None:
+def test_kill_right_after_a_new_log_starts_leaves_no_gap(path: Path) -> None:
     child = run_child(f"{_CHILDREN}:write_until_a_second_log_and_die", path, path.parent / "syncs")
     assert child.returncode == -9, child.stderr
     assert len(list(path.glob("*.log"))) == 2
     assert tail_of(path) == (None, "")
 
 
-def test_a_range_that_is_emptied_counts_as_one_change(path: Path) -> None:
+def test_range_deletion_counts_as_one_change(path: Path) -> None:
     with opened(path) as engine:
         for number in range(3):
             put(engine, (key(number), b"v"))
@@ -170,7 +166,7 @@ def test_a_range_that_is_emptied_counts_as_one_change(path: Path) -> None:
         assert tail_of(copy_live(path)) == WalTail(None, "")
 
 
-def test_a_batch_of_nothing_says_nothing(path: Path) -> None:
+def test_empty_batches_are_ignored(path: Path) -> None:
     def batch(number: int, count: int) -> bytes:
         body = number.to_bytes(8, "little") + count.to_bytes(4, "little")
         return bytes(4) + len(body).to_bytes(2, "little") + b"\x01" + body
@@ -183,7 +179,7 @@ def test_a_batch_of_nothing_says_nothing(path: Path) -> None:
     assert tail_of(path).missing
 
 
-def test_a_hole_is_where_a_run_does_not_begin_at_the_end_of_the_one_before() -> None:
+def test_find_hole_returns_the_first_ranges_that_are_not_consecutive() -> None:
     one, two, far = SequenceRange("1", 1, 5), SequenceRange("2", 5, 9), SequenceRange("3", 10, 12)
     empty = SequenceRange("4", 0, 0)
     assert find_hole([]) is find_hole([empty]) is find_hole([one, two, empty]) is None

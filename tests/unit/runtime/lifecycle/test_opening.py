@@ -264,7 +264,7 @@ def test_a_store_that_is_not_as_its_clean_stop_left_it_is_doubted(
     with manifest.open("ab") as file:
         file.write(b"\x00")
     opened = open_in(tmp_path / "cluster")
-    assert f"store_changed what=not as the clean stop left it: {manifest.name}" in caplog.text
+    assert f"store_changed what=files changed since the clean stop: {manifest.name}" in caplog.text
     assert not opened.node.replica.is_proven
     opened.engine.close()
 
