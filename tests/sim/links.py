@@ -315,7 +315,7 @@ class Links:
             if hello.incarnation == self.incarnation:
                 return None
             return incarnations.ClaimRefusal(
-                f"{hello.node} is this node, and it is alive", is_final=False
+                f"{hello.node} is this node's own id, and this node is running", is_final=False
             )
         known, other = self._identity.known_incarnation(hello.node), self._other(number, hello)
         why = incarnations.question(hello.node, known, hello, is_beside=other is not None)

@@ -58,12 +58,12 @@ _GUARDS = [
     ("Referrer-Policy", "no-referrer"),
     ("Cache-Control", "no-cache"),
 ]
-_UNKNOWN = (
-    "not found; the available paths are:\n/         the web UI\n/metrics  Prometheus "
-    "metrics\n/live     200 while the process is responsive, also during startup (/livez, "
-    "/healthz)\n/ready    200 while the node accepts requests, else 503 with the reason "
-    "(/readyz)\n"
-)
+_UNKNOWN = """not found; the available paths are:
+  /         the web UI
+  /metrics  Prometheus metrics
+  /live     200 while the process is responsive, also during startup (/livez, /healthz)
+  /ready    200 while the node accepts requests, else 503 with the reason (/readyz)
+"""
 
 _UNAVAILABLE = HTTPStatus.SERVICE_UNAVAILABLE
 _ELSEWHERE = "this node listens on loopback: open it as http://localhost or by its IP address"

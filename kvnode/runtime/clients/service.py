@@ -83,7 +83,7 @@ class ClientService:
         client knows a newer one.
         """
         self._why_isolated = why_isolated
-        self._ask_for_news = request_topology
+        self._request_topology = request_topology
         self.validator = validator
         self.limits = limits
         self.is_draining = False
@@ -322,7 +322,7 @@ class ClientService:
         """
         if stream.epoch < epoch:
             stream.epoch = epoch
-            self._ask_for_news()
+            self._request_topology()
         behind = f"this node has not received epoch {epoch} yet"
         return [
             each._replace(code=ErrorCode.UNAVAILABLE, message=f"{behind}: {each.message}")

@@ -1,7 +1,6 @@
-"""Short ways to what the runtime's tests need: a validator, a node on a store in memory, a fake
-post.
+"""Builders for the runtime's tests: a validator, a node on an in-memory store, and a gRPC server.
 
-Instants are those of tests.unit.core.builders: offsets from NOW. What it leaves out: behaviour.
+Times are offsets from NOW, as in tests.unit.core.builders.
 """
 
 from __future__ import annotations
@@ -55,14 +54,14 @@ def node(cluster: Topology | None = None, *, number: int = 1, **limits: Any) -> 
 
 
 class FakePost:
-    """Keeps what is sent."""
+    """Records the messages that the pump sends."""
 
     def __init__(self) -> None:
         self.to_peers: list[tuple[NodeNumber, PeerMessage]] = []
         self.to_clients: list[tuple[SessionId, Result]] = []
         self.answered = asyncio.Event()
         self.services: tuple[ClientService, PeerService] | None = None
-        """Where to pass on what is sent; None: nowhere."""
+        """The services to which messages are also forwarded, if any."""
 
     def to_peer(self, node: NodeNumber, messages: list[PeerMessage]) -> None:
         self.to_peers += [(node, message) for message in messages]
@@ -81,7 +80,7 @@ class FakePost:
 
 
 class Driven:
-    """A node, its store in memory, and a pump that works for it; make it within a loop."""
+    """A node with an in-memory store and a pump. Create it inside a running event loop."""
 
     def __init__(self, cluster: Topology | None = None, **limits: Any) -> None:
         self.node = node(cluster, **limits)
@@ -105,7 +104,7 @@ class Driven:
 
     @contextmanager
     def in_a_gap(self) -> Iterator[None]:
-        """Let no turn run meanwhile but those that are scheduled already, or hurried."""
+        """Within this block, run only the turns that are already scheduled or are hurried."""
         scheduler = self.pump.scheduler
         usual, scheduler.gap_s = scheduler.gap_s, lambda _: 3_600.0
         yield
@@ -113,7 +112,9 @@ class Driven:
         scheduler.hurry()  # a timer may have begun a scan, which waits for the gap
 
     async def is_idle(self) -> bool:
-        """Say whether the pump comes to rest: at any one instant a timer may have begun a scan."""
+        """Return whether the pump becomes idle. One check is not enough, as a timer may start a
+        scan.
+        """
         for _ in range(200):
             if self.pump.is_idle:
                 return True
@@ -122,14 +123,17 @@ class Driven:
 
 
 async def turns(count: int = 20) -> None:
-    """Let everything run that is due without time passing."""
+    """Let the event loop run everything that is ready."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
 def run(test: Callable[[], Awaitable[None]]) -> None:
-    """Run a test on a loop of its own. One that hangs ends before pytest's limit, at its `await`;
-    one that computes for seconds may get a tenth of a processor beside the tests of clusters."""
+    """Run an async test on a new event loop.
+
+    The timeout is below pytest's, so that a hang fails at its `await`, and is generous for busy
+    machines.
+    """
 
     async def limited() -> None:
         async with asyncio.timeout(100):
@@ -139,7 +143,7 @@ def run(test: Callable[[], Awaitable[None]]) -> None:
 
 
 class Site(Driven):
-    """A driven node with a gRPC server before it; `async with` starts and stops that."""
+    """A `Driven` node behind a gRPC server, which `async with` starts and stops."""
 
     def __init__(self, cluster: Topology | None = None, **limits: Any) -> None:
         super().__init__(cluster, **limits)
@@ -182,7 +186,7 @@ class Site(Driven):
 
 
 class Talk:
-    """One stream, as a client or a peer sees it: bare frames."""
+    """The client's or peer's end of one stream, with raw frames."""
 
     def __init__(self, call: Any) -> None:
         self.call = call

@@ -1,4 +1,4 @@
-"""What becomes of the messages of one frame."""
+"""The grouping of peer messages into events, and the size of events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.runtime.events import as_events, size_of
 from tests.unit.core.builders import KEY, record, replica_write, version
 
 
-def test_messages_become_the_events_that_they_are() -> None:
+def test_messages_are_grouped_into_request_and_reply_events() -> None:
     written = replica_write(record(version("a1")), "a1")
     done = ReplicaWriteReply(1, Status.DONE, written.record)
     found = ReplicaReadReply(2, Status.DONE, written.record, False)
@@ -32,7 +32,7 @@ def test_an_event_counts_by_its_operations() -> None:
     assert [size_of(PeerRequests(2, [written] * 3)), size_of(PeerUp(2))] == [3, 1]
 
 
-def test_a_slice_of_records_counts_by_these() -> None:
+def test_size_of_a_transfer_response_is_its_number_of_records() -> None:
     copies = KeysResponse(1, True, (KEY,) * 3, (), True, b"", (Encoded(b"record"),) * 3)
     assert size_of(BackgroundResponses(2, [copies, copies])) == 6
     assert size_of(BackgroundResponses(2, [HashesResponse(1, True, ())])) == 1

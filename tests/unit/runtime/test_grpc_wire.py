@@ -1,4 +1,4 @@
-"""gRPC as this project sets it: nothing compressed, nothing unbounded, quick to come back."""
+"""The gRPC server's options: no compression, bounded messages, and keepalive pings."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def serve(port: int, streams: int = 4) -> grpc.aio.Server:
 
 
 @pytest.mark.parametrize("key", ["value_bytes", "frame_bytes"])
-def test_a_request_may_be_as_large_as_a_value_or_a_frame_and_little_more(key: str) -> None:
+def test_request_size_limit_fits_the_largest_value_or_frame(key: str) -> None:
     largest = 16 << 20
     limits = Limits(**{key: largest})
     taken = dict(server_options(limits))["grpc.max_receive_message_length"]
@@ -42,7 +42,7 @@ def test_a_request_may_be_as_large_as_a_value_or_a_frame_and_little_more(key: st
 
 
 class Swallower:
-    """Stands between a client and a server, and lets nothing through any more once it is told."""
+    """A TCP proxy that silently drops all data once `swallows` is set."""
 
     def __init__(self, port: int) -> None:
         self.swallows = False
@@ -64,7 +64,7 @@ class Swallower:
                     sink.write(data)
 
 
-def test_a_client_that_has_vanished_loses_its_stream_though_nobody_speaks_on_it() -> None:
+def test_idle_stream_of_a_vanished_client_is_closed() -> None:
     async def test() -> None:
         port, front = free_base(1), free_base(1)
         ended = asyncio.Event()
@@ -114,7 +114,7 @@ def test_handlers_take_and_give_bare_bytes() -> None:
 
 @pytest.mark.slow
 def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
-    """From 1,000 on gRPC cancelled some at random, and all past 3,000."""
+    """By default, gRPC cancels some pending calls beyond 1,000, and all beyond 3,000."""
 
     async def test() -> None:
         port, count = free_base(1), 3_600
@@ -130,7 +130,7 @@ def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
                 calls += [say.future(b"%d" % number) for number in range(count // 4)]
             for call in calls:
                 call.add_done_callback(lambda _: has_ended.set())
-            # This loop stands still, and takes no call: whichever ends now was cancelled.
+            # This loop is blocked and handles no call, so any call that ends now was cancelled.
             assert not has_ended.wait(2)
             await asyncio.to_thread(lambda: [call.result() for call in calls])
         await server.stop(None)
@@ -138,7 +138,7 @@ def test_of_thousands_of_calls_at_a_time_none_is_cancelled() -> None:
     run(test)
 
 
-def test_what_is_compressed_is_refused() -> None:
+def test_compressed_request_is_rejected() -> None:
     async def test() -> None:
         port = free_base(1)
         server = serve(port)

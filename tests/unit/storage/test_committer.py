@@ -63,7 +63,9 @@ def reports() -> Reports:
 def _running(
     engine: MemoryEngine, reports: Reports, *, periodic_s: float = FOREVER_S
 ) -> Iterator[Committer]:
-    committer = Committer(engine, reports.positions.put, reports.failures.put, periodic_s=periodic_s)
+    committer = Committer(
+        engine, reports.positions.put, reports.failures.put, periodic_s=periodic_s
+    )
     try:
         yield committer
     finally:
@@ -95,7 +97,9 @@ def test_requests_during_a_flush_share_the_next_one(engine: GatedEngine, reports
     assert reports.positions.empty()
 
 
-def test_request_for_a_durable_position_causes_no_flush(engine: GatedEngine, reports: Reports) -> None:
+def test_request_for_a_durable_position_causes_no_flush(
+    engine: GatedEngine, reports: Reports
+) -> None:
     engine.gate.set()
     with _running(engine, reports) as committer:
         put(engine, (b"a", b"1"))
@@ -197,7 +201,9 @@ def test_tidy_runs_on_an_idle_store(reports: Reports, monkeypatch: pytest.Monkey
         assert tidied.get(timeout=TIMEOUT_S)
 
 
-def test_exception_in_notify_is_reported_as_a_failure(engine: GatedEngine, reports: Reports) -> None:
+def test_exception_in_notify_is_reported_as_a_failure(
+    engine: GatedEngine, reports: Reports
+) -> None:
     engine.gate.set()
 
     def refuse(position: Position) -> None:

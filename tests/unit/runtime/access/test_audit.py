@@ -1,4 +1,4 @@
-"""What administrators did is written down, without what is secret."""
+"""The audit log records administrative requests, without their secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's own certificate: whose it is, and when it ends."""
+"""A node's certificate: validation, reloading and expiry alarms."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def authority(tmp_path: Path) -> Authority:
     return Authority(tmp_path)
 
 
-def test_a_node_that_could_prove_itself_to_nobody_does_not_begin(authority):
+def test_node_does_not_start_with_a_missing_or_expired_certificate(authority):
     with pytest.raises(ServeError, match=r"n1\.crt cannot be read.*`kvnode certs`"):
         Certificates(authority.folder, "n1")
     authority.node("n1", "127.0.0.1", days=-1)
@@ -46,7 +46,7 @@ class InTwentyDays(datetime):
         return datetime.now(tz) + timedelta(days=20)
 
 
-def test_a_certificate_near_its_end_is_told_of_once_a_day(authority, caplog, monkeypatch):
+def test_expiring_certificate_raises_one_alarm_per_day(authority, caplog, monkeypatch):
     authority.node("n1", "127.0.0.1", days=10)
     certificates = Certificates(authority.folder, "n1")
     assert 9 * 86_400 < certificates.seconds_left() < 10 * 86_400
@@ -64,7 +64,7 @@ def test_a_certificate_near_its_end_is_told_of_once_a_day(authority, caplog, mon
     assert "alarm" not in caplog.text
 
 
-def test_whose_a_certificate_is_stands_in_it():
+def test_holder_of_reads_the_node_or_user_from_the_certificate():
     ada = {"subjectAltName": (("DNS", "n1"), ("URI", "kvnode://user/ada"))}
     assert holder_of(ada) == ("", "ada")
     assert holder_of({"subjectAltName": (("URI", "kvnode://node/n1"),)}) == ("n1", "")

@@ -1,4 +1,4 @@
-"""A node's port with a gate: who comes in by TLS, who does not, and what both sides are told."""
+"""A node's port with TLS: which callers are admitted, and how rejections are reported."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(autouse=True)
 def methods(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have the node serve a few methods, each for somebody else."""
+    """Serve a few test methods with different permission requirements."""
     served = {
         "/test.T/Who": Requirement.KNOWN,
         "/test.T/Talk": Requirement.KNOWN,
@@ -63,7 +63,7 @@ def methods(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class House:
-    """A node's port, with a gate before it and gRPC's own server behind."""
+    """A node's port with a gate, and the grpcio server behind it."""
 
     def __init__(self, authority: Authority, find=USERS.get) -> None:
         self.address = f"127.0.0.1:{free_base(1)}"
@@ -117,7 +117,7 @@ async def refused(work: object) -> tuple[Code, str]:
     return caught.value.status
 
 
-def test_callers_are_who_their_certificate_says(authority):
+def test_caller_is_identified_by_its_certificate(authority):
     async def scenario() -> None:
         async with House(authority).opened() as house:
             assert await house.ask("Who", TLS.of(authority.folder)) == "admin"
@@ -135,13 +135,13 @@ def test_callers_are_who_their_certificate_says(authority):
     run(scenario)
 
 
-def test_nobody_calls_what_is_for_others(authority):
+def test_calls_without_the_required_permission_are_denied(authority):
     async def scenario() -> None:
         async with House(authority).opened() as house:
             ada, unknown = TLS.of(authority.folder, "ada"), TLS(authority.ca)
             for method in ("Who", "Peer", "Admin", "Unlisted"):
                 assert (await refused(house.ask(method, unknown)))[0] is Code.UNAUTHENTICATED
-            # Of a user who is no more the certificate is worth nothing.
+            # The certificate of a deleted user is rejected.
             gone = TLS.of(authority.folder, "gone")
             assert (await refused(house.ask("Who", gone)))[0] is Code.UNAUTHENTICATED
             code, why = await refused(house.ask("Admin", ada))
@@ -158,14 +158,14 @@ def test_nobody_calls_what_is_for_others(authority):
     run(scenario)
 
 
-def test_what_speaks_no_tls_is_told_so_quickly(authority):
+def test_plaintext_caller_gets_an_error_that_asks_for_tls(authority):
     async def scenario() -> None:
         async with House(authority).opened() as house:
             code, why = await refused(house.ask("Who", None))
             assert code is Code.UNAUTHENTICATED
-            assert "speaks TLS alone" in why
+            assert "requires TLS" in why
             talk = await dial(house.address, "/test.T/Talk", timeout_s=PATIENT_S, quiet_s=60.0)
-            assert "speaks TLS alone" in (await refused(talk.read()))[1]
+            assert "requires TLS" in (await refused(talk.read()))[1]
             reader, writer = await asyncio.open_connection(*house.address.split(":"))
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             assert await reader.read() == b""
@@ -173,7 +173,7 @@ def test_what_speaks_no_tls_is_told_so_quickly(authority):
             async with grpc.aio.insecure_channel(house.address) as channel:
                 with pytest.raises(grpc.aio.AioRpcError) as caught:
                     await channel.unary_unary("/test.T/Who")(b"", timeout=PATIENT_S)
-            assert "speaks TLS alone" in (caught.value.details() or "")
+            assert "requires TLS" in (caught.value.details() or "")
             assert house.gate.refused == 4
             assert await house.ask("Who", TLS.of(authority.folder)) == "admin"
 
@@ -195,7 +195,7 @@ def test_a_foreign_certificate_is_refused_and_named(authority, tmp_path, caplog)
     run(scenario)
 
 
-def test_half_open_handshakes_end_and_hold_up_nobody(authority, monkeypatch):
+def test_unfinished_handshakes_are_closed_and_do_not_block_other_callers(authority, monkeypatch):
     monkeypatch.setattr(unauthenticated, "DEADLINE_S", 2.0)
     monkeypatch.setattr(unauthenticated, "CONNECTIONS_MAX", 8)
 
@@ -211,14 +211,14 @@ def test_half_open_handshakes_end_and_hold_up_nobody(authority, monkeypatch):
                 one.setblocking(False)
                 with pytest.raises(ConnectionError):
                     assert await loop.sock_recv(one, 1) == b""
-                    raise ConnectionError  # it was hung up on in order
+                    raise ConnectionError  # a clean close counts too
                 one.close()
             assert house.gate.refused
 
     run(scenario)
 
 
-def test_gRPCs_own_port_answers_nobody_who_finds_it(authority):  # noqa: N802 (its name)
+def test_internal_grpcio_port_rejects_direct_connections(authority):
     async def scenario() -> None:
         async with (
             House(authority).opened() as house,
@@ -232,7 +232,7 @@ def test_gRPCs_own_port_answers_nobody_who_finds_it(authority):  # noqa: N802 (i
     run(scenario)
 
 
-def test_any_grpc_client_comes_in_by_its_certificate(authority):
+def test_standard_grpc_client_authenticates_with_its_certificate(authority):
     async def scenario() -> None:
         files = (authority.ca, authority.folder / "ada.key", authority.folder / "ada.crt")
         shown = grpc.ssl_channel_credentials(*(file.read_bytes() for file in files))
@@ -249,7 +249,7 @@ def test_any_grpc_client_comes_in_by_its_certificate(authority):
     run(scenario)
 
 
-def test_new_certificates_count_for_new_connections_and_old_ones_stay(tmp_path: Path):
+def test_new_certificate_applies_to_new_connections_only(tmp_path: Path):
     async def scenario() -> None:
         authority = Authority(tmp_path)
         authority.node("n1", "127.0.0.1")
@@ -271,7 +271,7 @@ def test_new_certificates_count_for_new_connections_and_old_ones_stay(tmp_path: 
     run(scenario)
 
 
-def test_who_speaks_tls_to_a_plain_node_learns_it(authority, caplog):
+def test_tls_client_of_a_plaintext_node_gets_a_clear_error(authority, caplog):
     async def scenario() -> None:
         address = f"127.0.0.1:{free_base(1)}"
         listener = Listener({}, behind=1, quiet_s=60.0, on_crash=pytest.fail)
@@ -280,7 +280,7 @@ def test_who_speaks_tls_to_a_plain_node_learns_it(authority, caplog):
         status = await refused(ask(address, "/test.T/Who", b"", timeout_s=PATIENT_S, tls=tls))
         assert status == (Code.FAILED_PRECONDITION, "the other side speaks no TLS")
         await listener.close()
-        assert "they speak TLS, and this cluster does not" in caplog.text
+        assert "the client uses TLS, but this cluster does not" in caplog.text
         assert NO_TLS.startswith(b"HTTP/1.1 400")
 
     run(scenario)

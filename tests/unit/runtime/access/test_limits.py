@@ -1,4 +1,6 @@
-"""The node's port keeps the limits for unauthenticated callers, and legitimate callers get by."""
+"""The node's port enforces the limits on unauthenticated callers without blocking legitimate
+ones.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ WHO, PROBE, TALK = "/test.T/Who", "/test.T/Probe", "/test.T/Talk"
 
 
 class HeldHasher:
-    """Compares passwords as text, once the test lets it."""
+    """A fake hasher that compares plaintext, and blocks until the test releases it."""
 
     def __init__(self, gate: Gate) -> None:
         self.has_begun, self.may_finish = Event(), Event()

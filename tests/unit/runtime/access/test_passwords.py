@@ -1,4 +1,4 @@
-"""Names and passwords: who is wrong learns nothing, and cannot try for long."""
+"""Password checks reveal nothing about users, and limit guessing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvproto.status import Code, StreamEnded
 
 
 class Desk:
-    """Passwords, with a quick hash that counts what it is asked."""
+    """A password checker with a fast fake hasher that counts its calls."""
 
     def __init__(self) -> None:
         self.now, self.verified = 0.0, 0
@@ -64,7 +64,7 @@ def desk() -> Desk:
     return Desk()
 
 
-def test_a_right_password_is_checked_slowly_once(desk):
+def test_correct_password_is_hashed_only_once(desk):
     assert [desk.check("ada", "secret") for _ in range(5)] == ["ada"] * 5
     assert desk.verified == 1
 
@@ -72,21 +72,21 @@ def test_a_right_password_is_checked_slowly_once(desk):
 def test_a_name_that_does_not_exist_costs_and_looks_like_a_wrong_password(desk):
     assert desk.check("ada", "wrong") == desk.check("eve", "secret") == WRONG
     assert desk.verified == 2
-    desk.users["cert"] = User(name="cert")  # known by certificate alone
+    desk.users["cert"] = User(name="cert")  # a user with only a certificate
     assert desk.check("cert", "") == WRONG
     assert desk.verified == 3
 
 
-def test_a_new_password_counts_at_once_and_the_old_one_no_more(desk):
+def test_password_change_takes_effect_immediately(desk):
     assert desk.check("ada", "secret") == "ada"
     desk.users["ada"] = User(name="ada", password="kept:new")
     assert (desk.check("ada", "secret"), desk.check("ada", "new")) == (WRONG, "ada")
 
 
-def test_tries_are_limited_for_a_name_and_for_a_host(desk):
+def test_guesses_are_limited_per_name_and_per_host(desk):
     for number in range(10):
         assert desk.check("ada", f"try{number}") == WRONG
-    assert "too many wrong passwords" in desk.check("ada", "secret")  # not even what is right
+    assert "too many wrong passwords" in desk.check("ada", "secret")  # even the correct one
     assert desk.check("ada", "secret", "elsewhere") == "ada"
     desk.now = 61.0
     assert desk.check("ada", "secret") == "ada"
@@ -95,8 +95,8 @@ def test_tries_are_limited_for_a_name_and_for_a_host(desk):
     assert "too many wrong passwords" in desk.check("ada", "secret", "cycling")
 
 
-def test_the_same_wrong_password_again_costs_nobody_anything(desk):
-    """A program that was not told of a new one must not shut out those that were."""
+def test_repeating_a_wrong_password_uses_up_no_further_guesses(desk):
+    """A program with an outdated password must not lock out those that have the new one."""
     for _ in range(50):
         assert desk.check("ada", "old") == WRONG
     assert desk.verified == 1
@@ -158,7 +158,7 @@ def test_a_failure_of_the_hash_reaches_the_caller_and_later_checks_go_on(desk, m
     assert desk.check("ada", "secret") == "ada"
 
 
-def test_what_is_kept_is_bounded(desk, monkeypatch):
+def test_cached_results_and_tracked_hosts_are_bounded(desk, monkeypatch):
     monkeypatch.setattr(module, "_KNOWN_MAX", 5)
     monkeypatch.setattr(module, "_HOSTS_MAX", 5)
     for number in range(20):
@@ -168,7 +168,7 @@ def test_what_is_kept_is_bounded(desk, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_hash_is_argon2s():
+def test_passwords_are_hashed_with_argon2id():
     passwords = Passwords({}.get)
     kept = asyncio.run(passwords.hash("secret"))
     assert kept.startswith("$argon2id$")

@@ -1,4 +1,4 @@
-"""Who may call what stands in one place, for each port, service, method and route."""
+"""The permission tables cover every gRPC method and HTTP route."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from kvproto import kv_pb2, page_pb2, peer_pb2
 from tests.support.nodes import free_base
 
 SERVED = (kv_pb2, page_pb2, peer_pb2, health_pb2, reflection_pb2)
-"""All that a node's port answers; tests/cluster/test_secured.py asks a node itself."""
+"""Every service on a node's port. tests/cluster/test_secured.py checks a real node."""
 
 
-def test_each_method_of_each_service_says_who_may_call_it():
+def test_every_grpc_method_has_a_permission():
     methods = {
         f"/{service.full_name}/{method.name}"
         for wire in SERVED
@@ -26,7 +26,7 @@ def test_each_method_of_each_service_says_who_may_call_it():
     assert methods == METHODS.keys()
 
 
-def test_each_page_says_who_may_have_it():
+def test_every_http_route_has_a_permission():
     site = HttpServer(f"127.0.0.1:{free_base(1)}", Readiness())
     try:
         assert site.routes.keys() == HTTP_ROUTES.keys()
@@ -34,7 +34,7 @@ def test_each_page_says_who_may_have_it():
         site.close()
 
 
-def test_only_probes_are_for_anyone():
+def test_only_health_checks_need_no_authentication():
     everybodys = [
         path for path, need in (METHODS | HTTP_ROUTES).items() if need is Requirement.ANYONE
     ]

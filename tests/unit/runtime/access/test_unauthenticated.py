@@ -1,4 +1,4 @@
-"""The account of connections that have not authenticated: its limits, and whom it evicts."""
+"""The limits on unauthenticated connections, and which connections are evicted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is asked of one node becomes a wish, and its fate a status."""
+"""A ChangeTopology request becomes a Paxos proposal, and its result a gRPC status."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ID = bytes(16)
 
 
 class Members(Proposer):
-    """Decide at once, as the test says."""
+    """A fake proposer that decides every proposal immediately with a given outcome."""
 
     def __init__(self, outcome: ProposalOutcome) -> None:
         super().__init__(1, 1, topology())
@@ -38,14 +38,14 @@ class Members(Proposer):
 
 
 class Call(Ended):
-    """A context of gRPC without a deadline."""
+    """A fake gRPC context without a deadline."""
 
     def time_remaining(self) -> None:
         return None
 
 
 class Desk:
-    """A node that is asked for changes."""
+    """The topology change handlers of one node, with a fake proposer."""
 
     def __init__(self, fate: ProposalResult = ProposalResult.MADE, *, apart: str = "") -> None:
         served = node()
@@ -72,7 +72,7 @@ def creates(**settings: Any) -> kv_pb2.Change:
     return kv_pb2.Change(create_keyspace=kv_pb2.KeyspaceSettings(**settings))
 
 
-def test_changes_are_handed_on_with_what_is_named_alone() -> None:
+def test_proposal_contains_only_the_settings_that_the_request_sets() -> None:
     desk = Desk()
     alters = kv_pb2.KeyspaceSettings(name="carts", ttl_ms=0, durability="periodic")
     epoch = desk.change(
@@ -102,7 +102,9 @@ def test_changes_are_handed_on_with_what_is_named_alone() -> None:
         (ProposalResult.UNCERTAIN, grpc.StatusCode.DEADLINE_EXCEEDED),
     ],
 )
-def test_who_asked_is_told_why_not(fate: ProposalResult, code: grpc.StatusCode) -> None:
+def test_failed_proposal_is_returned_as_a_status_with_its_reason(
+    fate: ProposalResult, code: grpc.StatusCode
+) -> None:
     with pytest.raises(Aborted) as caught:
         Desk(fate).change(creates())
     assert caught.value.args == (code, "since it is so")
@@ -113,14 +115,12 @@ def test_who_asked_is_told_why_not(fate: ProposalResult, code: grpc.StatusCode) 
     [
         (creates(resolve="latest"), "resolve must be one of majority, newest, siblings"),
         (creates(durability="never"), "durability must be one of fsync, periodic"),
-        (creates(ttl_ms=1_500), "ttl is in whole seconds"),
+        (creates(ttl_ms=1_500), "TTL must be in whole seconds"),
         (creates(n=32), "value_bytes is"),
-        (kv_pb2.Change(), "knows of no such change"),
+        (kv_pb2.Change(), "does not support the topology change"),
     ],
 )
-def test_what_makes_no_sense_is_refused_before_anybody_is_asked(
-    change: kv_pb2.Change, words: str
-) -> None:
+def test_malformed_change_is_rejected_without_a_proposal(change: kv_pb2.Change, words: str) -> None:
     desk = Desk()
     with pytest.raises(Aborted) as caught:
         desk.change(change)
@@ -137,7 +137,7 @@ def test_a_change_for_another_cluster_is_refused() -> None:
     assert desk.change(creates(), cluster_id=topology().cluster_id) == 2
 
 
-def test_changes_of_members_are_read_as_they_are_meant() -> None:
+def test_membership_changes_are_decoded() -> None:
     desk = Desk()
     member = kv_pb2.Member(id="n2", address="127.0.0.1:7009")
     desk.change(
@@ -156,7 +156,7 @@ def test_changes_of_members_are_read_as_they_are_meant() -> None:
 
 
 def planned(served: Node) -> kv_pb2.TopologyPlan:
-    """Return what it takes that n2 leaves."""
+    """Return the plan for removing n2."""
     calls = ChangeCalls(served, why_isolated=str, wake=lambda: None)
     change = kv_pb2.Change(remove_node=kv_pb2.NodeLeaves(node="n2"))
 
@@ -176,13 +176,13 @@ def test_a_plan_says_what_a_change_would_move_and_changes_nothing() -> None:
     assert served.topology.epoch == plan.epoch == 1
 
 
-def test_a_plan_names_the_memory_of_write_buffers_and_of_the_cache_that_is_set() -> None:
+def test_plan_reports_the_memory_of_write_buffers_and_the_configured_cache() -> None:
     served = node(topology(5))
     served.limits = dataclasses.replace(served.limits, block_cache_bytes=1 << 30)
     assert planned(served).memory_bytes == (96 + 1_024) << 20
 
 
-def test_a_plan_counts_with_what_records_take_to_store_however_small() -> None:
+def test_plan_duration_includes_the_cost_per_record() -> None:
     served = node(topology(5))
     served.replica.trees.census.records = 10_000_000
     plan = planned(served)
@@ -197,7 +197,7 @@ def test_a_change_needs_an_id_and_something_to_change() -> None:
             Desk().change(*args, change_id=change_id)
 
 
-def test_who_is_of_no_cluster_changes_none() -> None:
+def test_isolated_node_rejects_topology_changes() -> None:
     with pytest.raises(Aborted) as caught:
         Desk(apart="n1 is new").change(creates())
     assert caught.value.args == (grpc.StatusCode.UNAVAILABLE, "n1 is new")

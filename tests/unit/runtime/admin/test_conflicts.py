@@ -35,7 +35,7 @@ from tests.unit.runtime.builders import FakePost, node, run, turns, validator
 
 
 class Store:
-    """A node's store and what is listed of it."""
+    """An in-memory store with helpers to create and list conflicts."""
 
     def __init__(self, **limits: Any) -> None:
         self.engine = MemoryEngine()
@@ -97,7 +97,7 @@ class Store:
                 return found
 
 
-def test_an_open_conflict_is_told_with_votes_and_who_leads() -> None:
+def test_open_conflict_is_listed_with_its_votes_and_leading_version() -> None:
     store = Store()
     store.open(b"k")
     (found,) = store.all()
@@ -107,7 +107,7 @@ def test_an_open_conflict_is_told_with_votes_and_who_leads() -> None:
     assert not found.HasField("winner")
 
 
-def test_an_expired_version_of_an_open_conflict_is_told_as_absence() -> None:
+def test_expired_sibling_is_listed_as_a_tombstone() -> None:
     store = Store()
     key = encode_key("default", b"k")
     state = record(version("a1", b"x", key=key), version("b1", b"y", key=key, expires_ms=1))
@@ -116,7 +116,7 @@ def test_an_expired_version_of_an_open_conflict_is_told_as_absence() -> None:
     assert [(one.value, one.tombstone) for one in found.siblings] == [(b"x", False), (b"", True)]
 
 
-def test_a_settled_conflict_is_told_with_what_won_what_lost_when_and_why() -> None:
+def test_settled_conflict_is_listed_with_winner_loser_time_and_rule() -> None:
     store = Store()
     store.settle(b"k", 7)
     (found,) = store.all()
@@ -128,7 +128,7 @@ def test_a_settled_conflict_is_told_with_what_won_what_lost_when_and_why() -> No
     assert (found.winner_held, winner.value) == (True, b"x")
 
 
-def test_a_winner_that_was_replaced_since_is_told_without_its_value() -> None:
+def test_overwritten_winner_is_listed_without_its_value() -> None:
     store = Store()
     store.settle(b"k")
     key = encode_key("default", b"k")
@@ -137,7 +137,7 @@ def test_a_winner_that_was_replaced_since_is_told_without_its_value() -> None:
     assert (found.winner_held, found.winner.value, found.winner.actor) == (False, b"", 1)
 
 
-def test_what_was_logged_and_still_lives_is_listed_as_open_alone() -> None:
+def test_logged_version_that_is_still_in_the_record_is_listed_only_as_open() -> None:
     store = Store()
     store.settle(b"k", prunes=False)
     store.open(b"k")
@@ -145,7 +145,7 @@ def test_what_was_logged_and_still_lives_is_listed_as_open_alone() -> None:
     assert found.settled_ms == 0
 
 
-def test_open_ones_come_first_and_each_state_can_be_had_alone() -> None:
+def test_open_conflicts_come_first_and_can_be_filtered_by_state() -> None:
     store = Store()
     for name in (b"b", b"a"):
         store.settle(name, ord(name))
@@ -186,7 +186,7 @@ def test_a_page_holds_a_bounded_number_of_bytes_or_a_single_record(state: str) -
     assert sorted(size for sizes in found for size in sizes) == [300, 300, 700, 700, 2_000]
 
 
-def test_a_page_counts_what_it_looked_at_and_did_not_list() -> None:
+def test_page_size_limit_includes_records_that_were_filtered_out() -> None:
     store = Store(explain_bytes=1 << 10)
     for number in range(5):
         store.open(b"%d" % number, value=bytes(700))
@@ -196,7 +196,7 @@ def test_a_page_counts_what_it_looked_at_and_did_not_list() -> None:
     assert store.all(keyspace="newest") == []
 
 
-def test_one_keyspace_alone_can_be_listed() -> None:
+def test_conflicts_can_be_filtered_by_keyspace() -> None:
     store = Store()
     store.open(b"k")
     store.open(b"k", "newest")
@@ -216,7 +216,7 @@ def test_damage_and_unknown_keyspaces_are_left_out() -> None:
     assert store.all() == []
 
 
-def test_of_a_keyspace_with_several_lives_the_present_one_is_listed_under_its_name() -> None:
+def test_only_the_current_generation_of_a_keyspace_is_listed() -> None:
     store = Store()
     made, dropped, again = lives_of_carts()
     for each in (made, again):
@@ -232,7 +232,7 @@ def test_of_a_keyspace_with_several_lives_the_present_one_is_listed_under_its_na
 @pytest.mark.parametrize(
     "request_", [{"state": "closed"}, {"after": b"?k"}], ids=["state", "token"]
 )
-def test_what_is_no_request_is_refused(request_: dict[str, Any]) -> None:
+def test_invalid_state_or_page_token_is_rejected(request_: dict[str, Any]) -> None:
     data = kv_pb2.ListConflictsRequest(**request_).SerializeToString()
     ended: Any = Ended()
     with pytest.raises(Aborted) as refused:
@@ -249,7 +249,7 @@ def test_a_request_is_answered_with_a_page() -> None:
 
 
 def restore(store: Store, *conflicts: kv_pb2.Conflict) -> None:
-    """Have a store take conflicts back; its log is synced once that is all that is waited for."""
+    """Restore conflicts into a store, and check that the response waits for the sync."""
     ended: Any = Ended()
     request = kv_pb2.RestoreConflictsRequest(conflicts=conflicts)
 
@@ -275,12 +275,12 @@ def restore(store: Store, *conflicts: kv_pb2.Conflict) -> None:
     run(test)
 
 
-def test_settled_conflicts_of_another_cluster_are_told_as_there() -> None:
+def test_restored_conflicts_are_listed_as_in_the_original_cluster() -> None:
     old, new = Store(), Store()
     old.settle(b"k", 7)
     (told,) = old.all()
     key = encode_key("default", b"k")
-    won = version("c5", b"x", 1, key=key)  # written anew, with the stamp that it had
+    won = version("c5", b"x", 1, key=key)  # restored under a new dot, with its old timestamp
     new.write((Family.RECORDS, key, encode(key, record(won))))
 
     restore(new, told)
@@ -292,7 +292,7 @@ def test_settled_conflicts_of_another_cluster_are_told_as_there() -> None:
     assert new.engine.durable == new.engine.written
 
 
-def test_conflicts_that_cannot_be_or_have_no_room_are_refused() -> None:
+def test_restore_rejects_invalid_conflicts_and_a_full_disk() -> None:
     old = Store()
     old.settle(b"k")
     (told,) = old.all()
@@ -302,7 +302,7 @@ def test_conflicts_that_cannot_be_or_have_no_room_are_refused() -> None:
         ("rule", "r" * 1_001, "rule must be at most 1,000 characters, got 1,001"),
         ("keyspace", "none", "none"),
         ("key", b"", "key must be"),
-        ("siblings", [kv_pb2.Sibling(write_id=b"short")], "a write id has 16 bytes, got 5"),
+        ("siblings", [kv_pb2.Sibling(write_id=b"short")], "a write id must have 16 bytes, got 5"),
     ):
         bad = kv_pb2.Conflict()
         bad.CopyFrom(told)
@@ -323,7 +323,7 @@ def test_conflicts_that_cannot_be_or_have_no_room_are_refused() -> None:
     assert (full.log.entries, len(full.all())) == (1, 1)
 
 
-def test_figures_tell_open_ones_and_the_log() -> None:
+def test_metrics_report_open_conflicts_and_the_conflict_log() -> None:
     store = Store()
     store.settle(b"k")
     figures = {name: value for _, name, _, value in store.conflicts.metrics()}

@@ -1,4 +1,4 @@
-"""What a node tells operators of its upkeep: hints, how far it is from its peers, repairs."""
+"""The GetHints call and the metrics of hinted handoff."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ STATE = record(version("a1"))
 
 
 class Aborted(Exception):
-    """The call was ended by the handler."""
+    """The handler aborted the call."""
 
 
 class Ended:
-    """A context of gRPC that keeps how the call was ended."""
+    """A fake gRPC context whose `abort` raises `Aborted`."""
 
     async def abort(self, code: grpc.StatusCode, text: str) -> None:
         raise Aborted(code, text)
@@ -46,13 +46,13 @@ async def _call(asked: ConvergenceCalls, method: str, data: bytes) -> bytes:
 
 
 def keep(served: Node, owner: int, *, at_ms: int = WALL_MS) -> None:
-    """Keep one entry for an owner."""
+    """Store one hint for a replica."""
     hints = served.hints
     hints.begin({hint_key(owner, KEY): None}, frozenset(), WriteBatch(), at_ms)
     hints.keep(owner, KEY, STATE, w=2)
 
 
-def test_the_ledger_of_each_owner_is_told() -> None:
+def test_hints_are_reported_per_target_node() -> None:
     served = node()
     keep(served, 3, at_ms=WALL_MS + 5_000)
     keep(served, 2)
@@ -64,7 +64,7 @@ def test_the_ledger_of_each_owner_is_told() -> None:
     assert two.bytes == three.bytes > 0
 
 
-def test_what_became_of_hints_is_told_with_the_reason() -> None:
+def test_delivered_and_dropped_hints_are_reported_with_the_reason() -> None:
     served = node()
     for request, end in ((1, "on_delivered"), (2, "give_up")):
         keep(served, 2)
@@ -75,7 +75,7 @@ def test_what_became_of_hints_is_told_with_the_reason() -> None:
     assert [(each.why, each.count) for each in ledger.dropped] == [("aged", 1)]
 
 
-def test_figures_add_up_over_owners() -> None:
+def test_hint_metrics_sum_over_all_target_nodes() -> None:
     served = node()
     keep(served, 2)
     keep(served, 3)
@@ -85,7 +85,7 @@ def test_figures_add_up_over_owners() -> None:
     assert shown["hints_delivered"] == shown["hints_dropped"] == shown["hints_refused"] == 0
 
 
-def test_bytes_that_are_no_message_are_refused() -> None:
+def test_unparsable_request_is_rejected() -> None:
     with pytest.raises(Aborted) as ended:
         asyncio.run(_call(care(node()), "GetHints", b"\xff"))
     code, text = ended.value.args

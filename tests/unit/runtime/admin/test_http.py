@@ -1,4 +1,4 @@
-"""Metrics and probes over HTTP: what each page says, and that readers cannot crowd a node."""
+"""The HTTP routes for metrics, probes and the web UI, and their limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.nodes import free_base
 
 
 class Site:
-    """An HTTP side whose figures and probes a test sets."""
+    """An HTTP server whose metrics and probe results the test controls."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:
         self.host = host
@@ -69,15 +69,15 @@ def site() -> Iterator[Site]:
         yield found
 
 
-def test_metrics_are_in_prometheus_words(site: Site) -> None:
+def test_metrics_use_the_prometheus_text_format(site: Site) -> None:
     status, text = site.page("/metrics")
     assert status == 200
     assert "# TYPE kvnode_turns_total counter\nkvnode_turns_total 7.0\n" in text
-    assert "# HELP kvnode_up 1 while the node takes requests.\n" in text
+    assert "# HELP kvnode_up 1 while the node accepts requests.\n" in text
     assert "kvnode_up 1.0\n" in text
 
 
-def test_the_process_is_told_as_by_all_clients_of_prometheus(site: Site) -> None:
+def test_standard_process_metrics_are_exported(site: Site) -> None:
     text = site.page("/metrics")[1]
     assert f'kvnode_build_info{{python="{platform.python_version()}",version="' in text
     if sys.platform == "linux":
@@ -87,7 +87,7 @@ def test_the_process_is_told_as_by_all_clients_of_prometheus(site: Site) -> None
 
 
 @pytest.mark.parametrize("path", ["/live", "/livez", "/healthz", "/live/", "/healthz?verbose"])
-def test_a_node_that_takes_no_requests_lives(site: Site, path: str) -> None:
+def test_liveness_does_not_depend_on_readiness(site: Site, path: str) -> None:
     site.readiness.stop()
     assert site.page(path) == (200, "ok\n")
     site.is_live = False
@@ -95,7 +95,7 @@ def test_a_node_that_takes_no_requests_lives(site: Site, path: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["/ready", "/readyz"])
-def test_a_node_that_takes_no_requests_says_why(site: Site, path: str) -> None:
+def test_readiness_probe_returns_the_reason_for_not_being_ready(site: Site, path: str) -> None:
     assert site.page(path) == (200, "ok\n")
     site.readiness.add_check(lambda: "its disk is full")
     assert site.page(path) == (503, "no: its disk is full\n")
@@ -103,14 +103,14 @@ def test_a_node_that_takes_no_requests_says_why(site: Site, path: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["/page", "/health", "/metric", "/metrics/live", "/favicon.ico"])
-def test_what_is_no_page_is_not_found_and_told_what_is(site: Site, path: str) -> None:
+def test_unknown_path_returns_404_with_the_available_paths(site: Site, path: str) -> None:
     status, text = site.page(path)
     assert status == 404
     for route in ("/ ", "/metrics ", "/live ", "/ready "):
         assert f"\n  {route}" in text
 
 
-def test_the_page_may_run_what_this_node_serves_and_nothing_else(site: Site) -> None:
+def test_web_ui_files_have_a_strict_content_security_policy(site: Site) -> None:
     for path, start in (("/", "<!doctype html>"), ("/page.css", "/*"), ("/page.js", "//")):
         with closing(http.client.HTTPConnection(site.host, site.port, timeout=10)) as connection:
             connection.request("GET", path)
@@ -120,7 +120,7 @@ def test_the_page_may_run_what_this_node_serves_and_nothing_else(site: Site) -> 
             assert answer.headers["X-Content-Type-Options"] == "nosniff"
 
 
-def test_the_page_is_told_why_there_is_no_cluster_yet_and_when_a_node_is_too_busy(
+def test_cluster_json_returns_503_while_the_node_is_starting_or_busy(
     site: Site,
 ) -> None:
     site.readiness._phase = "starting"
@@ -137,10 +137,10 @@ def test_the_page_is_told_why_there_is_no_cluster_yet_and_when_a_node_is_too_bus
     assert site.page("/cluster.json?epoch=3") == (200, "3")
     assert site.page("/cluster.json?epoch=-1") == (200, "-1")
     assert site.page("/cluster.json?epoch=" + "1" * 5_000) == (200, "-1")
-    assert site.page("/cluster.json?epoch=7") == (503, "the node is too busy to tell\n")
+    assert site.page("/cluster.json?epoch=7") == (503, "the node is too busy to respond\n")
 
 
-def test_before_there_is_a_node_its_probes_are_answered() -> None:
+def test_probes_are_answered_during_startup() -> None:
     with open_site() as site:
         site.readiness._phase = "starting"
         site.readiness.begin("it opens its store")
@@ -163,12 +163,12 @@ def test_after_closing_the_port_is_free() -> None:
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="this machine has no IPv6")
-def test_it_is_served_over_ipv6_too() -> None:
+def test_http_port_works_over_ipv6() -> None:
     with open_site("::1") as site:
         assert site.page("/live") == (200, "ok\n")
 
 
-def test_scrapes_that_hang_are_bounded_and_keep_no_probe_out(site: Site) -> None:
+def test_blocked_scrapes_are_limited_and_do_not_block_probes(site: Site) -> None:
     site.may_answer.clear()
     with ExitStack() as stack:
         for _ in range(4):

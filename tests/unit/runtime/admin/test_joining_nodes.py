@@ -1,4 +1,4 @@
-"""Who is to join must wait where it is said to be, be the one that is meant, and keep nothing."""
+"""A joining node must be reachable, have the expected id and cluster, and be empty."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def test_an_empty_node_of_this_cluster_may_join(monkeypatch: pytest.MonkeyPatch)
             None,
             f"n4 does not answer at {HERE}: start it there with kvnode serve --node n4 --join",
         ),
-        (kv_pb2.Status(node="n9", cluster_id=OWN), f"n9 answers at {HERE}, not n4"),
-        (kv_pb2.Status(node="n4", cluster_id=b"x"), "another cluster: it needs this one's"),
-        (kv_pb2.Status(node="n4", cluster_id=OWN, records=5_000), "keeps 5,000 records"),
+        (kv_pb2.Status(node="n9", cluster_id=OWN), f"the node at {HERE} is n9, not n4"),
+        (kv_pb2.Status(node="n4", cluster_id=b"x"), "another cluster: it needs this cluster's"),
+        (kv_pb2.Status(node="n4", cluster_id=OWN, records=5_000), "already has 5,000 records"),
     ],
 )
-def test_who_is_not_is_refused_with_the_reason(
+def test_unsuitable_joining_node_is_rejected_with_the_reason(
     monkeypatch: pytest.MonkeyPatch, status: kv_pb2.Status | None, words: str
 ) -> None:
     with pytest.raises(ValueError, match=words):
         meet(monkeypatch, status)
 
 
-def test_a_member_that_is_down_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_existing_member_passes_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     member = topology().members[0]
     monkeypatch.setattr(joining_nodes, "ask", None)
 

@@ -1,4 +1,4 @@
-"""A node's figures as Prometheus reads them."""
+"""The latency histograms as Prometheus reads them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One place knows whether a node takes requests, and why it does not."""
+"""A node's readiness, and the reason when it is not ready."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_a_node_is_ready_from_the_end_of_its_start_until_it_stops() -> None:
     assert (readiness.state, readiness.why_not) == ("stopping", "the node is stopping")
 
 
-def test_it_refuses_as_long_as_anybody_has_a_reason() -> None:
+def test_node_is_not_ready_while_any_check_returns_a_reason() -> None:
     reasons = {"disk": "its disk is full", "clock": ""}
     readiness = Readiness()
     readiness.open()
@@ -28,9 +28,9 @@ def test_it_refuses_as_long_as_anybody_has_a_reason() -> None:
     assert (readiness.state, readiness.why_not) == ("up", "")
 
 
-def test_a_node_that_stands_still_is_not_ready() -> None:
+def test_stalled_node_is_not_ready() -> None:
     readiness = Readiness()
     readiness.open()
     readiness.is_live = lambda: False
     assert readiness.state == "refusing"
-    assert "stood still" in readiness.why_not
+    assert "stalled" in readiness.why_not

@@ -1,4 +1,4 @@
-"""What a node tells of itself beside the other owners: convergence, repairs, markers kept."""
+"""The calls for convergence, repair and tombstone diagnostics."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ P = Partition(partition_of_key(KEY, 4))
 
 
 class Desk:
-    """A node of three that serves nobody, and what it tells."""
+    """The repair handlers of one node in a three-node cluster, without a server."""
 
     def __init__(self, served: Node | None = None) -> None:
         self.node = served or node()
@@ -70,7 +70,7 @@ class Desk:
 # ---- convergence -------------------------------------------------------------------------------
 
 
-def test_every_owned_partition_has_a_root_for_each_n_by_which_it_is_owned() -> None:
+def test_each_owned_partition_has_a_merkle_root_per_replication_factor() -> None:
     spaces = [Keyspace(name="default"), Keyspace(name="two", n=2, r=1, w=1)]
     desk = Desk(node(topology(3, keyspaces=spaces)))
     said = desk.convergence()
@@ -90,7 +90,7 @@ def test_a_record_changes_the_root_of_its_partition_alone() -> None:
     assert changed == [P]
 
 
-def test_pending_hints_doubts_and_rebuilding_are_told() -> None:
+def test_convergence_reports_pending_hints_unproven_partitions_and_unknown_trees() -> None:
     desk = Desk()
     keep(desk.node, 2)
     desk.node.hints.ledgers[3] = type(desk.node.hints.ledgers[2])(delivered=9)
@@ -103,7 +103,7 @@ def test_pending_hints_doubts_and_rebuilding_are_told() -> None:
     assert 5 not in said.partition
 
 
-def test_looking_starts_nothing_and_a_kick_does() -> None:
+def test_convergence_starts_anti_entropy_only_with_kick() -> None:
     desk = Desk()
     schedule = desk.node.background.schedule
     schedule.on_up(2, now_us())
@@ -113,13 +113,13 @@ def test_looking_starts_nothing_and_a_kick_does() -> None:
     assert desk.wakes == 1
     out = Outbox()
     schedule.on_time(now_us(), out)
-    assert 2 in out.held_peers  # it compares now, not when its first sweep would be
+    assert 2 in out.held_peers  # the exchange starts now, ahead of its schedule
 
 
 # ---- repair ------------------------------------------------------------------------------------
 
 
-def test_a_repair_is_begun_looked_at_and_cancelled() -> None:
+def test_repair_can_be_started_queried_and_cancelled() -> None:
     desk = Desk()
     none = desk.ask("GetRepair", kv_pb2.GetRepairRequest(), kv_pb2.Repair)
     assert (none.node, none.state, len(none.lines)) == ("n1", "none", 0)
@@ -136,7 +136,7 @@ def test_a_repair_is_begun_looked_at_and_cancelled() -> None:
     assert ended.ended_ms >= begun.began_ms
 
 
-def test_a_partition_that_is_none_is_refused_with_the_range() -> None:
+def test_repair_of_an_invalid_partition_is_rejected_with_the_valid_range() -> None:
     with pytest.raises(Aborted, match="partition must be 0 to 15, got 16"):
         Desk().ask("StartRepair", kv_pb2.StartRepairRequest(partitions=[16]), kv_pb2.Repair)
 
@@ -144,7 +144,7 @@ def test_a_partition_that_is_none_is_refused_with_the_range() -> None:
 # ---- why not reaped ----------------------------------------------------------------------------
 
 
-def test_a_key_of_which_nothing_is_held_has_no_marker() -> None:
+def test_absent_key_has_no_tombstone() -> None:
     said = Desk().why()
     assert (said.node, said.owner, said.state) == ("n1", True, "none")
 
@@ -155,27 +155,27 @@ def test_a_key_with_a_value_has_nothing_to_reap() -> None:
     assert desk.why().state == "value"
 
 
-def test_who_does_not_own_a_key_says_so() -> None:
+def test_non_replica_reports_that_it_does_not_own_the_key() -> None:
     cluster = topology(5)
     stranger = next(n for n in range(1, 6) if n not in cluster.owner_numbers[P][:3])
     said = Desk(node(cluster, number=stranger)).why()
     assert (said.owner, said.state) == (False, "")
 
 
-def test_a_marker_waits_for_owners_that_were_not_compared_with() -> None:
+def test_tombstone_waits_for_replicas_without_a_recent_exchange() -> None:
     desk = Desk()
     desk.hold(record(tombstone("a3")))
     said = desk.why()
     assert said.state == "waits"
     waits = {each.node: (each.why, list(each.lacks)) for each in said.waits_for}
     assert waits["n1"] == (
-        "its floor was too low when last compared",
+        "it was missing writes at the last anti-entropy exchange",
         [f"{dot('a3').actor:016x}:3 (at 0)"],
     )
-    assert waits["n2"] == waits["n3"] == ("not compared with in this epoch", [])
+    assert waits["n2"] == waits["n3"] == ("no anti-entropy exchange with it in this epoch", [])
 
 
-def test_an_unproven_owner_is_told_as_such() -> None:
+def test_unproven_replica_is_reported_as_blocking_the_tombstone() -> None:
     desk = Desk()
     desk.hold(record(tombstone("a1")))
     desk.node.background.holdings.floors.add(P, dot("a1"))
@@ -193,7 +193,9 @@ def test_an_expiry_or_a_delete_within_the_skew_of_clocks_is_too_recent() -> None
 
 
 @pytest.mark.parametrize("how", ["damaged", "failed"])
-def test_a_record_that_cannot_be_read_is_told(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_record_is_reported_as_unreadable(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     desk = Desk()
     found: Any = b"\xff" if how == "damaged" else ReadFailure("injected")
     monkeypatch.setattr(desk.engine, "multi_get", lambda *_: [found])
@@ -211,7 +213,7 @@ def test_wrong_keys_and_keyspaces_are_refused() -> None:
         assert ended.value.args[0] is code
 
 
-def test_figures_speak_of_upkeep() -> None:
+def test_metrics_report_anti_entropy_state() -> None:
     desk = Desk()
     desk.node.background.holdings.proving.doubt([P])
     shown = {name: value for _, name, _, value in desk.standing.metrics()}
@@ -219,5 +221,5 @@ def test_figures_speak_of_upkeep() -> None:
     assert shown["exchanges_under_way"] == shown["exchanges"] == shown["reaped"] == 0
 
 
-def test_keys_are_of_the_partition_that_the_tests_think() -> None:
+def test_shared_test_key_is_k_in_the_default_keyspace() -> None:
     assert encode_key("default", b"k") == KEY

@@ -1,4 +1,4 @@
-"""The gate: what enters is handed over once or refused, and large values queue apart."""
+"""Admission control submits or rejects each operation once, and queues large writes separately."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ TIMELY = at(60_000_000)
 
 
 class Bench:
-    """A gate whose core is the test."""
+    """An admission gate for which the test plays the core."""
 
     def __init__(self, **limits: Any) -> None:
         self.begun: list[int] = []
@@ -62,7 +62,7 @@ class Bench:
         self.gate.on_answered(ME, [GetResult(i, b"", b"", 0, 0, None) for i in ids])
 
 
-def test_what_is_answered_makes_room_for_what_waits() -> None:
+def test_completed_operation_starts_a_queued_one() -> None:
     bench = Bench(operations_running=2)
     bench.gets(1, 2, 3)
     assert bench.begun == [1, 2]
@@ -72,7 +72,7 @@ def test_what_is_answered_makes_room_for_what_waits() -> None:
     assert (bench.gate.waiting, bench.refused) == (0, [])
 
 
-def test_large_values_wait_among_themselves_and_hold_up_nothing_small() -> None:
+def test_bulk_writes_queue_separately_and_do_not_delay_small_operations() -> None:
     bench = Bench(operations_running=4, bulk_running=1)
     bench.large(1, 2, 3, beside=(4,))
     assert bench.begun == [1, 4]
@@ -87,7 +87,7 @@ def test_large_values_wait_among_themselves_and_hold_up_nothing_small() -> None:
     assert bench.begun[-1] == 8, "nor did the large one's answer count as a small one's"
 
 
-def test_alone_large_values_run_side_by_side() -> None:
+def test_bulk_writes_run_concurrently_without_small_operations() -> None:
     bench = Bench(bulk_running=3)
     bench.large(1, 2, 3, 4)
     assert bench.begun == [1, 2, 3]
@@ -95,14 +95,14 @@ def test_alone_large_values_run_side_by_side() -> None:
     assert bench.begun == [1, 2, 3, 4]
 
 
-def test_large_values_that_run_leave_half_of_what_may_wait_for_a_peer() -> None:
-    """Sixteen of 16 MiB were more than may be unsent: each time the link was ended."""
+def test_running_bulk_writes_use_at_most_half_of_a_peers_outbox() -> None:
+    """Sixteen values of 16 MiB would overflow the outbox and end the link."""
     bench = Bench(value_bytes=16 << 20)
     bench.large(1, 2, 3)
     assert bench.begun == [1, 2]
 
 
-def test_beside_small_operations_large_values_run_one_by_one_with_long_pauses() -> None:
+def test_bulk_writes_are_serialized_and_paused_while_small_operations_arrive() -> None:
     bench = Bench(bulk_running=16)
     bench.gets(1)
     bench.large(11, 12, 13)
@@ -117,7 +117,7 @@ def test_beside_small_operations_large_values_run_one_by_one_with_long_pauses() 
     assert bench.begun == [1, 11, 12], "one is under way"
 
 
-def test_large_values_that_have_waited_for_long_are_let_in_faster_and_not_refused() -> None:
+def test_long_waiting_bulk_writes_are_admitted_faster_instead_of_rejected() -> None:
     bench = Bench(bulk_running=16, waiting_target_ms=250)
     bench.gets(1)
     bench.large(*range(100, 140))
@@ -128,13 +128,13 @@ def test_large_values_that_have_waited_for_long_are_let_in_faster_and_not_refuse
     bench.later(200)
     assert len(bench.begun) == 1 + 16
     for op_id in range(100, 140):
-        bench.later(5)  # what runs at a time takes 80 ms
+        bench.later(5)  # 16 concurrent writes take 80 ms
         bench.put_done(op_id)
         bench.large(op_id + 1_000)
     assert bench.refused == []
 
 
-def test_once_the_small_operations_are_over_the_large_ones_go_on_by_themselves() -> None:
+def test_bulk_throttle_ends_after_small_operations_stop() -> None:
     bench = Bench(bulk_running=16, waiting_target_ms=10_000)
     bench.gets(1)
     bench.large(11, 12, 13)
@@ -155,7 +155,7 @@ def test_one_id_used_twice_is_counted_twice() -> None:
     assert bench.begun == [1, 1, 1, 2, 3]
 
 
-def test_a_client_that_left_has_nothing_waiting() -> None:
+def test_queued_operations_of_a_disconnected_client_are_dropped() -> None:
     bench = Bench(operations_running=1, bulk_running=1)
     bench.gets(1, 2)
     bench.large(3, 4)
@@ -165,7 +165,7 @@ def test_a_client_that_left_has_nothing_waiting() -> None:
     assert bench.begun == [1, 3]
 
 
-def test_a_full_queue_says_so_before_anything_is_read() -> None:
+def test_full_queue_rejects_a_frame_before_it_is_decoded() -> None:
     bench = Bench(operations_running=1, operations_waiting=4)
     assert bench.gate.refusal(ME, 1) is None
     bench.gets(1, 2)

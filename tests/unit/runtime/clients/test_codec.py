@@ -1,4 +1,4 @@
-"""Results in the columns of a client's frame: what is left out, and what a story holds."""
+"""The encoding of results into the columns of a response frame."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def get(op_id: int, value: bytes | None = b"v", **changes: Any) -> GetResult:
     return GetResult(op_id, value, b"c%d" % op_id, 70 + op_id, 0, None)._replace(**changes)
 
 
-def test_large_values_are_in_their_column_whatever_comes_along() -> None:
+def test_large_values_decode_correctly_in_any_mix_of_results() -> None:
     large = bytes(LARGE_BYTES)
     for values in ([large], [large, None, b"v"], [b"v", large], []):
         gets = encode(*(get(number, value) for number, value in enumerate(values))).gets
@@ -61,14 +61,14 @@ def detail(*siblings: SiblingReport, **changes: Any) -> Detail:
     return Detail(siblings, (), "", (), (), False, False)._replace(**changes)
 
 
-def test_a_frame_says_its_format_epoch_and_clock() -> None:
+def test_frame_carries_its_format_epoch_and_clocks() -> None:
     frame = encode()
     assert (frame.format, frame.epoch, frame.hlc, frame.wall_ms) == (FORMAT, 1, 5, 6)
     assert not frame.HasField("gets")
     assert not frame.HasField("puts")
 
 
-def test_the_usual_answers_need_no_columns_for_what_is_usual() -> None:
+def test_columns_with_only_default_values_are_omitted() -> None:
     frame = encode(get(1), get(2, b""))
     assert list(frame.gets.id) == [1, 2]
     assert list(frame.gets.value) == [b"v", b""]
@@ -78,13 +78,13 @@ def test_the_usual_answers_need_no_columns_for_what_is_usual() -> None:
     assert list(frame.gets.details) == []
 
 
-def test_an_absence_is_told_apart_from_an_empty_value() -> None:
+def test_absent_key_is_distinguished_from_an_empty_value() -> None:
     frame = encode(get(1, None), get(2, b""))
     assert list(frame.gets.value) == [b"", b""]
     assert list(frame.gets.found) == [0, 1]
 
 
-def test_a_decision_that_was_voted_is_told_so() -> None:
+def test_non_default_confidence_is_encoded() -> None:
     frame = encode(get(1), get(2, confidence=kv_pb2.PROVISIONAL))
     assert list(frame.gets.confidence) == [0, kv_pb2.PROVISIONAL]
 
@@ -95,24 +95,24 @@ def test_acknowledgements_name_nodes_in_two_bytes_each() -> None:
     assert list(frame.puts.newer) == []
 
 
-def test_a_newer_survivor_is_told_of() -> None:
+def test_put_result_reports_a_newer_concurrent_version() -> None:
     frame = encode(PutResult(4, b"c", (1,), 0), PutResult(5, b"c", (1,), 99))
     assert list(frame.puts.newer) == [0, 99]
 
 
-def test_of_a_put_that_had_been_replaced_its_clients_latest_is_told() -> None:
+def test_put_result_reports_the_clients_later_write_that_replaced_it() -> None:
     frame = encode(PutResult(4, b"c", (1,), 0), PutResult(5, b"c", (1,), 0, 99))
     assert list(frame.puts.latest) == [0, 99]
 
 
-def test_failures_stand_beside_what_went_well() -> None:
+def test_failures_and_successes_share_a_frame() -> None:
     failed = Failure(9, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "1 of 2", 0, ())
     frame = encode(get(1), failed, PutResult(4, b"c", (1,), 0))
     assert ([*frame.gets.id], [*frame.puts.id]) == ([1], [4])
     assert [(one.id, one.message) for one in frame.failures] == [(9, "1 of 2")]
 
 
-def test_only_reads_with_a_story_have_one() -> None:
+def test_details_are_encoded_only_for_reads_that_have_them() -> None:
     frame = encode(get(1), get(2, detail=detail(sibling())), get(3))
     assert [story.id for story in frame.gets.details] == [2]
 
@@ -125,8 +125,8 @@ def test_siblings_beyond_the_bound_are_listed_without_their_values() -> None:
     assert [one.won for one in found.siblings] == [True, False, False, False]
 
 
-def test_what_a_client_is_to_merge_is_never_left_out() -> None:
-    """A value that was left out looked like an empty one, and the merge replaced it for good."""
+def test_siblings_that_the_client_must_merge_always_include_their_values() -> None:
+    """An omitted value would look empty, and the merged write would replace it permanently."""
     story = detail(sibling(b"x" * 60), sibling(b"y" * 60))
     frame = encode(get(1, detail=story, confidence=Confidence.SIBLINGS), explain_bytes=100)
     (found,) = frame.gets.details
@@ -152,18 +152,18 @@ def test_votes_and_reports_name_nodes_by_their_ids() -> None:
     assert (found.explain.rule, list(found.explain.repaired)) == ("one version", ["n3"])
 
 
-def test_a_story_that_was_not_asked_for_explains_nothing() -> None:
+def test_detail_has_no_explanation_unless_requested() -> None:
     found = encode_detail(detail(sibling()), Confidence.AGREED, validator(), 1_000)
     assert not found.HasField("explain")
 
 
-def test_a_tombstone_is_told_with_all_that_it_has() -> None:
+def test_tombstone_sibling_is_encoded_with_all_its_fields() -> None:
     found = encode_sibling(sibling(b"", is_tombstone=True, expires_ms=8))
     assert (found.tombstone, found.expires_ms, found.write_id) == (True, 8, b"w" * 16)
     assert (found.actor, found.counter, found.timestamp) == (1, 2, 3)
 
 
-def test_who_merges_is_given_a_context_of_its_own() -> None:
+def test_detail_carries_the_context_for_a_merged_write() -> None:
     told = detail(merged=b"sealed")
     assert encode_detail(told, Confidence.VOTED, validator(), 1 << 10).merged == b"sealed"
 

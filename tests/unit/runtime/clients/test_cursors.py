@@ -76,7 +76,7 @@ def test_an_altered_or_truncated_cursor_is_refused():
     cursor = cursor_at(OWN)
     for at in range(1, len(cursor)):
         for bad in (cursor[:at], cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :]):
-            with pytest.raises(InvalidOperation, match="no cursor"):
+            with pytest.raises(InvalidOperation, match="invalid scan cursor"):
                 start_of(bad)
 
 

@@ -1,4 +1,4 @@
-"""The busiest keys, by samples."""
+"""The sampling of hot keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def gets(*names: bytes):
     return [get(key=StorageKey(name)) for name in names]
 
 
-def test_a_key_that_stands_out_shows_with_about_its_number():
+def test_hot_key_is_reported_with_its_approximate_count():
     keys = HotKeys()
     for number in range(400):
         keys.note(gets(b"hot", b"k%d" % number, b"hot"))
@@ -28,7 +28,7 @@ def test_frames_of_one_operation_are_sampled_as_often_as_those_of_many():
     assert keys.busiest(1)[0][1] == 10 * STRIDE
 
 
-def test_what_was_asked_two_spans_ago_is_forgotten():
+def test_counts_are_discarded_after_two_windows():
     keys = HotKeys()
     keys.note(gets(*[b"k"] * 2 * STRIDE))
     keys.begin_span()
@@ -37,7 +37,7 @@ def test_what_was_asked_two_spans_ago_is_forgotten():
     assert keys.busiest(5) == []
 
 
-def test_it_keeps_no_more_than_its_bound():
+def test_number_of_tracked_keys_is_bounded():
     keys = HotKeys()
     for number in range(2 * _KEYS_MAX):
         keys.note(gets(b"hot", *[b"k%d" % number] * STRIDE))

@@ -1,4 +1,4 @@
-"""Unary increments: kvnode.runtime.clients.increments, over gRPC and alone."""
+"""Unary increments, tested directly and over gRPC."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ALONE = topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])
 
 
 class Desk:
-    """Plays the core: keeps what has left."""
+    """Plays the core, and records the writes that are submitted."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[ClientPut, asyncio.Future[Result]]] = []
@@ -38,7 +38,7 @@ class Desk:
         return asyncio.get_running_loop().create_task(self.increments.add(asked, by, "me"))
 
 
-def test_calls_that_come_while_one_is_under_way_leave_as_one() -> None:
+def test_increments_that_arrive_during_a_write_are_combined() -> None:
     async def test() -> None:
         desk = Desk()
         calls = [desk.add(5)]
@@ -60,7 +60,9 @@ def test_calls_that_come_while_one_is_under_way_leave_as_one() -> None:
 @pytest.mark.parametrize(
     ("outcome", "next_total"), [(Outcome.UNCERTAIN, b"7"), (Outcome.NOT_APPLIED, b"2")]
 )
-def test_what_may_have_counted_stays_in_the_total(outcome: Outcome, next_total: bytes) -> None:
+def test_uncertain_increment_stays_in_the_total_and_a_rejected_one_does_not(
+    outcome: Outcome, next_total: bytes
+) -> None:
     async def test() -> None:
         desk = Desk()
         first = desk.add(5)
@@ -76,7 +78,7 @@ def test_what_may_have_counted_stays_in_the_total(outcome: Outcome, next_total: 
     run(test)
 
 
-def test_other_languages_count_with_one_call() -> None:
+def test_increment_rpc_returns_the_new_value() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             request_sync = site.pump._request_sync
@@ -90,7 +92,7 @@ def test_other_languages_count_with_one_call() -> None:
             assert await increment() == 1
             assert await increment(by=-5) == -4
             assert await increment(by=0) == -4
-            with pytest.raises(grpc.aio.AioRpcError, match="by must be at most"):
+            with pytest.raises(grpc.aio.AioRpcError, match="'by' must be at most"):
                 await increment(by=1 << 62)
 
     run(test)

@@ -1,4 +1,4 @@
-"""Latencies of clients' operations: each counts once, under what it was and what became of it."""
+"""Each client operation's latency is recorded once, by operation type and outcome."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from kvproto import kv_pb2
 
 @pytest.fixture
 def clock(monkeypatch):
-    """The time that passes, in microseconds."""
+    """A fake monotonic clock, in microseconds."""
     now = [0]
     monkeypatch.setattr(latencies, "now_us", lambda: now[0])
     return now
 
 
 def found(known: Latencies) -> dict[tuple[str, str], dict[int, int]]:
-    """Return how many took at most so long, by operation and outcome, without empty buckets."""
+    """Return the non-empty buckets by operation and outcome."""
     bounds = (*BOUNDS_US, -1)
     return {
         (operation, outcome): {
@@ -50,7 +50,7 @@ def frame(**columns: list[int]) -> kv_pb2.PipelineRequest:
     return request
 
 
-def test_a_bucket_holds_what_took_as_long_as_its_bound():
+def test_bucket_includes_its_upper_bound():
     known = LatencyHistogram()
     for took_us in (0, 250, 251, 10_000_000, 10_000_001):
         known.note(took_us)
@@ -62,7 +62,7 @@ def test_bounds_are_so_close_that_a_percentile_is_within_a_third():
     assert all(1.5 < after / before < 1.7 for before, after in pairwise(BOUNDS_US))
 
 
-def test_operations_of_a_frame_count_by_what_they_are_and_what_became_of_them(clock):
+def test_operations_are_recorded_by_type_and_outcome(clock):
     known = Latencies()
     stream = PendingOperations(known)
     delete, increment = kv_pb2.PUT_DELETE, kv_pb2.PUT_INCREMENT

@@ -1,4 +1,4 @@
-"""Pages of listings on a stream that is kept: each answered by its number, whatever fails."""
+"""The `Lists` stream answers each page request by its id, including failed ones."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def asked(talk: Talk, *requests: kv_pb2.ListRequest) -> dict[int, kv_pb2.L
     return {page.id: page for page in pages}
 
 
-def test_pages_come_by_their_numbers_and_failures_in_their_place() -> None:
+def test_pages_and_failures_are_matched_to_requests_by_id() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Lists")
@@ -37,7 +37,7 @@ def test_pages_come_by_their_numbers_and_failures_in_their_place() -> None:
     run(test)
 
 
-def test_a_stream_ends_with_all_others_of_its_node() -> None:
+def test_end_streams_also_ends_list_streams() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Lists")
@@ -48,7 +48,7 @@ def test_a_stream_ends_with_all_others_of_its_node() -> None:
     run(test)
 
 
-def test_what_is_no_request_ends_the_stream() -> None:
+def test_unparsable_request_ends_the_stream() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Lists")

@@ -1,4 +1,4 @@
-"""Listings as any language asks for them: what a request means, and what is refused by name."""
+"""The decoding and validation of scan and restore requests, and the encoding of pages."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def cursor(request: ClientList, place: bytes) -> bytes:
     return encode_page(validator(), request, ListResult(1, (), 0, place)).next
 
 
-def test_what_is_not_named_is_as_of_a_get_and_a_page_is_bounded() -> None:
+def test_scan_uses_the_defaults_of_a_get_and_a_bounded_page_size() -> None:
     request = asked()
     assert (request.keyspace.name, request.r, request.limit) == ("default", 2, PAGE_KEYS)
     assert asked(limit=7).limit == 7
@@ -48,7 +48,7 @@ def test_a_cursor_says_where_the_next_page_begins() -> None:
     assert not encode_page(validator(), request, ListResult(1, (), 0, b"")).next
 
 
-def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
+def test_cursor_from_a_dropped_keyspace_is_rejected() -> None:
     made, _, again = lives_of_carts()
     page = list_of(validator(made), kv_pb2.ListRequest(keyspace="carts"), 1_000)
     old = kv_pb2.ListRequest(keyspace="carts", cursor=cursor(page, b"12345678"))
@@ -62,20 +62,20 @@ def test_a_cursor_of_a_keyspace_that_was_dropped_begins_nothing() -> None:
     [
         ({"start": b"a"}, "not ordered"),
         ({"reverse": True}, "not ordered"),
-        ({"cursor": b"x"}, "no cursor"),
+        ({"cursor": b"x"}, "invalid scan cursor"),
         ({"collection": b"room", "cursor": b"\x01" + bytes(17)}, "different scan"),
-        ({"what": 9}, "not known here"),
+        ({"what": 9}, "unknown value 9"),
         ({"keyspace": "none"}, "does not exist"),
         ({"r": 4}, "r must be"),
         ({"collection": bytes(5_000)}, "4,096"),
     ],
 )
-def test_bad_input_is_refused_by_name(bad: dict[str, Any], why: str) -> None:
+def test_invalid_scan_request_is_rejected_with_the_reason(bad: dict[str, Any], why: str) -> None:
     with pytest.raises(InvalidOperation, match=why):
         asked(**bad)
 
 
-def test_entries_are_told_by_their_own_names() -> None:
+def test_collection_entries_are_listed_by_their_entry_key() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     rows = (ListedKey(key, b"v", b"c", 3, 4, 1), ListedKey(entry))
     told = encode_page(validator(), asked(what=ScanDetail.ITEMS), ListResult(1, rows, 2, b""))
@@ -85,7 +85,7 @@ def test_entries_are_told_by_their_own_names() -> None:
     assert (first.confidence, told.count) == (1, 2)
 
 
-def test_collections_are_told_once_each_and_a_page_ends_behind_the_last() -> None:
+def test_each_collection_is_listed_once_and_the_cursor_skips_its_rest() -> None:
     request = asked(what=ScanDetail.COLLECTIONS)
     keys = [
         encode_key("default", b"plain"),
@@ -105,7 +105,7 @@ def test_collections_are_told_once_each_and_a_page_ends_behind_the_last() -> Non
     assert encode_page(validator(), request, ListResult(1, rows[:1], 1, keys[0])).next
 
 
-def test_what_records_tell_is_written_as_it_was() -> None:
+def test_listed_records_are_restored_unchanged() -> None:
     key, entry = encode_key("default", b"k"), encode_key("default", b"room", b"entry")
     several = record(version("a1", ms=1, key=key), version("b1", ms=2, key=key))
     rows = (
@@ -127,7 +127,7 @@ def test_what_records_tell_is_written_as_it_was() -> None:
     assert all(one.is_explicit and one.seen == NOTHING_SEEN for one in writes)
 
 
-def test_what_has_expired_is_left_out_and_what_is_no_record_is_refused() -> None:
+def test_restore_skips_expired_values_and_rejects_invalid_records() -> None:
     old = SavedVersion(1, bytes(16), WALL_MS, False, b"v")
     request = kv_pb2.RestoreRequest(entries=[kv_pb2.ListEntry(key=b"k", value=packed([old]))])
     assert writes_of(validator(), request, 1_000, now_ms=WALL_MS) == ([], 1)
@@ -141,7 +141,7 @@ def test_what_has_expired_is_left_out_and_what_is_no_record_is_refused() -> None
         writes_of(validator(), request, 1_000, now_ms=WALL_MS)
 
 
-def test_a_page_is_asked_for_by_a_unary_call() -> None:
+def test_list_and_restore_work_as_unary_calls() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -167,7 +167,7 @@ def test_a_page_is_asked_for_by_a_unary_call() -> None:
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await call("List", kv_pb2.ListRequest(reverse=True), kv_pb2.ListResponse)
             assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-            site.clients._answers.take(1 << 40)  # what others have not read yet
+            site.clients._answers.take(1 << 40)  # other clients' unread responses
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await call("List", kv_pb2.ListRequest(what=ScanDetail.ITEMS), kv_pb2.ListResponse)
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -1,4 +1,4 @@
-"""Parts that nothing names go, after their time; no others ever do."""
+"""Unreferenced parts are deleted after their grace period, and referenced ones never are."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OWNERS = 3
 
 
 class Memory:
-    """A keyspace as a dict; a pass of the scrub comes by all of it."""
+    """A keyspace held in a dict, with a simulated scrub."""
 
     def __init__(self, runner: asyncio.Runner) -> None:
         self._run = runner.run
@@ -32,7 +32,7 @@ class Memory:
         self.now_ms = 1_000_000
         self.is_mine = True
         self.silent = False
-        """One of the owners does not answer."""
+        """Whether one of the replicas does not respond."""
         self.is_paused = False
         self.leftovers = OrphanCollector(
             self,
@@ -72,7 +72,7 @@ class Memory:
         return manifest
 
     def scrub(self, after_ms: int = 0) -> None:
-        """Let some time pass, and then the scrub."""
+        """Advance the clock, and run one scrub pass."""
         self.now_ms += after_ms
 
         async def look() -> None:
@@ -110,7 +110,7 @@ def loaded_anew(store: Memory) -> None:
 
 
 @pytest.mark.parametrize("lose", [replaced, deleted, loaded_anew])
-def test_parts_that_nothing_names_go_once_their_time_is_over(
+def test_unreferenced_parts_are_deleted_after_the_grace_period(
     store: Memory, lose: Callable[[Memory], None]
 ) -> None:
     store.load(b"other", b"0123456")
@@ -128,7 +128,7 @@ def test_parts_that_nothing_names_go_once_their_time_is_over(
     assert len(store.values) == len(other) + len(named) + (6 if lose is loaded_anew else 0)
 
 
-def test_parts_that_are_named_stay_for_good(store: Memory) -> None:
+def test_referenced_parts_are_never_deleted(store: Memory) -> None:
     store.load(b"k", b"0123456789")
     before = dict(store.values)
     for _ in range(3):
@@ -136,7 +136,7 @@ def test_parts_that_are_named_stay_for_good(store: Memory) -> None:
     assert store.values == before
 
 
-def test_a_concurrent_value_names_its_parts_too(store: Memory) -> None:
+def test_parts_of_a_sibling_count_as_referenced(store: Memory) -> None:
     store.load(b"k", b"0123456789")
     store.values[b"k"] = (b"rival", *store.values[b"k"])
     before = dict(store.values)
@@ -145,7 +145,7 @@ def test_a_concurrent_value_names_its_parts_too(store: Memory) -> None:
     assert store.values == before
 
 
-def test_nothing_goes_while_an_owner_is_not_heard(store: Memory) -> None:
+def test_no_part_is_deleted_while_a_replica_does_not_respond(store: Memory) -> None:
     name = store.load(b"k", b"0123456789").card(b"k")
     deleted(store)
     store.silent = True
@@ -158,7 +158,7 @@ def test_nothing_goes_while_an_owner_is_not_heard(store: Memory) -> None:
     assert store.leftovers.removed == 0
 
 
-def test_a_value_that_is_brought_back_has_its_whole_time_again(store: Memory) -> None:
+def test_restoring_a_value_resets_the_grace_period(store: Memory) -> None:
     manifest = store.load(b"k", b"0123456789")
     deleted(store)
     store.scrub()
@@ -171,7 +171,7 @@ def test_a_value_that_is_brought_back_has_its_whole_time_again(store: Memory) ->
 
 
 def test_a_value_without_a_card_gets_one(store: Memory) -> None:
-    """As older versions have stored it."""
+    """Older versions stored no cards."""
     manifest = store.load(b"k", b"0123456789", has_card=False)
     store.values[b"fake"] = (Manifest(size=9, part_bytes=3, name=bytes(32)).encoded(),)
     store.scrub()
@@ -179,7 +179,7 @@ def test_a_value_without_a_card_gets_one(store: Memory) -> None:
     assert sum(parts.is_card_key(key) for key in store.values) == 1
 
 
-def test_only_one_node_acts(store: Memory) -> None:
+def test_node_that_is_not_responsible_deletes_nothing(store: Memory) -> None:
     store.load(b"k", b"0123456789")
     deleted(store)
     store.is_mine = False
@@ -189,7 +189,7 @@ def test_only_one_node_acts(store: Memory) -> None:
     assert store.values == before
 
 
-def test_the_store_is_asked_from_within() -> None:
+def test_local_client_gets_puts_and_deletes() -> None:
     async def test() -> None:
         async with Site(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)])) as site:
 
@@ -217,7 +217,7 @@ def test_a_users_own_key_that_looks_like_a_part_is_no_card(store: Memory) -> Non
     assert store.leftovers._waiting.empty()
 
 
-def test_a_keyspace_that_was_made_while_the_cluster_ran_has_owners_and_a_dropped_one_none() -> None:
+def test_collector_knows_the_replicas_of_created_keyspaces_but_not_dropped_ones() -> None:
     made, dropped, _ = lives_of_carts()
     for known, count in ((made, 3), (dropped, 0)):
         host: Any = None

@@ -1,4 +1,4 @@
-"""Which keys a caller may have, where clients' input is checked."""
+"""Permission checks during input validation."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def calling(user: User | None = ADA) -> Iterator[None]:
         CALLER.reset(here)
 
 
-def test_of_a_frame_each_operation_is_judged_for_itself():
+def test_each_operation_of_a_frame_is_authorized_separately():
     keys = [b"a:1", b"b:1", b"a:2"]
     gets = kv_pb2.Gets(id=[1, 2, 3], key=keys, timeout_ms=[9] * 3)
     with calling():
         allowed, failures = JUDGE.decode_gets(gets, ["default"])
         assert [get.id for get in allowed] == [1, 3]
         assert [(each.id, each.code) for each in failures] == [(2, ErrorCode.PERMISSION_DENIED)]
-    assert len(JUDGE.decode_gets(gets, ["default"])[0]) == 3  # where nobody is asked who they are
+    assert len(JUDGE.decode_gets(gets, ["default"])[0]) == 3  # without authentication
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_of_a_frame_each_operation_is_judged_for_itself():
     ],
     ids=str,
 )
-def test_a_listing_is_for_who_may_read_all_that_it_could_tell(words, is_allowed):
+def test_scan_requires_read_permission_for_every_key_it_could_return(words, is_allowed):
     asked = kv_pb2.ListRequest(**words)
     with calling():
         if is_allowed:
@@ -68,14 +68,14 @@ def test_a_listing_is_for_who_may_read_all_that_it_could_tell(words, is_allowed)
             assert caught.value.code is ErrorCode.PERMISSION_DENIED
 
 
-def test_clients_are_told_no_users():
+def test_topology_for_clients_omits_the_users():
     assert JUDGE.topology.users == ()
     assert JUDGE.topology is JUDGE.topology
     assert JUDGE.topology.owner_numbers == KNOWN.owner_numbers
 
 
-def test_nothing_that_reads_input_goes_unjudged():
-    """A new way in needs its own judgement here."""
+def test_every_validator_entry_point_has_an_authorizing_override():
+    """A new method of `Validator` needs its own permission check."""
     ways = {name for name in vars(Validator) if not name.startswith("_")}
     assert ways - {"encode_puts"} == {
         name for name in vars(AuthorizingValidator) if not name.startswith("_")

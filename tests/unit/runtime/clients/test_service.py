@@ -57,9 +57,9 @@ async def asked(talk: Talk, request: Any) -> kv_pb2.PipelineResponse:
 
 
 def auto_sync(site: Site) -> None:
-    """Make what is written durable as soon as somebody waits for it, or does so already.
+    """Sync the store whenever the pump requests it, including for earlier requests.
 
-    A single `site.sync()` may come too soon: a large value is written only after a thread had it.
+    A single `site.sync()` may come too soon, because a large value first passes through a thread.
     """
 
     def sync(_: Position) -> None:
@@ -115,7 +115,7 @@ def test_reads_and_writes_of_a_frame_are_answered() -> None:
     run(test)
 
 
-def test_who_means_another_cluster_is_told_so_and_writes_nothing() -> None:
+def test_frame_for_another_cluster_is_rejected_and_not_applied() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -133,7 +133,7 @@ def test_who_means_another_cluster_is_told_so_and_writes_nothing() -> None:
     run(test)
 
 
-def test_what_is_wrong_in_a_frame_fails_alone() -> None:
+def test_invalid_operation_fails_without_affecting_the_rest_of_its_frame() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             request = frame(gets=2)
@@ -149,10 +149,10 @@ def test_what_is_wrong_in_a_frame_fails_alone() -> None:
 
 
 @pytest.mark.parametrize("second", [(b"p" * 16, True), (b"q" * 16, False)], ids=["part", "pair"])
-def test_a_stream_that_changes_its_pair_or_its_part_in_it_ends_and_the_node_lives(
+def test_stream_that_changes_its_pair_or_role_is_ended_without_crashing_the_node(
     second: tuple[bytes, bool],
 ) -> None:
-    """As its own bulk stream it handed itself a large answer until the node died."""
+    """As its own bulk stream, it would pass a large response to itself forever."""
 
     async def test() -> None:
         async with Site(ALONE, bulk_bytes=1_024) as site:
@@ -161,7 +161,7 @@ def test_a_stream_that_changes_its_pair_or_its_part_in_it_ends_and_the_node_live
             await asked(talk, frame(puts=1, value=bytes(2_000)))
             request = frame(gets=1)
             request.pair = b"p" * 16
-            for _ in range(2):  # to say the same again is no change
+            for _ in range(2):  # repeating the same pair is allowed
                 assert (await asked(talk, request)).gets.id
             request.pair, request.bulk = second
             await talk.say(request)
@@ -178,12 +178,12 @@ def test_a_stream_that_changes_its_pair_or_its_part_in_it_ends_and_the_node_live
     ("data", "text"),
     [
         (b"\xff\xff", "not a kvnode.v1.PipelineRequest"),
-        (b"", r"frame format 0 is not known here (this is 1)"),
+        (b"", r"unsupported frame format 0; this node supports format 1"),
         (kv_pb2.PipelineRequest(format=1, gets=kv_pb2.Gets(id=[1])), "column key has 0 entries"),
     ],
     ids=["garbage", "format", "columns"],
 )
-def test_a_frame_that_makes_no_sense_ends_its_stream_only(data: Any, text: str) -> None:
+def test_malformed_frame_ends_only_its_own_stream(data: Any, text: str) -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk, other = site.open("KV/Pipeline"), site.open("KV/Pipeline")
@@ -196,8 +196,8 @@ def test_a_frame_that_makes_no_sense_ends_its_stream_only(data: Any, text: str) 
     run(test)
 
 
-def test_a_long_name_that_a_frame_says_once_is_not_said_again_for_each_operation() -> None:
-    """One frame of 23 KB made an answer of 51 MB, more than goes, and the node ended."""
+def test_overlong_keyspace_name_is_not_repeated_in_every_failure() -> None:
+    """Otherwise a 23 KB request causes a 51 MB response, which exceeds the message limit."""
 
     async def test() -> None:
         async with Site(ALONE) as site:
@@ -222,7 +222,7 @@ def test_a_client_of_an_older_epoch_is_sent_the_topology_once() -> None:
     run(test)
 
 
-def test_who_asks_for_nothing_else_is_sent_the_topology_at_once() -> None:
+def test_empty_frame_with_an_old_epoch_gets_the_topology_immediately() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             told = await asked(site.open("KV/Pipeline"), frame(epoch=0))
@@ -231,11 +231,11 @@ def test_who_asks_for_nothing_else_is_sent_the_topology_at_once() -> None:
     run(test)
 
 
-def test_what_a_newer_epoch_may_have_is_refused_at_once_for_others_to_judge() -> None:
+def test_failures_under_a_newer_epoch_are_retryable_and_trigger_a_topology_request() -> None:
     async def test() -> None:
         asked_for: list[str] = []
         async with Site(ALONE) as site:
-            site.clients._ask_for_news = lambda: asked_for.append("news")
+            site.clients._request_topology = lambda: asked_for.append("news")
             auto_sync(site)
             talk = site.open("KV/Pipeline")
             for _ in range(2):
@@ -250,7 +250,7 @@ def test_what_a_newer_epoch_may_have_is_refused_at_once_for_others_to_judge() ->
     run(test)
 
 
-def test_who_has_said_all_still_gets_what_he_is_owed() -> None:
+def test_client_that_closes_its_side_still_gets_its_responses() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
@@ -266,7 +266,7 @@ def test_who_has_said_all_still_gets_what_he_is_owed() -> None:
     run(test)
 
 
-def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None:
+def test_operations_beyond_the_per_client_limit_are_rejected() -> None:
     async def test() -> None:
         async with Site(ALONE, operations_per_client=4, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
@@ -287,7 +287,7 @@ def test_beyond_what_a_client_may_have_in_flight_it_is_refused_at_once() -> None
     run(test)
 
 
-def test_beyond_the_bytes_that_a_client_may_have_in_flight_it_is_refused_until_answered() -> None:
+def test_bytes_beyond_the_per_client_limit_are_rejected() -> None:
     async def test() -> None:
         async with Site(ALONE, client_bytes=1 << 20, client_beat_ms=60_000) as site:
             talk = site.open("KV/Pipeline")
@@ -305,7 +305,7 @@ def test_beyond_the_bytes_that_a_client_may_have_in_flight_it_is_refused_until_a
     run(test)
 
 
-def test_beyond_the_bytes_that_all_clients_may_have_in_flight_each_is_refused() -> None:
+def test_bytes_beyond_the_limit_for_all_clients_are_rejected() -> None:
     async def test() -> None:
         async with Site(ALONE, clients_bytes=1 << 20, client_beat_ms=60_000) as site:
             large = bytes(400_000)
@@ -324,7 +324,7 @@ def test_beyond_the_bytes_that_all_clients_may_have_in_flight_each_is_refused() 
             assert list((await heard(first)).puts.id) == [101]
             assert list((await asked(second, frame(puts=1, value=large))).puts.id) == [101]
             assert (await Unary(site).call("Put", request)).acked_by
-            assert site.clients._asked.free == 1 << 20
+            assert site.clients._requests.free == 1 << 20
 
     run(test)
 
@@ -335,7 +335,7 @@ def test_the_answer_of_a_unary_call_counts_until_it_is_read() -> None:
             auto_sync(site)
             unary, answers = Unary(site), site.clients._answers
             await unary.call("Put", kv_pb2.PutRequest(key=b"k", value=bytes(400_000)))
-            answers.take(400_000)  # others', which nobody reads
+            answers.take(400_000)  # other clients' unread responses
             status, failure = await unary.refused("Get", kv_pb2.GetRequest(key=b"k"))
             assert status is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert failure.message == "too many responses are waiting to be read by clients"
@@ -347,7 +347,7 @@ def test_the_answer_of_a_unary_call_counts_until_it_is_read() -> None:
     run(test)
 
 
-def test_one_stream_more_than_are_served_is_refused() -> None:
+def test_stream_beyond_the_limit_is_rejected() -> None:
     async def test() -> None:
         async with Site(ALONE, client_streams=1) as site:
             first = site.open("KV/Pipeline")
@@ -363,7 +363,7 @@ def test_one_stream_more_than_are_served_is_refused() -> None:
     run(test)
 
 
-def test_a_client_that_only_asks_loses_its_stream_and_others_do_not_notice() -> None:
+def test_client_that_does_not_read_loses_its_stream_without_affecting_others() -> None:
     async def test() -> None:
         async with Site(ALONE, outbox_bytes=1 << 20) as site:
             slow = site.open("KV/Pipeline")
@@ -379,7 +379,7 @@ def test_a_client_that_only_asks_loses_its_stream_and_others_do_not_notice() -> 
             assert list((await asked(other, frame(gets=1))).gets.id) == [1]
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 while await slow.hear():
-                    pass  # it reads at last
+                    pass  # the client finally reads
             assert failed.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
             assert "this client reads too slowly" in (failed.value.details() or "")
 
@@ -404,7 +404,7 @@ def test_a_client_that_is_gone_leaves_nothing_behind() -> None:
     run(test)
 
 
-def test_a_stopping_node_tells_its_clients_and_begins_nothing_new() -> None:
+def test_draining_node_notifies_clients_and_rejects_new_operations() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
@@ -425,7 +425,7 @@ def test_a_stopping_node_tells_its_clients_and_begins_nothing_new() -> None:
     run(test)
 
 
-def test_ending_all_streams_takes_nothing_more_from_them() -> None:
+def test_no_frame_is_processed_after_end_streams() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             talk = site.open("KV/Pipeline")
@@ -441,7 +441,7 @@ def test_ending_all_streams_takes_nothing_more_from_them() -> None:
     run(test)
 
 
-def test_a_bug_in_taking_a_frame_ends_the_node() -> None:
+def test_bug_in_frame_handling_stops_the_node() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.clients.validator.decode_gets = None  # type: ignore[method-assign, assignment]
@@ -452,12 +452,12 @@ def test_a_bug_in_taking_a_frame_ends_the_node() -> None:
     run(test)
 
 
-def test_a_frame_is_measured_with_what_its_failures_say() -> None:
+def test_payload_size_includes_failure_messages() -> None:
     failure = Failure(1, ErrorCode.UNAVAILABLE, Outcome.NONE, "why " * 100, 0, ())
     assert payload(failure) > 400
 
 
-def test_a_frame_is_measured_with_the_stories_that_it_tells() -> None:
+def test_payload_size_includes_read_details() -> None:
     sibling = SiblingReport(1, 1, 1, bytes(5_000), False, 0, False, b"")
     story = Detail((sibling, sibling), (), "", (), (), False, False)
     plain = GetResult(1, b"v" * 100, b"c" * 50, 0, 0, None)

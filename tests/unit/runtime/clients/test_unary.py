@@ -43,7 +43,7 @@ def test_unary_calls_put_get_and_delete() -> None:
     run(test)
 
 
-def test_a_ttl_counts_from_now_though_the_nodes_stamps_are_ahead() -> None:
+def test_ttl_starts_at_wall_time_even_if_the_hybrid_clock_is_ahead() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)
@@ -57,7 +57,7 @@ def test_a_ttl_counts_from_now_though_the_nodes_stamps_are_ahead() -> None:
     run(test)
 
 
-def test_a_unary_get_brings_all_values_that_are_to_be_merged_however_large() -> None:
+def test_unary_get_returns_all_sibling_values_however_large() -> None:
     async def test() -> None:
         kept = Keyspace(name="default", n=1, r=1, w=1, resolve=Resolve.SIBLINGS)
         async with Site(topology(1, keyspaces=[kept]), explain_bytes=1 << 10) as site:
@@ -114,10 +114,10 @@ def test_garbage_is_an_invalid_argument() -> None:
     run(test)
 
 
-def test_a_unary_put_that_is_redone_is_no_more_without_effect(
+def test_failure_of_a_restamped_put_is_uncertain(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It was stored the first time, below something newer."""
+    """The first attempt was stored, although with an older timestamp than a sibling."""
     stored = PutResult(1, b"", (1,), 5)
     refused = never_begun(1, Outcome.NOT_APPLIED, ErrorCode.OVERLOADED, "too much")
     results: list[PutResult | Failure] = [stored, refused, stored, stored]
@@ -131,13 +131,13 @@ def test_a_unary_put_that_is_redone_is_no_more_without_effect(
             unary = Unary(site)
             _, failure = await unary.refused("Put", kv_pb2.PutRequest(key=b"k"))
             assert (failure.code, failure.outcome) == (kv_pb2.UNCERTAIN, kv_pb2.UNCERTAIN_OUTCOME)
-            await unary.call("Put", kv_pb2.PutRequest(key=b"k"))  # once more, and no more
+            await unary.call("Put", kv_pb2.PutRequest(key=b"k"))  # it is repeated only once
             assert results == []
 
     run(test)
 
 
-def test_a_full_node_refuses_with_the_status_of_the_table() -> None:
+def test_full_disk_is_returned_as_resource_exhausted() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.engine.faults.is_full = True
@@ -148,7 +148,7 @@ def test_a_full_node_refuses_with_the_status_of_the_table() -> None:
     run(test)
 
 
-def test_a_node_that_can_store_nothing_lets_nobody_in_and_says_why() -> None:
+def test_blocked_node_rejects_streams_and_calls_with_the_reason() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.pump.is_blocked = True
@@ -163,13 +163,13 @@ def test_a_node_that_can_store_nothing_lets_nobody_in_and_says_why() -> None:
     run(test)
 
 
-def test_calls_that_wait_hear_that_nothing_can_be_stored() -> None:
+def test_pending_calls_fail_when_the_node_becomes_blocked() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.engine.faults.is_stalled = True
             put = asyncio.create_task(Unary(site).refused("Put", kv_pb2.PutRequest(key=b"k")))
             while site.pump._stalled is None:
-                await turns()  # a get that came before would be answered
+                await turns()  # an earlier get would be answered
             get = asyncio.create_task(Unary(site).refused("Get", kv_pb2.GetRequest(key=b"k")))
             while len(site.clients._sessions) < 2:
                 await turns()
@@ -233,7 +233,7 @@ def test_a_stopping_node_refuses_unary_calls_too() -> None:
     run(test)
 
 
-def test_unary_calls_count_as_what_was_asked_and_what_became_of_it() -> None:
+def test_unary_latencies_are_recorded_by_operation_and_outcome() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             auto_sync(site)

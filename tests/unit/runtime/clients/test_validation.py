@@ -1,4 +1,4 @@
-"""What a client may say, and the words with which the rest is refused."""
+"""The validation of client input, and its error messages."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def puts(count: int = 1, **columns: Any) -> kv_pb2.Puts:
     return kv_pb2.Puts(id=range(1, count + 1), **fields)
 
 
-def test_a_read_comes_through_with_its_defaults() -> None:
+def test_get_is_decoded_with_its_defaults() -> None:
     (get,), failures = validator().decode_gets(gets(), [])
     assert failures == []
     assert (get.id, get.key, get.keyspace.name, get.r) == (1, KEY, "default", 2)
@@ -63,7 +63,7 @@ def test_a_read_comes_through_with_its_defaults() -> None:
     assert get.deadline_us == NOW + 1_000_000
 
 
-def test_a_write_comes_through_with_what_it_says() -> None:
+def test_put_is_decoded_with_all_its_fields() -> None:
     seen = context("a3")
     columns = puts(
         keyspace=[1],
@@ -79,7 +79,7 @@ def test_a_write_comes_through_with_what_it_says() -> None:
     assert (found.is_explicit, found.is_delete, found.expires_ms) == (True, False, 9)
 
 
-def test_a_keyspaces_time_to_live_counts_from_the_writes_stamp() -> None:
+def test_default_ttl_starts_at_the_writes_timestamp() -> None:
     (found,), _ = validator(WIDE).decode_puts(puts(keyspace=[0]), ["mortal"])
     assert found.expires_ms == (STAMP >> 16) + 60_000
 
@@ -104,7 +104,7 @@ def test_a_delete_has_no_value_and_never_expires() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
 )
-def test_a_wrong_read_is_refused_alone(columns: dict[str, Any], text: str) -> None:
+def test_invalid_get_fails_without_affecting_the_others(columns: dict[str, Any], text: str) -> None:
     both = {name: [*values, *values] for name, values in columns.items()}
     default = {"key": b"k", "r": 0, "flags": 0, "context": b"", "watermark": b"", "keyspace": 0}
     for name in both:
@@ -114,7 +114,7 @@ def test_a_wrong_read_is_refused_alone(columns: dict[str, Any], text: str) -> No
     assert failures == [Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NONE, text, 0, ())]
 
 
-def test_a_key_in_a_collection_is_its_sort_part() -> None:
+def test_entry_key_becomes_the_sort_part_of_the_storage_key() -> None:
     columns = {"collection": [b"room", b""], "flags": [kv_pb2.IN_COLLECTION, 0]}
     found, _ = validator().decode_gets(gets(2, **columns), [])
     assert [get.key for get in found] == [
@@ -142,7 +142,9 @@ def test_a_key_in_a_collection_is_its_sort_part() -> None:
     ],
     ids=["no-flag", "no-collection", "too-long", "no-key"],
 )
-def test_a_collection_and_its_key_are_named_in_full(columns: dict[str, Any], text: str) -> None:
+def test_incomplete_or_overlong_collection_entry_is_rejected(
+    columns: dict[str, Any], text: str
+) -> None:
     _, (failure,) = validator().decode_puts(puts(**columns), [])
     assert text in failure.message
 
@@ -168,7 +170,9 @@ def test_a_unary_call_names_a_key_or_an_entry() -> None:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else value,
 )
-def test_a_wrong_write_is_not_applied_and_told_why(columns: dict[str, Any], text: str) -> None:
+def test_invalid_put_is_not_applied_and_gives_the_reason(
+    columns: dict[str, Any], text: str
+) -> None:
     found, (failure,) = validator(value_bytes=10).decode_puts(puts(**columns), [])
     assert found == []
     assert failure.outcome is Outcome.NOT_APPLIED
@@ -184,10 +188,10 @@ def test_an_unknown_keyspace_has_a_code_of_its_own() -> None:
 def test_a_name_that_no_keyspace_can_have_is_refused_without_repeating_it() -> None:
     _, failures = validator().decode_gets(gets(3), ["\0" * 12_600])
     assert [failure.code for failure in failures] == [ErrorCode.UNKNOWN_KEYSPACE] * 3
-    assert failures[0].message == "a keyspace's name must be at most 64 characters, got 12,600"
+    assert failures[0].message == "a keyspace name must be at most 64 characters, got 12,600"
 
 
-def test_a_context_from_before_a_keyspace_was_dropped_has_seen_nothing() -> None:
+def test_context_from_a_dropped_keyspace_is_treated_as_empty() -> None:
     made, dropped, again = lives_of_carts()
     sealed = seal_context(CLUSTER_KEY, cart(made), context("a3"))
     for known, seen in ((made, context("a3")), (again, Context({}))):
@@ -241,13 +245,13 @@ def test_a_frame_of_too_many_operations_is_refused_as_a_whole() -> None:
         validator().decode_gets(gets(FRAME_OPERATIONS_MAX + 1), [])
 
 
-def test_a_frame_of_nothing_is_nothing() -> None:
+def test_empty_frame_has_no_operations() -> None:
     assert validator().decode_gets(kv_pb2.Gets(), []) == ([], [])
     assert validator().decode_puts(kv_pb2.Puts(), []) == ([], [])
 
 
-def test_a_unary_put_expires_after_its_ttl_and_never_beyond_what_can_be_said() -> None:
-    """Whatever its stamp, which is ahead where some clock is."""
+def test_unary_put_expires_after_its_ttl_or_never_if_the_ttl_overflows() -> None:
+    """The expiry ignores the write's timestamp, which is ahead if any node's clock is."""
     begun_ms = (STAMP >> 16) - 50_000
     for request, expires_ms in (
         (kv_pb2.PutRequest(key=b"k", ttl_ms=5), begun_ms + 5),
@@ -262,14 +266,14 @@ def test_a_unary_put_expires_after_its_ttl_and_never_beyond_what_can_be_said() -
         assert found.expires_ms == expires_ms
 
 
-def test_a_unary_delete_is_one_and_a_context_makes_it_explicit() -> None:
+def test_unary_delete_with_a_context_is_explicit() -> None:
     sealed = seal_context(CLUSTER_KEY, KEY, context("a1"))
     request = kv_pb2.DeleteRequest(key=b"k", context=sealed)
     found = validator().put(1, request, 9, write_id=bytes(16), timestamp=STAMP, begun_ms=0)
     assert (found.is_delete, found.is_explicit, found.seen) == (True, True, context("a1"))
 
 
-def test_a_unary_get_asks_the_default_keyspace_unless_told() -> None:
+def test_unary_get_uses_the_default_keyspace_if_none_is_given() -> None:
     request = kv_pb2.GetRequest(key=b"k", explain=True, r=3)
     found = validator().get(4, request, 100)
     assert (found.id, found.keyspace.name, found.r, found.explain) == (4, "default", 3, True)
@@ -277,7 +281,7 @@ def test_a_unary_get_asks_the_default_keyspace_unless_told() -> None:
         validator().get(4, kv_pb2.GetRequest(key=b"k", keyspace="x"), 100)
 
 
-def test_writes_that_are_sent_on_come_out_as_they_went_in() -> None:
+def test_forwarded_writes_round_trip() -> None:
     sent = [
         put("one", deadline_us=at(2_000_000)),
         put("two", keyspace=MORTAL, key=encode_key("mortal", b"k"), expires_ms=7, w=3),
@@ -294,20 +298,20 @@ def test_writes_that_are_sent_on_come_out_as_they_went_in() -> None:
     assert found == sent
 
 
-def test_a_write_that_is_sent_on_late_keeps_what_is_left_of_its_deadline() -> None:
+def test_forwarded_write_keeps_its_remaining_timeout() -> None:
     message = peer_pb2.Forwards()
     validator(now=at(-1_500_000)).encode_puts(message, [put(deadline_us=at(0))])
     (found,), _ = validator(now=Instant(5)).decode_puts(message.puts, list(message.keyspaces))
     assert found.deadline_us == 5 + 1_500_000
 
 
-def test_a_write_that_is_too_late_already_has_the_least_deadline_and_not_the_default() -> None:
+def test_expired_forwarded_write_gets_the_minimum_timeout_not_the_default() -> None:
     message = peer_pb2.Forwards()
     validator(now=at(9_000_000)).encode_puts(message, [put(deadline_us=at(0))])
     assert list(message.puts.timeout_ms) == [1]
 
 
-def test_a_failure_comes_out_as_it_went_in() -> None:
+def test_failure_round_trips() -> None:
     known = validator()
     replies = (ReplyReport(2, "refused: late", 1_500), ReplyReport(3, "pending", 0))
     failure = Failure(7, ErrorCode.UNCERTAIN, Outcome.UNCERTAIN, "one of 2", 20, replies)
@@ -316,7 +320,7 @@ def test_a_failure_comes_out_as_it_went_in() -> None:
     assert decode_failure(message, known) == failure
 
 
-def test_nothing_is_concluded_from_a_failure_of_a_newer_kind() -> None:
+def test_failure_with_an_unknown_code_is_treated_as_uncertain() -> None:
     message = kv_pb2.Failure(id=1, outcome=kv_pb2.NOT_APPLIED)
     message.code = 99  # type: ignore[assignment]
     found = decode_failure(message, validator())
@@ -324,7 +328,7 @@ def test_nothing_is_concluded_from_a_failure_of_a_newer_kind() -> None:
 
 
 @pytest.mark.parametrize("after_ms", [math.nan, math.inf, -math.inf])
-def test_a_time_that_is_none_in_a_failure_of_another_node_counts_as_0(after_ms: float) -> None:
+def test_non_finite_reply_time_in_a_peers_failure_becomes_zero(after_ms: float) -> None:
     message = kv_pb2.Failure(id=1, replies=[kv_pb2.Reply(node="n2", after_ms=after_ms)])
     (reply,) = decode_failure(message, validator()).replies
     assert reply.after_us == 0

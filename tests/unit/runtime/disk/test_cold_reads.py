@@ -1,4 +1,4 @@
-"""What waits for the disk is heard once it is in memory, and holds nobody else up."""
+"""Operations on cold records are deferred until the records are loaded, without delaying others."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def unexpected(error: BaseException) -> None:
     raise AssertionError(error)
 
 
-def test_where_nothing_comes_from_the_disk_nothing_waits() -> None:
+def test_operations_on_cached_records_are_not_deferred() -> None:
     async def test() -> None:
         assert Bench().without_cold(EVERYTHING, KEYS) is EVERYTHING
 
     run(test)
 
 
-def test_what_has_to_come_from_the_disk_is_heard_once_it_is_there() -> None:
+def test_operations_on_cold_records_are_submitted_after_the_read() -> None:
     async def test() -> None:
         bench = Bench(cold=5)
         now = bench.without_cold(EVERYTHING, KEYS)

@@ -1,4 +1,4 @@
-"""Reads of the disk beside the loop: who hears of them, and when they end."""
+"""The reader threads: their callbacks, errors and shutdown."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.runtime.builders import run
 
 
 class SlowEngine(MemoryEngine):
-    """Reads once it is let; notes what it was asked for."""
+    """An engine whose `warm` records its keys and blocks until the test releases it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class SlowEngine(MemoryEngine):
 KEYS = [bytes([number]) for number in range(10)]
 
 
-def test_several_threads_read_and_the_asker_hears_once_all_is_there() -> None:
+def test_reads_are_spread_over_threads_and_the_callback_runs_after_all() -> None:
     async def test() -> None:
         engine, heard = SlowEngine(), threading.Event()
         readers = DiskReaders(engine, on_crash=unexpected)
@@ -87,7 +87,7 @@ def test_after_closing_no_thread_is_left_to_touch_the_store() -> None:
     run(test)
 
 
-def test_a_crash_that_is_no_fault_of_the_disk_is_told() -> None:
+def test_unexpected_exception_in_a_reader_is_reported() -> None:
     async def test() -> None:
         engine, crashes = SlowEngine(), list[BaseException]()
         engine.error = ZeroDivisionError()
@@ -103,10 +103,10 @@ def test_a_crash_that_is_no_fault_of_the_disk_is_told() -> None:
 
 
 def unexpected(*told: object) -> None:
-    """Fail: nobody was to hear anything."""
+    """Fail the test, because this callback must not be called."""
     pytest.fail(f"told {told}")
 
 
 async def turn() -> None:
-    """Let the loop hear what other threads have told it."""
+    """Let the event loop run the callbacks from other threads."""
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Large values are written ahead, a chunk a pass, and their operations are heard once."""
+"""Large values are staged one chunk per loop pass, and their operations are submitted once."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def sent(value: bytes = LARGE) -> ReplicaWrite:
     return replica_write(record(version("a1", value, ms=1), votes=((1, "a1"),)), "a1")
 
 
-def test_what_is_written_ahead_is_how_the_record_will_end() -> None:
-    """At its coordinator, and at other owners, who add their votes."""
+def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
+    """This holds at the coordinator, and at the other replicas, which add their votes."""
     owned = PrefetchKeys([KEY], [], [])
     ((family, key, end),) = ends_of(ClientOps(SESSION, (), [put(value=LARGE)]), owned)
     kept = renewed(put(value=LARGE), None, dot("a1"), 1)
@@ -61,12 +61,12 @@ def test_what_is_written_ahead_is_how_the_record_will_end() -> None:
         ),
     ],
 )
-def test_small_values_are_not_written_ahead(event: Event) -> None:
+def test_small_values_are_not_staged(event: Event) -> None:
     assert not is_large(event)
 
 
-def test_a_value_for_an_owner_that_is_away_is_written_ahead_as_its_hint() -> None:
-    """Whoever brings it, and however much comes along."""
+def test_value_for_an_unreachable_replica_is_staged_as_its_hint() -> None:
+    """This holds for writes from peers and clients, also among many small writes."""
     few = [replica_write(record(version("a1")), "a1")] * 20
     write = sent()._replace(stand_in_for=3)
     event = PeerRequests(1, writes=[*few, write])
@@ -80,7 +80,7 @@ def test_a_value_for_an_owner_that_is_away_is_written_ahead_as_its_hint() -> Non
     assert ends_of(put_here, PrefetchKeys([], names, [])) == [(Family.HINTS, names[0], LARGE)]
 
 
-def test_copies_that_move_are_written_ahead() -> None:
+def test_large_records_of_a_partition_transfer_are_staged() -> None:
     small = encode_key("default", b"small")
     tell = KeysResponse(1, True, (small, KEY), (), True, b"", (sent(b"v").record, sent().record))
     event = BackgroundResponses(1, [RootsResponse(2, ()), tell])
@@ -91,7 +91,7 @@ def test_copies_that_move_are_written_ahead() -> None:
     assert len(end) >= len(LARGE)
 
 
-def test_bytes_that_are_no_record_are_left_to_the_turn() -> None:
+def test_malformed_large_record_does_not_crash_staging() -> None:
     for first in (b"\x00", b"\xff"):
         event = PeerRequests(1, writes=[sent()._replace(record=first * STAGED_FROM)])  # type: ignore[arg-type]
         assert is_large(event)
@@ -116,7 +116,7 @@ def test_a_pass_of_the_loop_writes_one_chunk_however_many_values_wait() -> None:
     run(test)
 
 
-def test_a_store_that_fails_ends_the_node() -> None:
+def test_storage_error_during_staging_stops_the_node() -> None:
     class Failing(MemoryEngine):
         def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
             raise StorageFenced("a test")
@@ -156,7 +156,7 @@ def test_small_operations_do_not_wait_for_a_large_one_of_their_frame(is_cold: bo
     run(test)
 
 
-def test_what_becomes_a_hint_is_heard_once_it_is_written_ahead() -> None:
+def test_large_hinted_write_is_submitted_after_staging() -> None:
     async def test() -> None:
         engine, heard = MemoryEngine(), list[Event]()
         needs = PrefetchKeys([], [hint_key(3, KEY)], [])
@@ -176,7 +176,7 @@ def test_what_becomes_a_hint_is_heard_once_it_is_written_ahead() -> None:
     run(test)
 
 
-def test_a_large_value_that_this_node_does_not_own_is_left_to_the_turn() -> None:
+def test_large_value_that_is_not_stored_here_is_not_staged() -> None:
     async def test() -> None:
         engine = MemoryEngine()
         plan = PrefetchKeys([], [], [])

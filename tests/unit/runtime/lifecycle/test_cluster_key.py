@@ -1,4 +1,4 @@
-"""A cluster is born once; its secret is its owner's alone; what is no key file is told."""
+"""The cluster key is created once, is readable only by its owner, and is validated on load."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ import pytest
 from kvnode.runtime.lifecycle.cluster_key import FILE, ClusterKeyError, create, load
 
 
-def test_what_is_made_is_what_is_read(tmp_path: Path) -> None:
+def test_created_key_loads_unchanged(tmp_path: Path) -> None:
     born = create(tmp_path)
     assert load(tmp_path) == born
     assert (len(born.cluster_id), len(born.key)) == (16, 32)
 
 
-def test_a_key_tells_for_whom_it_was_made(tmp_path: Path) -> None:
+def test_key_records_the_initial_nodes(tmp_path: Path) -> None:
     assert create(tmp_path, ["n1", "n2"]).nodes == load(tmp_path).nodes == ("n1", "n2")
     assert create(tmp_path, ["n3"]).nodes == ("n1", "n2")
 
 
-def test_an_older_key_does_not_tell(tmp_path: Path) -> None:
+def test_older_key_file_has_no_initial_nodes(tmp_path: Path) -> None:
     (tmp_path / FILE).write_text(json.dumps({"cluster_id": "00" * 16, "key": "00" * 32}))
     assert load(tmp_path).nodes == ()
 
 
-def test_a_key_that_an_editor_has_saved_is_the_same_key(tmp_path: Path) -> None:
+def test_key_file_may_have_a_bom_and_crlf_line_endings(tmp_path: Path) -> None:
     born = create(tmp_path)
     text = (tmp_path / FILE).read_text()
     (tmp_path / FILE).write_bytes(("\ufeff" + text.replace("\n", "\r\n")).encode())
     assert load(tmp_path) == born
 
 
-def test_a_cluster_is_born_once(tmp_path: Path) -> None:
+def test_existing_key_is_not_created_again(tmp_path: Path) -> None:
     assert create(tmp_path) == create(tmp_path)
 
 
-def test_a_key_has_its_name_only_once_it_is_whole(
+def test_failed_creation_leaves_no_key_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(_: int) -> None:
@@ -55,7 +55,7 @@ def test_a_key_has_its_name_only_once_it_is_whole(
     assert [path.name for path in tmp_path.iterdir()] == [FILE]
 
 
-def test_of_two_that_make_a_cluster_at_once_one_does(
+def test_concurrent_creations_agree_on_one_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     link = os.link
@@ -71,7 +71,7 @@ def test_of_two_that_make_a_cluster_at_once_one_does(
     assert [path.name for path in tmp_path.iterdir()] == [FILE]
 
 
-def test_a_file_system_without_links_will_do(
+def test_key_can_be_created_without_hard_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(draft: Path, path: Path) -> None:
@@ -82,7 +82,7 @@ def test_a_file_system_without_links_will_do(
     assert [path.name for path in tmp_path.iterdir()] == [FILE]
 
 
-def test_no_two_clusters_share_anything(tmp_path: Path) -> None:
+def test_each_cluster_gets_its_own_id_and_key(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     one, other = create(tmp_path), create(tmp_path / "other")
     assert one.cluster_id != other.cluster_id
@@ -94,7 +94,7 @@ def test_only_the_owner_may_read_the_key(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / FILE).stat().st_mode) == 0o600
 
 
-def test_a_missing_file_is_told_with_what_to_do(tmp_path: Path) -> None:
+def test_error_for_a_missing_key_says_what_to_do(tmp_path: Path) -> None:
     with pytest.raises(
         ClusterKeyError, match=r"cluster\.key is missing: copy it from another node"
     ):
@@ -116,13 +116,13 @@ def test_a_missing_file_is_told_with_what_to_do(tmp_path: Path) -> None:
         "é",
     ],
 )
-def test_what_is_no_key_file_is_refused(tmp_path: Path, text: str) -> None:
+def test_invalid_key_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / FILE).write_text(text, encoding="utf-8")
     with pytest.raises(ClusterKeyError, match="is not a valid cluster key file"):
         load(tmp_path)
 
 
-def test_a_file_that_cannot_be_read_is_told_with_the_reason(tmp_path: Path) -> None:
+def test_error_for_an_unreadable_key_gives_the_reason(tmp_path: Path) -> None:
     (tmp_path / FILE).mkdir()
     with pytest.raises(ClusterKeyError, match="cannot be read: Is a directory"):
         load(tmp_path)

@@ -1,4 +1,4 @@
-"""The laws of kvnode.runtime.lifecycle.faults."""
+"""Fault injection inside a node: clock skew and slow syncs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Disk:
         """Nothing to do."""
 
 
-def test_nobody_suffers_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_faults_without_the_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(VARIABLE, raising=False)
     assert asked_for() is None
 
@@ -46,7 +46,7 @@ def test_an_empty_folder_means_no_fault(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert time.time_ns() // 1_000_000 <= wall_ms() <= time.time_ns() // 1_000_000
 
 
-def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -> None:
+def test_fault_applies_until_its_file_is_zero_or_removed(tmp_path: Path) -> None:
     faults = Faults(tmp_path)
     (tmp_path / "clock_offset_ms").write_text("300000\n")
     (tmp_path / "sync_delay_ms").write_text("20")
@@ -61,7 +61,7 @@ def test_a_number_in_a_file_is_suffered_until_it_is_zero_again(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("text", ["soon", "", "1e300", "nan"])
-def test_what_is_no_sensible_number_changes_nothing(tmp_path: Path, text: str) -> None:
+def test_invalid_number_keeps_the_previous_value(tmp_path: Path, text: str) -> None:
     faults = Faults(tmp_path)
     (tmp_path / "sync_delay_ms").write_text("20")
     faults.poll()
@@ -80,7 +80,7 @@ def test_a_slow_disk_takes_its_time_and_then_really_syncs(tmp_path: Path) -> Non
     assert time.monotonic() - began >= 0.05
 
 
-def test_a_change_is_told_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_change_of_a_fault_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     faults = Faults(tmp_path)
     (tmp_path / "clock_offset_ms").write_text("-5")
     with caplog.at_level(logging.WARNING):

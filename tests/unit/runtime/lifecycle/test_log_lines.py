@@ -52,7 +52,7 @@ HEAD = {"time": "2026-12-24T09:00:00.250Z", "level": "INFO"}
         ),
     ],
 )
-def test_an_event_and_its_fields_are_told_apart(template: str, args: tuple, told: dict):
+def test_json_line_separates_the_event_and_its_fields(template: str, args: tuple, told: dict):
     line = JsonLines().format(record(template, *args))
     assert "\n" not in line
     assert json.loads(line) == {**HEAD, **told}
@@ -68,7 +68,7 @@ def test_a_crash_is_one_line_too():
 
 
 @pytest.mark.parametrize(("kind", "begins"), [("text", b"2"), ("json", b"{"), ("none", b"")])
-def test_standard_output_gets_what_was_asked_for_and_the_file_text(
+def test_log_format_applies_to_standard_output_but_not_the_file(
     kind: str, begins: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, writes = os.pipe()
@@ -86,6 +86,6 @@ def test_standard_output_gets_what_was_asked_for_and_the_file_text(
     assert (tmp_path / "node.log").read_text().endswith("Z WARNING was_away ms=7\n")
 
 
-def test_text_is_for_people():
+def test_text_line_has_time_level_event_and_fields():
     line = TextLines().format(record("peer_%s peer=%s", "up", "n2"))
     assert line == "2026-12-24T09:00:00.250Z INFO peer_up peer=n2"

@@ -1,4 +1,4 @@
-"""A node's log: one line an event, in UTC, in files that are rotated and bounded."""
+"""A node's log has one line per event, in UTC, in rotated files of bounded size."""
 
 from __future__ import annotations
 
@@ -42,21 +42,21 @@ def test_a_line_is_an_instant_in_utc_a_level_and_an_event(tmp_path: Path) -> Non
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z INFO peer_down peer=n2", line)
 
 
-def test_what_is_only_for_debugging_is_not_kept(tmp_path: Path) -> None:
+def test_debug_lines_are_not_logged(tmp_path: Path) -> None:
     begin_logging(tmp_path, bytes_max=1 << 20)
     log.debug("noise")
     log.warning("kept")
     assert [line.split()[-1] for line in lines(tmp_path)] == ["kept"]
 
 
-def test_a_peer_that_dies_is_no_traceback_of_grpc(tmp_path: Path) -> None:
+def test_grpc_errors_and_asyncio_warnings_are_suppressed(tmp_path: Path) -> None:
     begin_logging(tmp_path, bytes_max=1 << 20)
     logging.getLogger("grpc._cython.cygrpc").error("a cancelled stream")
     logging.getLogger("asyncio").warning("slow callback")
     assert lines(tmp_path) == []
 
 
-def test_logs_take_a_bounded_room(tmp_path: Path) -> None:
+def test_log_files_are_rotated_and_bounded(tmp_path: Path) -> None:
     begin_logging(tmp_path, bytes_max=1_000)
     for number in range(500):
         log.info("event number=%d", number)
@@ -67,7 +67,7 @@ def test_logs_take_a_bounded_room(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ways", ["moved", "removed"])
-def test_a_file_that_was_rotated_by_others_is_written_on_no_more(tmp_path: Path, ways: str) -> None:
+def test_new_file_is_started_after_external_rotation(tmp_path: Path, ways: str) -> None:
     begin_logging(tmp_path, bytes_max=1 << 20)
     log.info("before")
     if ways == "moved":
@@ -79,14 +79,14 @@ def test_a_file_that_was_rotated_by_others_is_written_on_no_more(tmp_path: Path,
     assert ways == "removed" or (tmp_path / "kept").read_text().endswith("before\n")
 
 
-def test_a_file_that_was_moved_is_there_again_as_soon_as_it_is_asked_for(tmp_path: Path) -> None:
+def test_reopen_recreates_a_moved_file(tmp_path: Path) -> None:
     file = begin_logging(tmp_path, bytes_max=1 << 20)
     (tmp_path / FILE).rename(tmp_path / "kept")
     file.reopenIfNeeded()
     assert lines(tmp_path) == []
 
 
-def test_a_folder_that_is_gone_costs_no_line_but_its_own(
+def test_missing_directory_loses_only_the_lines_logged_meanwhile(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     folder = tmp_path / "folder"
@@ -126,19 +126,19 @@ def test_every_line_is_on_standard_output_too(
     assert capfd.readouterr().out.endswith("INFO serving node=n1?\n")
 
 
-def test_who_reads_standard_output_slowly_holds_up_nobody(pipe: tuple[int, int]) -> None:
+def test_slow_reader_of_standard_output_does_not_block_logging(pipe: tuple[int, int]) -> None:
     reader, writer = pipe
     output = Output(writer)
-    for _ in range(3_000):  # a pipe has room for some 600 of them, and as many as 1,000 may wait
+    for _ in range(3_000):  # about 600 lines fit in the pipe, and 1,000 in the queue
         output.emit(said("x" * 100))
-    os.set_blocking(writer, False)  # as who shares it may do
+    os.set_blocking(writer, False)  # as another process that shares it may do
     read = b""
     while len(read) < 101 * 1_000:
         read += os.read(reader, 1 << 16)
     assert set(read.split(b"\n")) <= {b"x" * 100, read.rpartition(b"\n")[2]}
 
 
-def test_who_reads_standard_output_no_more_is_no_fault(
+def test_closed_standard_output_is_not_an_error(
     pipe: tuple[int, int], capfd: pytest.CaptureFixture[str]
 ) -> None:
     reader, writer = pipe
@@ -152,7 +152,7 @@ def test_who_reads_standard_output_no_more_is_no_fault(
     assert capfd.readouterr().err == ""
 
 
-def test_a_second_start_goes_on_in_the_same_file(tmp_path: Path) -> None:
+def test_restart_appends_to_the_same_file(tmp_path: Path) -> None:
     for number in range(2):
         begin_logging(tmp_path, bytes_max=1 << 20)
         log.info("start number=%d", number)

@@ -1,4 +1,4 @@
-"""What a store that is opened says, and that what cannot be read is never taken for absent."""
+"""Opening a node's store: cluster.toml edits, damage, rebuilds and unproven partitions."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def open_in(directory: Path, settings: config.ClusterConfig = BORN) -> OpenedSto
 
 
 def found(opened: OpenedStore) -> OpenedStore:
-    """Have the node hear that its cluster is founded, as from all its peers."""
+    """Send the node the first topology from all its peers, as if the cluster had bootstrapped."""
     founded = replace(opened.node.topology, epoch=FIRST_EPOCH)
     for peer in founded.members[1:]:
         frame = peer_pb2.PeerFrame(topology=encode_topology(founded))
@@ -73,7 +73,7 @@ def _cluster_id(tmp_path: Path) -> str:
     return load(tmp_path / "cluster").cluster_id.hex()
 
 
-def test_a_topology_that_cannot_be_read_is_not_the_one_of_birth() -> None:
+def test_unreadable_topology_is_damage_and_not_replaced_by_the_file() -> None:
     engine = MemoryEngine()
     assert _known_topology(engine, topology()) == topology()
     engine.spaces.unreadable[Family.META, b"topology"] = "Corruption: injected"
@@ -85,8 +85,11 @@ def test_a_topology_that_cannot_be_read_is_not_the_one_of_birth() -> None:
     ("changed", "why"),
     [
         (replace(BORN, partitions=128), "the number of partitions is 128, and was 256"),
-        (config.default_config(3, 7001), "the place of node n4 in the list is None, and was 4"),
-        (replace(BORN, nodes=BORN.nodes[::-1]), "the place of node n4 in the list is 1, and was 4"),
+        (config.default_config(3, 7001), "the position of node n4 in the list is None, and was 4"),
+        (
+            replace(BORN, nodes=BORN.nodes[::-1]),
+            "the position of node n4 in the list is 1, and was 4",
+        ),
         (
             replace(BORN, nodes=(replace(BORN.nodes[0], rack="a"), *BORN.nodes[1:])),
             "the rack of node n1 is a, and was default",
@@ -98,10 +101,10 @@ def test_a_topology_that_cannot_be_read_is_not_the_one_of_birth() -> None:
         ),
     ],
 )
-def test_a_cluster_file_that_gives_keys_other_owners_is_refused(
+def test_edit_to_cluster_toml_that_changes_ownership_is_rejected(
     tmp_path: Path, changed: config.ClusterConfig, why: str
 ) -> None:
-    """They would say that there is nothing, and be believed."""
+    """The new owners would wrongly answer that the keys do not exist."""
     hold_something(open_in(tmp_path))
     with pytest.raises(ServeError, match=why):
         open_in(tmp_path, changed)
@@ -111,10 +114,10 @@ def test_a_cluster_file_that_gives_keys_other_owners_is_refused(
 
 
 @pytest.mark.parametrize("place", [0, 2, 4])
-def test_nodes_that_were_added_to_the_file_are_told_and_not_heeded(
+def test_nodes_added_to_cluster_toml_are_ignored_with_an_alarm(
     tmp_path: Path, place: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who holds the data goes on, and they stay out."""
+    """The nodes that hold the data keep serving."""
     hold_something(open_in(tmp_path))
     added = replace(BORN.nodes[0], id="n5", address="127.0.0.1:7005")
     nodes = (*BORN.nodes[:place], added, *BORN.nodes[place:])
@@ -124,51 +127,51 @@ def test_nodes_that_were_added_to_the_file_are_told_and_not_heeded(
     opened.engine.close()
 
 
-def test_a_first_start_goes_by_nothing_yet(tmp_path: Path) -> None:
+def test_node_is_isolated_until_it_gets_its_first_topology(tmp_path: Path) -> None:
     for _ in range(2):
         opened = open_in(tmp_path)
         assert "has not reached n2, n3 and n4 yet" in opened.identity.why_isolated
         opened.engine.close()
 
 
-def test_a_node_that_holds_nothing_yet_takes_the_file_as_it_is_now(tmp_path: Path) -> None:
-    """The first one may have been wrong, and kept from joining by the others."""
+def test_node_without_data_or_peers_accepts_an_edited_cluster_toml(tmp_path: Path) -> None:
+    """The first file may have been wrong, so that the other nodes rejected this one."""
     found(open_in(tmp_path)).engine.close()
     opened = open_in(tmp_path, replace(BORN, nodes=BORN.nodes[::-1]))
     assert opened.node.number == 4
     opened.engine.close()
 
 
-def test_who_was_linked_with_others_keeps_to_the_file_that_they_went_by(tmp_path: Path) -> None:
-    """Else those that hold something already would stay apart from those that hold nothing yet."""
+def test_node_that_has_met_peers_rejects_an_edit_of_ownership(tmp_path: Path) -> None:
+    """Otherwise the nodes with data and those without would disagree on ownership."""
     opened = found(open_in(tmp_path))
     opened.identity.on_hello(peer_pb2.Hello(node="n2", incarnation=9, start_number=1))
     opened.engine.close()
-    with pytest.raises(ServeError, match="the place of node n4 in the list is 1, and was 4"):
+    with pytest.raises(ServeError, match="the position of node n4 in the list is 1, and was 4"):
         open_in(tmp_path, replace(BORN, nodes=BORN.nodes[::-1]))
 
 
-def test_addresses_and_rules_may_change_between_two_lives(tmp_path: Path) -> None:
+def test_addresses_and_keyspace_settings_may_be_edited_between_starts(tmp_path: Path) -> None:
     hold_something(open_in(tmp_path))
     moved = config.default_config(4, 8001)
     changed = replace(moved, keyspaces=(replace(moved.keyspaces[0], r=1, w=3, sloppy=False),))
     opened = open_in(tmp_path, changed)
     assert opened.node.topology == config.initial_topology(changed, load(tmp_path).cluster_id)
-    assert not opened.node.replica.is_proven  # one owner is asked now, and two had what was written
+    assert not opened.node.replica.is_proven  # r is 1 now, and old writes reached only two replicas
     opened.engine.close()
 
 
-def test_who_is_no_member_any_more_is_told_so(tmp_path: Path) -> None:
+def test_removed_node_refuses_to_start_with_the_reason(tmp_path: Path) -> None:
     opened = found(open_in(tmp_path))
     members = opened.node.topology.members
     opened.identity.install(encode_topology(opened.node.topology.with_members(members[1:])))
     opened.engine.close()
-    with pytest.raises(ServeError, match=r"^n1 is no member of \w+ any more: .* epoch 2$"):
+    with pytest.raises(ServeError, match=r"^n1 is no longer a member of \w+: .* epoch 2$"):
         open_in(tmp_path)
 
 
-def test_owners_stay_as_they_were_assigned() -> None:
-    """Whatever a later version of the program would assign."""
+def test_stored_partition_assignment_takes_precedence() -> None:
+    """A later version of kvnode may compute a different assignment."""
     engine, born = MemoryEngine(), topology(5)
     row, *others = born.owner_numbers
     before = replace(born, owner_numbers=((*row[1:], row[0]), *others))
@@ -181,14 +184,14 @@ def test_owners_stay_as_they_were_assigned() -> None:
 
 @pytest.fixture
 def store(tmp_path: Path) -> Path:
-    """Give the store of a node that lived once, and left it in tables."""
+    """The store of a node that has run once and flushed its data to tables."""
     opened = open_in(tmp_path / "cluster")
     assert opened.node.replica.is_proven
     opened.engine.close()
     return tmp_path / "cluster" / "n1" / "store"
 
 
-def test_facts_that_cannot_be_read_have_the_store_rebuilt_and_doubted(
+def test_unreadable_metadata_causes_a_rebuild_and_an_unproven_store(
     store: Path, tmp_path: Path
 ) -> None:
     for table in store.glob("*.sst"):
@@ -203,7 +206,7 @@ def test_facts_that_cannot_be_read_have_the_store_rebuilt_and_doubted(
     opened.engine.close()
 
 
-def test_a_rebuild_that_was_asked_for_is_made_once(store: Path, tmp_path: Path) -> None:
+def test_requested_rebuild_runs_once(store: Path, tmp_path: Path) -> None:
     folder = tmp_path / "cluster" / "n1"
     (folder / "rebuild").write_text("a block was bad\n")
     for _ in range(2):
@@ -216,11 +219,13 @@ def test_a_rebuild_that_was_asked_for_is_made_once(store: Path, tmp_path: Path) 
     assert line.startswith("rebuilt: a block was bad; ")
 
 
-def test_the_old_store_goes_at_a_start_of_the_proven_one(store: Path, tmp_path: Path) -> None:
+def test_old_store_is_deleted_at_a_start_once_the_rebuilt_one_is_proven(
+    store: Path, tmp_path: Path
+) -> None:
     (store.parent / "rebuild").write_text("a block was bad\n")
     opened = open_in(tmp_path / "cluster")
     batch = WriteBatch()
-    batch.delete(Family.META, b"unproven")  # as a complete comparison does
+    batch.delete(Family.META, b"unproven")  # as a complete anti-entropy pass does
     opened.engine.write(batch)
     opened.engine.close()
     assert old_store(store).exists()
@@ -231,8 +236,8 @@ def test_the_old_store_goes_at_a_start_of_the_proven_one(store: Path, tmp_path: 
     assert not (store.parent / "store.rebuilds").exists()
 
 
-def test_where_a_node_owns_keys_alone_the_old_store_stays(tmp_path: Path) -> None:
-    """Nobody could tell what the rebuilt one lacks."""
+def test_old_store_is_kept_if_the_node_is_the_only_replica(tmp_path: Path) -> None:
+    """No other replica could supply what the rebuilt store lacks."""
     alone, folder = config.default_config(1, 7001), tmp_path / "cluster" / "n1"
     open_in(tmp_path / "cluster", alone).engine.close()
     (folder / "rebuild").write_text("a block was bad\n")
@@ -243,18 +248,18 @@ def test_where_a_node_owns_keys_alone_the_old_store_stays(tmp_path: Path) -> Non
         assert old_store(folder / "store").exists()
 
 
-def test_a_crash_after_a_rebuild_has_it_made_no_second_time(store: Path, tmp_path: Path) -> None:
+def test_crash_right_after_a_rebuild_does_not_repeat_it(store: Path, tmp_path: Path) -> None:
     folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
     folder.ask_rebuild("a block was bad")
     folder.close()
-    rebuild(store, "a block was bad", tuning=Tuning())  # and then nothing more happened
+    rebuild(store, "a block was bad", tuning=Tuning())  # the node crashes after this
     (old_store(store) / "all that is left").touch()
     open_in(tmp_path / "cluster").engine.close()
     assert (old_store(store) / "all that is left").exists()
     assert not (store.parent / "rebuild").exists()
 
 
-def test_a_store_that_is_not_as_its_clean_stop_left_it_is_doubted(
+def test_store_that_changed_after_its_clean_stop_is_unproven(
     store: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     folder = DataDirectory.open(store.parent, cluster_id=_cluster_id(tmp_path), node_id="n1")
@@ -269,9 +274,10 @@ def test_a_store_that_is_not_as_its_clean_stop_left_it_is_doubted(
     opened.engine.close()
 
 
-def test_trees_that_outlived_their_records_are_not_believed(store: Path, tmp_path: Path) -> None:
-    """A manifest that lost its end may name the table of the trees and no longer that of records:
-    equal trees would prove a partition that holds nothing."""
+def test_merkle_trees_of_a_damaged_store_are_discarded(store: Path, tmp_path: Path) -> None:
+    """A truncated manifest may keep the trees and lose the records, so an empty replica looks in
+    sync.
+    """
     trees = trees_of(topology())
     trees.note(encode_key("default", b"k"), None, bytes(64))
     batch = WriteBatch()
@@ -285,7 +291,7 @@ def test_trees_that_outlived_their_records_are_not_believed(store: Path, tmp_pat
     opened.engine.close()
 
 
-def test_a_store_that_is_rebuilt_in_vain_is_refused_and_left_unlocked(
+def test_start_fails_after_too_many_rebuilds_and_leaves_the_store_unlocked(
     store: Path, tmp_path: Path
 ) -> None:
     (store.parent / "store.rebuilds").write_text("rebuilt: again\n" * REBUILDS_MAX)
@@ -296,7 +302,7 @@ def test_a_store_that_is_rebuilt_in_vain_is_refused_and_left_unlocked(
     open_engine(store).close(clean=False)  # no StorageLocked
 
 
-def test_a_store_whose_older_log_lost_its_end_is_in_doubt_and_has_no_floors(
+def test_gap_in_the_logs_makes_the_store_unproven_and_drops_its_node_clock(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     opened = found(open_in(tmp_path / "before"))

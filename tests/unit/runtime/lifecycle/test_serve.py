@@ -1,4 +1,4 @@
-"""How a node's process ends when its disk fails it."""
+"""How a node's process ends after a failed sync."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Failing(Server):
     ("durability", "told"),
     [(Durability.PERIODIC, ("a sync failed: Input/output error",)), (Durability.FSYNC, ())],
 )
-def test_what_was_acknowledged_before_a_sync_that_failed_is_in_doubt(
+def test_failed_sync_is_recorded_as_damage_only_with_periodic_durability(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: Durability, told: tuple[str, ...]
 ) -> None:
     def leave(status: int) -> NoReturn:

@@ -1,4 +1,4 @@
-"""Whole nodes in one process: from an open store to the last sync, over real sockets and disks."""
+"""Complete nodes in one process, from startup to shutdown, with real sockets and disks."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Node:
 
 
 class Cluster:
-    """Some nodes on free ports."""
+    """A cluster of in-process nodes on free ports."""
 
     def __init__(self, directory: Path, count: int, settings: str = "") -> None:
         self.directory = directory
@@ -143,7 +143,7 @@ async def health(node: Node, service: str = "") -> int:
 
 
 async def page(node: Node, path: str) -> str:
-    """Return the first line and the body of a page."""
+    """Return the raw HTTP response for a path."""
     host, _, port = node.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port) + HTTP_PORT_OFFSET)
     writer.write(f"GET {path} HTTP/1.0\r\n\r\n".encode())
@@ -152,9 +152,7 @@ async def page(node: Node, path: str) -> str:
     return text
 
 
-def test_a_node_that_always_waits_for_a_processor_serves_with_its_turns_apart(
-    tmp_path, monkeypatch
-):
+def test_node_starved_of_cpu_spaces_out_its_turns_and_keeps_serving(tmp_path, monkeypatch):
     async def test():
         async with Cluster(tmp_path, 1).node() as node:
             gap_s, loop = node.server._pump.scheduler.gap_s, asyncio.get_running_loop()
@@ -200,7 +198,7 @@ def test_large_values_pass_between_nodes(tmp_path: Path) -> None:
     run(test)
 
 
-def test_health_is_told_for_the_node_and_each_service(tmp_path: Path) -> None:
+def test_grpc_health_reports_the_node_and_each_service(tmp_path: Path) -> None:
     async def test() -> None:
         cluster = Cluster(tmp_path, 2)
         starting = Node(cluster, 1, host="127.0.0.1")
@@ -228,7 +226,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def full_disk(node: Node) -> AsyncIterator[str]:
-    """Have no write find room, while a client puts."""
+    """Make every write fail with a full disk, while a client sends a put."""
     engine, pump = node.server._engine, node.server._pump
     write = engine.write
 
@@ -246,7 +244,7 @@ async def full_disk(node: Node) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def wrong_clock(node: Node) -> AsyncIterator[str]:
-    """Have the node take its clock for wrong, as each turn notes."""
+    """Make the node consider its clock wrong."""
     core, pump = node.server.node, node.server._pump
     for is_off in (True, False):
         core._skews.is_off = is_off
@@ -257,7 +255,7 @@ async def wrong_clock(node: Node) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("trouble", [full_disk, wrong_clock])
-def test_a_node_that_refuses_every_request_says_so_at_every_door(
+def test_unready_node_reports_it_in_health_probes_metrics_and_status(
     tmp_path: Path, trouble: Callable[[Node], AbstractAsyncContextManager[str]]
 ) -> None:
     async def test() -> None:
@@ -274,10 +272,10 @@ def test_a_node_that_refuses_every_request_says_so_at_every_door(
     run(test)
 
 
-def test_a_node_that_rebuilds_its_store_lives_and_says_what_it_is_at(
+def test_node_is_live_but_not_ready_while_it_rebuilds_its_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody answered meanwhile: a probe killed the node, and the rebuild began anew."""
+    """Otherwise a liveness probe would kill the node, and the rebuild would start over."""
     pages: list[tuple[int, str]] = []
 
     async def test() -> None:
@@ -299,10 +297,13 @@ def test_a_node_that_rebuilds_its_store_lives_and_says_what_it_is_at(
             assert node.server.readiness.state == "up"
 
     run(test)
-    assert pages == [(200, "ok\n"), (503, "no: its store was damaged and is being rebuilt\n")]
+    assert pages == [
+        (200, "ok\n"),
+        (503, "no: the node's store was damaged and is being rebuilt\n"),
+    ]
 
 
-def test_http_says_live_ready_and_figures(tmp_path: Path) -> None:
+def test_http_port_serves_probes_and_metrics(tmp_path: Path) -> None:
     async def test() -> None:
         async with Cluster(tmp_path, 1).node() as node:
             assert "200 OK" in await page(node, "/live")
@@ -314,7 +315,7 @@ def test_http_says_live_ready_and_figures(tmp_path: Path) -> None:
     run(test)
 
 
-def test_a_node_that_carries_out_nothing_is_not_ready_and_says_why(
+def test_node_with_a_late_pump_is_not_ready_and_gives_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test() -> None:
@@ -358,7 +359,7 @@ def test_a_port_in_use_is_named_and_the_store_is_left_clean(tmp_path: Path) -> N
                 await Node(cluster, 1, host="127.0.0.1").live()
         text = refusal(failed.value)
         assert f"127.0.0.1:{cluster.base}" in text
-        assert "cannot be listened on" in text
+        assert "cannot listen on" in text
         assert (tmp_path / "n1" / "clean-stop").exists()
         async with cluster.node() as node:
             assert node.server.readiness.state == "up"
@@ -379,7 +380,7 @@ def test_a_stopping_node_finishes_what_is_in_flight(tmp_path: Path) -> None:
         failed = [each for each in done if isinstance(each, grpc.aio.AioRpcError)]
         assert acked
         assert len(acked) + len(failed) == 50
-        # What gRPC had not handed over yet when the server closed is cancelled: never begun either.
+        # Calls that gRPC had not dispatched yet are cancelled. They never started either.
         refused = {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED}
         assert {each.code() for each in failed} <= refused
         async with cluster.linked() as (one, *_):
@@ -415,7 +416,7 @@ def test_a_storage_thread_that_fails_ends_the_node_and_leaves_no_clean_mark(
     run(test)
 
 
-def test_a_node_that_was_away_has_its_clients_say_it_again(tmp_path: Path) -> None:
+def test_process_pause_ends_client_streams(tmp_path: Path) -> None:
     async def test() -> None:
         async with Cluster(tmp_path, 1).node() as node:
             async with grpc.aio.insecure_channel(node.address) as channel:
@@ -434,7 +435,7 @@ def test_a_node_that_was_away_has_its_clients_say_it_again(tmp_path: Path) -> No
     run(test)
 
 
-def test_a_topology_that_was_followed_is_in_force_after_a_restart(tmp_path: Path) -> None:
+def test_installed_topology_survives_a_restart(tmp_path: Path) -> None:
     async def test() -> None:
         cluster = Cluster(tmp_path, 1)
         async with cluster.node() as node:

@@ -1,4 +1,4 @@
-"""What a node's process does when it gets a signal, and when."""
+"""A node's signal handling in each phase of its process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvnode.runtime.lifecycle.signals import Signals, end_later, interruptible
 
 @pytest.fixture
 def signals() -> Iterator[Signals]:
-    """Have this process handle signals as a node's does."""
+    """Install a node's signal handlers in this process."""
     numbers = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
     before = {number: signal.getsignal(number) for number in numbers}
     found = Signals()
@@ -28,21 +28,21 @@ def signals() -> Iterator[Signals]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_whoever_is_told_to_end_does_what_is_right_just_then(signals: Signals, number: int) -> None:
+def test_stop_signal_calls_the_current_stop_action(signals: Signals, number: int) -> None:
     done: list[str] = []
     signals.end = lambda: done.append("in order")
     os.kill(os.getpid(), number)
     assert (signals.stop_requested, done) == (True, ["in order"])
 
 
-def test_a_hangup_opens_the_log_anew_and_ends_nothing(signals: Signals) -> None:
+def test_sighup_reopens_the_log_without_stopping(signals: Signals) -> None:
     done: list[str] = []
     signals.reopen = lambda: done.append("reopened")
     os.kill(os.getpid(), signal.SIGHUP)
     assert (signals.stop_requested, done) == (False, ["reopened"])
 
 
-def test_a_hangup_by_a_terminal_that_is_gone_ends_what_ran_in_it(signals: Signals) -> None:
+def test_sighup_stops_the_node_if_its_terminal_is_gone(signals: Signals) -> None:
     signals.end = end_later
     screen, terminal = pty.openpty()
     signals._terminals = [terminal]
@@ -54,7 +54,7 @@ def test_a_hangup_by_a_terminal_that_is_gone_ends_what_ran_in_it(signals: Signal
     os.close(terminal)
 
 
-def test_what_may_be_broken_off_ends_at_once_also_if_told_before(signals: Signals) -> None:
+def test_ending_at_once_exits_immediately_even_for_an_earlier_signal(signals: Signals) -> None:
     ended: list[str] = []
     signals.end = end_later
     with pytest.MonkeyPatch.context() as patch:
@@ -69,13 +69,13 @@ def test_what_may_be_broken_off_ends_at_once_also_if_told_before(signals: Signal
             assert ended == ["now", "now"]
 
 
-def test_what_comes_while_a_process_is_replaced_is_the_next_ones(signals: Signals) -> None:
+def test_signal_during_a_restart_is_delivered_to_the_new_run(signals: Signals) -> None:
     signals.end = end_later
     signals.leave_to_next()
-    # To this thread: one of another test's may have it open, and take what is for the process.
+    # Signal this thread, because another test's thread may not have the signal blocked.
     signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
     assert not signals.stop_requested
-    signals.heed()  # as the next does first
+    signals.heed()  # the new run does this first
     assert signals.stop_requested
 
 

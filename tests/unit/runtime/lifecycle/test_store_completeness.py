@@ -1,4 +1,4 @@
-"""When a store counts as whole, and that a doubt outlives clean stops."""
+"""When a store starts as proven, and that an unproven store stays so across clean stops."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.core.builders import DEFAULT, PERIODIC, topology
 
 @dataclass
 class Store:
-    """A store that is opened again and again, on a machine that may boot in between."""
+    """A store that is opened repeatedly, on a machine that may reboot in between."""
 
     folder: DataDirectory
     boot_id: Path
@@ -60,19 +60,19 @@ def test_a_crash_of_the_process_alone_is_proven_under_periodic(store: Store) -> 
     assert store.open(clean=False)
 
 
-def test_a_crash_of_the_machine_is_a_doubt_under_periodic(store: Store) -> None:
+def test_machine_crash_with_periodic_durability_is_unproven(store: Store) -> None:
     store.open(clean=False)
     assert not store.open(clean=False, boot="two")
 
 
-def test_what_was_promised_counts_and_not_what_is_promised_now(store: Store) -> None:
-    """Somebody may set a keyspace to fsync once the power has been lost."""
+def test_durability_of_the_previous_run_decides_not_the_current_one(store: Store) -> None:
+    """An operator may switch a keyspace to fsync after the power failure."""
     store.open(clean=False)
     assert not store.open(clean=False, boot="two", periodic=False)
 
 
 @pytest.mark.parametrize("periodic", [True, False])
-def test_after_a_failed_sync_only_what_was_synced_first_is_believed(
+def test_failed_sync_is_damage_only_with_periodic_durability(
     tmp_path: Path, *, periodic: bool
 ) -> None:
     store = tmp_path / "store"
@@ -84,7 +84,7 @@ def test_after_a_failed_sync_only_what_was_synced_first_is_believed(
     assert known_damage(store) == (told if periodic else told[:1])
 
 
-def test_a_machine_that_does_not_name_its_boots_is_taken_to_have_crashed(store: Store) -> None:
+def test_machine_without_a_boot_id_is_assumed_to_have_rebooted(store: Store) -> None:
     store.boot_id = store.boot_id.parent / "missing" / "boot_id"
     store.boot_id.parent.mkdir()
     boot = this_boot(store.boot_id)
@@ -93,13 +93,13 @@ def test_a_machine_that_does_not_name_its_boots_is_taken_to_have_crashed(store: 
     assert second == b""
 
 
-def test_a_damaged_store_is_a_doubt_however_it_was_left(store: Store) -> None:
+def test_damaged_store_is_unproven_even_after_a_clean_stop(store: Store) -> None:
     store.open(clean=False)
     store.engine.damage = ("a log was cut",)
     assert not store.open(clean=True)
 
 
-def test_damage_becomes_a_doubt_without_floors_and_is_told_no_more(store: Store) -> None:
+def test_damage_is_converted_into_the_unproven_mark_and_drops_the_node_clock(store: Store) -> None:
     store.open(clean=False)
     batch = WriteBatch()
     for number in range(20):
@@ -113,13 +113,13 @@ def test_damage_becomes_a_doubt_without_floors_and_is_told_no_more(store: Store)
     assert not store.open(clean=True)
 
 
-def test_a_doubt_outlives_a_clean_stop(store: Store) -> None:
+def test_unproven_mark_survives_a_clean_stop(store: Store) -> None:
     store.open(clean=False)
     store.open(clean=False, boot="two")
     assert not store.open(clean=True, boot="two")
 
 
-def test_a_doubt_that_was_noted_in_life_is_found_at_the_next_start(store: Store) -> None:
+def test_unproven_mark_set_at_runtime_is_found_at_the_next_start(store: Store) -> None:
     store.open(clean=False)
     batch = WriteBatch()
     note_doubt(batch)
@@ -132,17 +132,17 @@ def test_a_doubt_that_was_noted_in_life_is_found_at_the_next_start(store: Store)
     [
         ([(2, 2), (2, 2)], [True, True]),
         ([(2, 2), (1, 3), (1, 3)], [True, False, True]),
-        ([(2, 2), (2, 3), (1, 3)], [True, False, True]),  # what two owners took is not at three
+        ([(2, 2), (2, 3), (1, 3)], [True, False, True]),  # old writes reached only two replicas
         ([(3, 1), (2, 2)], [True, False]),
         ([(1, 3), (2, 2), (3, 1)], [True, True, True]),
         ([(1, 1), (1, 1), (2, 1), (2, 2)], [True, True, True, False]),
         ([(2, 2), (1, 1), (1, 1)], [True, False, True]),
     ],
 )
-def test_reads_that_may_miss_what_was_acknowledged_before_are_a_doubt(
+def test_quorum_change_that_could_miss_acknowledged_writes_makes_the_store_unproven(
     store: Store, quorums: list[tuple[int, int]], proven: list[bool]
 ) -> None:
-    """Under (r, w) of one life after the other; in between, the owners settle every doubt."""
+    """Each (r, w) is one start. Anti-entropy clears the mark between the starts."""
     found = []
     for r, w in quorums:
         store.folder.mark_clean_stop()
@@ -154,13 +154,13 @@ def test_reads_that_may_miss_what_was_acknowledged_before_are_a_doubt(
     assert found == proven
 
 
-def test_quorums_that_cannot_be_read_are_a_doubt(store: Store) -> None:
+def test_unreadable_quorums_make_the_store_unproven(store: Store) -> None:
     store.open(clean=False)
     store.engine.spaces.unreadable[Family.META, b"quorums"] = "Corruption: injected"
     assert not store.open(clean=True)
 
 
-def test_the_judgement_is_durable_before_it_is_used(store: Store) -> None:
+def test_unproven_mark_is_durable_before_the_node_serves(store: Store) -> None:
     store.open(clean=False)
     store.open(clean=False, boot="two")
     store.engine.crash()

@@ -1,4 +1,4 @@
-"""What systemd hears of a node."""
+"""A node's notifications to systemd."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ def readiness() -> Readiness:
     return found
 
 
-def test_a_node_that_starts_has_started_and_says_what_it_is_at(readiness: Readiness):
+def test_starting_node_sends_ready_with_its_current_step(readiness: Readiness):
     assert words(readiness) == "READY=1\nWATCHDOG=1\nSTATUS=it rebuilds its store\n"
     readiness.open()
-    assert words(readiness).endswith("STATUS=it takes requests\n")
+    assert words(readiness).endswith("STATUS=accepting requests\n")
 
 
-def test_one_that_stands_still_gives_no_sign_of_life(readiness: Readiness):
+def test_stalled_node_sends_no_watchdog_signal(readiness: Readiness):
     readiness.open()
     readiness.is_live = lambda: False
     assert "WATCHDOG" not in words(readiness)
 
 
-def test_systemd_hears_it_again_and_again(readiness, tmp_path, monkeypatch):
+def test_notifications_are_repeated(readiness, tmp_path, monkeypatch):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(10)
@@ -38,12 +38,12 @@ def test_systemd_hears_it_again_and_again(readiness, tmp_path, monkeypatch):
         over = start_notifier(readiness, every_s=0.01)
         assert systemd.recv(999).startswith(b"READY=1\n")
         readiness.open()
-        while b"takes requests" not in systemd.recv(999):
+        while b"accepting requests" not in systemd.recv(999):
             pass
         over.set()
 
 
-def test_whom_systemd_did_not_start_tells_nobody(readiness, monkeypatch):
+def test_no_notifier_runs_without_notify_socket(readiness, monkeypatch):
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     before = threading.active_count()
     start_notifier(readiness)

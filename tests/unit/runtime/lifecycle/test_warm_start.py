@@ -1,4 +1,4 @@
-"""What a node keeps of what is hot, and what the next one makes of it."""
+"""Saving hot keys, and preloading them after a restart."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from tests.support.memory_engine import MemoryEngine
 
 
 class Noting(MemoryEngine):
-    """Notes which keys are read into memory."""
+    """An engine that records which keys are preloaded."""
 
     def __init__(self) -> None:
         super().__init__()
         self.warmed: list[bytes] = []
         self.done = threading.Event()
         self.last = b""
-        """The key after which a test goes on."""
+        """The key whose preloading sets `done`."""
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
         self.warmed += keys
@@ -33,7 +33,7 @@ class Noting(MemoryEngine):
 
 
 def lived(folder: Path, *wanted: list[bytes]) -> None:
-    """Have a life whose turns want these keys; it stops cleanly."""
+    """Simulate a run whose turns read these keys, followed by a clean stop."""
     warm_start = WarmStart(folder, MemoryEngine(), on_crash=unexpected)
     for keys in wanted:
         warm_start.note(keys)
@@ -41,7 +41,7 @@ def lived(folder: Path, *wanted: list[bytes]) -> None:
 
 
 def warmed(folder: Path, last: bytes) -> list[bytes]:
-    """Return what the next life reads, which ends with `last`."""
+    """Return the keys that the next run preloads, up to `last`."""
     engine = Noting()
     engine.last = last
     warm_start = WarmStart(folder, engine, on_crash=unexpected)
@@ -54,36 +54,36 @@ def unexpected(crash: BaseException) -> None:
     raise AssertionError(crash)
 
 
-def test_the_next_life_reads_what_was_wanted_most_first(tmp_path: Path) -> None:
+def test_most_used_keys_are_preloaded_first(tmp_path: Path) -> None:
     lived(tmp_path, [b"rare"], [b"hot"], [b"warm"], [b"hot"], [b"warm"], [b"hot"])
     assert warmed(tmp_path, b"rare") == [b"hot", b"warm", b"rare"]
 
 
-def test_of_large_turns_a_sample_counts_and_long_keys_do_not(tmp_path: Path) -> None:
+def test_keys_are_sampled_and_long_keys_are_skipped(tmp_path: Path) -> None:
     long = b"k" * (WARM_KEY_BYTES_MAX + 1)
     lived(tmp_path, [b"%d" % number for number in range(2 * WARM_STEP)], [long])
     assert warmed(tmp_path, b"%d" % WARM_STEP) == [b"0", b"%d" % WARM_STEP]
 
 
-def test_only_the_latest_count(tmp_path: Path) -> None:
+def test_only_recent_keys_are_saved(tmp_path: Path) -> None:
     lived(tmp_path, [b"old"], *([b"new"] for _ in range(WARM_KEYS)))
     assert warmed(tmp_path, b"new") == [b"new"]
 
 
-def test_a_life_that_wanted_nothing_leaves_what_was_kept(tmp_path: Path) -> None:
+def test_idle_run_keeps_the_previous_file(tmp_path: Path) -> None:
     lived(tmp_path, [b"hot"])
     lived(tmp_path)
     assert warmed(tmp_path, b"hot") == [b"hot"]
 
 
 @pytest.mark.parametrize("content", [b"", b"no hex", b"\xff\x00", b"abc"])
-def test_a_damaged_file_costs_warmth_alone(tmp_path: Path, content: bytes) -> None:
+def test_damaged_file_is_ignored_and_replaced(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "hot-keys").write_bytes(content)
     lived(tmp_path, [b"hot"])
     assert warmed(tmp_path, b"hot") == [b"hot"]
 
 
-def test_a_disk_that_takes_nothing_is_no_reason_to_stop(tmp_path: Path, monkeypatch) -> None:
+def test_failure_to_save_does_not_stop_the_node(tmp_path: Path, monkeypatch) -> None:
     def fail(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 

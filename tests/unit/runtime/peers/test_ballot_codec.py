@@ -1,4 +1,4 @@
-"""Ballots survive the wire; what is of no known kind is refused."""
+"""Ballots and status reports round-trip, and unknown kinds are rejected."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from kvproto import peer_pb2
 
 
 @pytest.mark.parametrize("kind", BallotKind)
-def test_what_is_decoded_is_what_was_encoded(kind: BallotKind) -> None:
+def test_ballot_round_trips(kind: BallotKind) -> None:
     ballot = Ballot(kind, 7, Round(3, 2**64 - 1), 5, Round(2, 9), b"topology")
     assert decode_ballot(encode_ballot(ballot)) == ballot
 
 
-def test_a_ballot_of_another_kind_is_none() -> None:
+def test_ballot_of_an_unknown_kind_is_rejected() -> None:
     with pytest.raises(ValueError, match="9"):
         decode_ballot(peer_pb2.Ballot(kind=9))  # type: ignore[arg-type]
 
 
-def test_a_standing_survives_the_wire() -> None:
+def test_status_report_round_trips() -> None:
     standing = MemberStatus(7, frozenset({3, 1}), 1 << 40, 5, keeps=True)
     assert decode_status(encode_status(standing)) == standing

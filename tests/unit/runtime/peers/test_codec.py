@@ -1,4 +1,4 @@
-"""Frames between nodes: decoding inverts encoding, and what is no frame is refused as one."""
+"""Peer frames round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def read(number: int = 1, **changes: Any) -> ReplicaRead:
     return ReplicaRead(number, KEY, at(0), b"")._replace(**changes)
 
 
-def test_a_frame_says_who_sends_it() -> None:
+def test_frame_carries_format_cluster_epoch_and_clock() -> None:
     frame = sent()
     assert (frame.format, frame.cluster, frame.epoch, frame.hlc) == (1, b"c" * 16, 3, 99)
 
 
-def test_requests_come_out_as_they_went_in() -> None:
+def test_requests_round_trip() -> None:
     writes = [write(), write(0, kind=WriteKind.REPAIR), write(7, version=3, deadline_us=at(5_000))]
     reads = [read(4), read(5, watermark=bytes(16)), read(6, core_will_do=True)]
     forwards = [put("one"), put("two", seen=context("a2"), is_explicit=True)]
@@ -63,7 +63,7 @@ def test_requests_come_out_as_they_went_in() -> None:
     assert (found.writes, found.reads, found.forwards) == (writes, reads, forwards)
 
 
-def test_replies_come_out_as_they_went_in() -> None:
+def test_replies_round_trip() -> None:
     writes = [
         ReplicaWriteReply(1, Status.DONE, Encoded(b"")),
         ReplicaWriteReply(2, Status.REFUSED_FULL, Encoded(b"state")),
@@ -82,7 +82,7 @@ def test_replies_come_out_as_they_went_in() -> None:
     assert found.forwards == forwards
 
 
-def test_whom_a_write_is_kept_for_and_which_reads_are_of_hints_come_out_as_they_went_in() -> None:
+def test_hinted_writes_and_fallback_reads_round_trip() -> None:
     writes = [write(1), write(2, stand_in_for=3), write(3, stand_in_for=1, kind=WriteKind.HANDOFF)]
     reads = [read(4, is_stand_in=True), read(5)]
     found, failures = codec().requests(2, sent(*writes, *reads))
@@ -90,7 +90,7 @@ def test_whom_a_write_is_kept_for_and_which_reads_are_of_hints_come_out_as_they_
     assert [one.is_stand_in for one in found.reads] == [True, False]
 
 
-def test_a_frame_without_stand_ins_spends_no_bytes_on_them() -> None:
+def test_fallback_columns_are_omitted_when_unused() -> None:
     frame = sent(write(), read())
     assert (len(frame.writes.stand_in_for), len(frame.reads.stand_in)) == (0, 0)
     assert len(frame.reads.core_will_do) == 0
@@ -104,12 +104,12 @@ def test_a_frame_without_stand_ins_spends_no_bytes_on_them() -> None:
     ],
     ids=["read", "write"],
 )
-def test_the_commonest_reply_comes_out_as_it_went_in(reply: PeerMessage) -> None:
+def test_reply_with_only_default_fields_round_trips(reply: PeerMessage) -> None:
     found = codec().replies(1, sent(reply))
     assert [*found.reads, *found.writes] == [reply]
 
 
-def test_an_answer_to_several_writes_is_to_no_more_than_a_frame_may_have() -> None:
+def test_ack_range_is_capped_at_the_frame_limit() -> None:
     several = ReplicaWriteReply(1, Status.DONE, Encoded(b""), 99)
     (found,) = codec().replies(1, sent(several)).writes
     assert found == several
@@ -117,7 +117,7 @@ def test_an_answer_to_several_writes_is_to_no_more_than_a_frame_may_have() -> No
     assert cut.more == FRAME_OPERATIONS_MAX
 
 
-def test_whoever_sends_writes_takes_such_answers() -> None:
+def test_sender_of_writes_announces_support_for_ack_ranges() -> None:
     write = ReplicaWrite(1, KEY, Encoded(b"r"), at(0), WriteKind.WRITE, 0)
     assert codec().requests(1, sent(write))[0].in_runs
     older = sent(write)
@@ -132,19 +132,19 @@ def test_an_empty_frame_holds_nothing() -> None:
     assert (replies.writes, replies.reads, replies.forwards) == ((), (), [])
 
 
-def test_deadlines_travel_as_what_is_left_of_them() -> None:
+def test_deadlines_are_sent_as_the_time_remaining() -> None:
     frame = sent(write(deadline_us=at(9_000)), read(deadline_us=at(7_000)), now=at(2_000))
     found, _ = codec(Instant(50)).requests(1, frame)
     assert [one.deadline_us for one in found.writes] == [50 + 7_000]
     assert [one.deadline_us for one in found.reads] == [50 + 5_000]
 
 
-def test_a_deadline_that_has_passed_leaves_nothing_and_is_not_refused() -> None:
+def test_expired_deadline_is_sent_as_zero_time_remaining() -> None:
     found, _ = codec(Instant(50)).requests(1, sent(write(), read(), now=at(9_000)))
     assert found.writes[0].deadline_us == found.reads[0].deadline_us == 50
 
 
-def test_a_forwarded_write_that_is_wrong_here_is_refused_alone() -> None:
+def test_forwarded_write_that_exceeds_local_limits_fails_alone() -> None:
     frame = sent(put("good", id=1), put("large", b"v" * 100, id=2))
     strict = PeerCodec(validator(value_bytes=10), lambda: NOW)
     found, (failure,) = strict.requests(1, frame)
@@ -154,14 +154,14 @@ def test_a_forwarded_write_that_is_wrong_here_is_refused_alone() -> None:
 
 
 @pytest.mark.parametrize("data", [b"\xff", b"\x0a\x05ab", b"garbage"])
-def test_what_is_no_frame_is_refused(data: bytes) -> None:
+def test_unparsable_frame_is_rejected(data: bytes) -> None:
     with pytest.raises(BadFrame, match="not a peer frame"):
         parse_frame(data)
 
 
 @pytest.mark.parametrize("data", [b"", peer_pb2.PeerFrame(format=2).SerializeToString()])
 def test_another_format_is_refused_by_its_number(data: bytes) -> None:
-    with pytest.raises(BadFrame, match=r"peer frame format [02] is not known here \(this is 1\)"):
+    with pytest.raises(BadFrame, match=r"unsupported peer frame format [02]; .* supports format 1"):
         parse_frame(data)
 
 
@@ -213,7 +213,7 @@ def break_forwards(frame: peer_pb2.PeerFrame) -> None:
     ],
     ids=lambda spoil: spoil.__name__,
 )  # fmt: skip
-def test_requests_that_make_no_sense_are_a_bad_frame(
+def test_malformed_requests_are_a_bad_frame(
     spoil: Callable[[peer_pb2.PeerFrame], None],
 ) -> None:
     frame = sent(write(), read(), put("one"))
@@ -237,7 +237,7 @@ def lose_acked(frame: peer_pb2.PeerFrame) -> None:
 @pytest.mark.parametrize(
     "spoil", [add_status, lose_reply_record, lose_acked], ids=lambda spoil: spoil.__name__
 )
-def test_replies_that_make_no_sense_are_a_bad_frame(
+def test_malformed_replies_are_a_bad_frame(
     spoil: Callable[[peer_pb2.PeerFrame], None],
 ) -> None:
     frame = sent(

@@ -1,4 +1,4 @@
-"""Exchanges on the wire: what comes out is what went in, and what does not fit is refused."""
+"""Anti-entropy messages round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -80,16 +80,16 @@ def tells_of(*tells: Tell) -> peer_pb2.ExchangeTells:
 
 
 @pytest.mark.parametrize("ask", ASKS, ids=repr)
-def test_an_ask_comes_out_as_it_went_in(ask: Ask) -> None:
+def test_exchange_request_round_trips(ask: Ask) -> None:
     assert decode_exchange_requests(asks_of(ask)) == [ask]
 
 
 @pytest.mark.parametrize("tell", TELLS, ids=repr)
-def test_a_tell_comes_out_as_it_went_in(tell: Tell) -> None:
+def test_exchange_response_round_trips(tell: Tell) -> None:
     assert decode_exchange_responses(tells_of(tell)) == [tell]
 
 
-def test_a_frame_carries_all_of_them_from_one_node_to_another() -> None:
+def test_one_frame_carries_every_kind_of_exchange_message() -> None:
     frame = sent(*ASKS, *TELLS)
     asks, tells = codec().asks(2, frame), codec().tells(2, frame)
     assert asks is not None
@@ -123,21 +123,21 @@ def test_columns_of_different_lengths_are_refused() -> None:
         decode_exchange_responses(tells)
 
 
-def test_a_key_that_is_no_storage_key_is_refused() -> None:
+def test_invalid_storage_key_is_rejected() -> None:
     tells = tells_of(TELLS[3])
     tells.keys[0].key[0] = b"short"
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
 
 
-def test_a_verdict_that_there_is_not_is_refused() -> None:
+def test_unknown_root_comparison_is_rejected() -> None:
     tells = tells_of(TELLS[0])
     tells.roots[0].verdict[0] = 9
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
 
 
-def test_more_than_a_list_may_have_is_refused() -> None:
+def test_oversized_hash_list_is_rejected() -> None:
     columns = peer_pb2.ExchangeTells()
     columns.hashes.add(id=1, known=True, hash=[0] * 65_537)
     with pytest.raises(BadExchange):
@@ -145,24 +145,24 @@ def test_more_than_a_list_may_have_is_refused() -> None:
 
 
 @pytest.mark.parametrize("message", [*ASKS, *TELLS], ids=repr)
-def test_the_payload_is_about_what_it_takes(message: Ask | Tell) -> None:
+def test_payload_estimate_covers_the_encoded_size(message: Ask | Tell) -> None:
     frame = sent(message)
     empty = len(sent().SerializeToString())
     assert len(frame.SerializeToString()) - empty <= payload(message) + 64
 
 
-def test_more_rows_than_a_list_may_have_are_refused() -> None:
+def test_oversized_key_list_is_rejected() -> None:
     columns = peer_pb2.ExchangeTells()
     columns.keys.add(id=1, known=True, key=[KEYS[0]] * 65_537, hash=[0] * 65_537)
     with pytest.raises(BadExchange):
         decode_exchange_responses(columns)
 
 
-def test_a_frame_whose_exchanges_are_spoilt_is_a_bad_frame() -> None:
+def test_malformed_exchange_makes_a_bad_frame() -> None:
     frame = sent(*ASKS, *TELLS)
     frame.exchange_asks.roots[0].floors.append(3)
     frame.exchange_tells.roots[0].verdict[0] = 9
-    with pytest.raises(BadFrame, match="asks: "):
+    with pytest.raises(BadFrame, match="background requests: "):
         codec().asks(2, frame)
-    with pytest.raises(BadFrame, match="tells: "):
+    with pytest.raises(BadFrame, match="background responses: "):
         codec().tells(2, frame)

@@ -1,4 +1,4 @@
-"""With whom a node links: hellos, refusals, and where members are by now."""
+"""The handshake of outgoing links: hellos, rejections and address changes."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.unit.runtime.builders import run
 from tests.unit.runtime.peers.test_links import LIFE, OtherNode, Rig, pair, read
 
 
-def test_a_node_that_is_let_in_dials_at_once_however_long_it_meant_to_wait(
+def test_backoff_is_cut_short_once_the_node_has_joined(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Cluster:
-        """Nobody answers, and the second attempt is to come in an hour."""
+        """A peer that never answers, with a backoff of one hour."""
 
         redial_s, is_dropped, dials = 3_600.0, False, 0
         id, address, limits, tls = "n2", "", Limits(), None
@@ -47,7 +47,7 @@ def test_a_node_that_is_let_in_dials_at_once_however_long_it_meant_to_wait(
     assert peer.dials == 2
 
 
-def test_a_peer_that_says_no_hello_is_dialled_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_link_reconnects_after_a_handshake_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "_HELLO_S", 0.1)
 
     async def test() -> None:
@@ -67,7 +67,9 @@ def test_a_peer_that_says_no_hello_is_dialled_anew(monkeypatch: pytest.MonkeyPat
     run(test)
 
 
-def test_who_refuses_us_is_told_of_once_and_asked_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_rejection_is_logged_once_and_the_link_keeps_retrying(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def test() -> None:
         async with Rig() as rig:
             rig.other.hello = peer_pb2.Hello(node="n2", refused=True, reason="n1 is alive")
@@ -91,7 +93,7 @@ def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
     async def test():
         async with Rig() as rig:
             rig.other.header = rig.other.header._replace(epoch=0)
-            rig.other.hello = peer_pb2.Hello(refused=True, reason="n2 is no member", votes=True)
+            rig.other.hello = peer_pb2.Hello(refused=True, reason="n2 is not a member", votes=True)
             for _ in range(4):
                 await rig.other.dialled.get()
 
@@ -99,18 +101,18 @@ def test_refusal_by_a_node_that_has_not_joined_yet_is_only_a_warning(caplog):
         run(test)
     ours = [record for record in caplog.records if record.name.startswith("kvnode")]
     assert [(record.levelname, record.message) for record in ours] == [
-        ("WARNING", "peer_refused peer=n2 why=n2 is no member")
+        ("WARNING", "peer_refused peer=n2 why=n2 is not a member")
     ]
 
 
 @pytest.mark.parametrize("votes", [True, False])
-def test_who_refuses_us_by_an_older_topology_is_told_ours_if_it_knows_of_changes(
+def test_next_hello_carries_the_topology_to_an_outdated_peer_that_supports_changes(
     votes: bool,
 ) -> None:
     async def test() -> None:
         async with Rig() as rig:
             rig.other.header = rig.other.header._replace(epoch=0)
-            rig.other.hello = peer_pb2.Hello(refused=True, reason="n1 is no member", votes=votes)
+            rig.other.hello = peer_pb2.Hello(refused=True, reason="n1 is not a member", votes=votes)
             for _ in range(4):
                 await rig.other.dialled.get()
             hellos = [rig.other.greeted.get_nowait() for _ in range(4)]
@@ -120,7 +122,7 @@ def test_who_refuses_us_by_an_older_topology_is_told_ours_if_it_knows_of_changes
     run(test)
 
 
-def test_a_refusal_for_good_ends_the_node_with_its_reason() -> None:
+def test_permanent_rejection_stops_the_node_with_its_reason() -> None:
     async def test() -> None:
         async with Rig() as rig:
             no = peer_pb2.Hello(node="n2", refused=True, final=True, reason="n1 lives elsewhere")
@@ -170,7 +172,7 @@ def test_a_newer_topology_in_a_hello_is_followed_and_who_left_is_dialled_no_more
             await rig.other.write("Link", frame.SerializeToString())
             await rig.events.next(PeerDown)
             assert rig.links.peers == {}
-            rig.links.send(2, [read(1)])  # to nobody
+            rig.links.send(2, [read(1)])  # dropped, because n2 has left
 
     run(test)
 

@@ -1,4 +1,4 @@
-"""Starts are counted and remembered; a store that is older than its node's promises says so."""
+"""Start numbers and incarnations are remembered, and reveal a wiped or restored store."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.unit.runtime.builders import node, run, turns
 def start(
     engine: MemoryEngine, incarnation: int = 11, *, name: str = "n1", **how: Any
 ) -> NodeIdentity:
-    """Begin a life on a store; n1 unless named."""
+    """Start an incarnation of a node, n1 by default, on a store."""
     identity = NodeIdentity(node(number=int(name[1:])), NodeId(name), engine, incarnation, **how)
     identity.start_incarnation()
     return identity
@@ -38,7 +38,7 @@ def is_proven(identity: NodeIdentity) -> bool:
 
 
 def meet(one: NodeIdentity, other: NodeIdentity) -> None:
-    """Have both say hello, as on a link."""
+    """Exchange hellos between two nodes."""
     said = one.hello(other.id)
     answered = other.hello(one.id)
     other.on_hello(said)
@@ -57,7 +57,7 @@ def test_a_start_is_durable_before_anything_is_issued() -> None:
     assert start(engine, 12).start_number == 2
 
 
-def test_a_hello_says_who_one_is_and_what_one_knows_of_the_other() -> None:
+def test_hello_has_the_senders_incarnation_and_the_one_it_knows_of_the_peer() -> None:
     one, other = start(MemoryEngine(), 11), start(MemoryEngine(), 22, name="n2")
     meet(one, other)
     hello = one.hello("n2")
@@ -66,19 +66,19 @@ def test_a_hello_says_who_one_is_and_what_one_knows_of_the_other() -> None:
     assert abs(hello.wall_ms - wall_ms()) < 10_000
 
 
-def test_of_a_stranger_nothing_is_known() -> None:
+def test_hello_to_an_unknown_peer_has_no_known_incarnation() -> None:
     hello = start(MemoryEngine()).hello("n3")
     assert (hello.known_start, hello.known_incarnation) == (0, 0)
 
 
-def test_peers_starts_are_remembered_across_ones_own() -> None:
+def test_peer_incarnations_survive_a_restart() -> None:
     engine = MemoryEngine()
     meet(start(engine), start(MemoryEngine(), 22, name="n2"))
     engine.flush()
     assert start(engine, 12).known("n2") == (1, 22)
 
 
-def test_a_restart_is_no_reason_for_doubt() -> None:
+def test_ordinary_restart_keeps_the_node_proven() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     for life in (11, 12, 13):
         identity = start(engine, life)
@@ -88,7 +88,7 @@ def test_a_restart_is_no_reason_for_doubt() -> None:
         assert other.known("n1") == (identity.start_number, life)
 
 
-def test_a_wiped_disk_is_found_out_by_the_first_peer_that_knew_it() -> None:
+def test_wiped_store_is_detected_by_the_first_peer_that_knew_the_node() -> None:
     other = start(MemoryEngine(), 22, name="n2")
     meet(start(MemoryEngine(), 11), other)
     wiped = start(MemoryEngine(), 12)
@@ -97,7 +97,7 @@ def test_a_wiped_disk_is_found_out_by_the_first_peer_that_knew_it() -> None:
     assert wiped.start_number == 2
 
 
-def test_a_restored_folder_is_found_out_and_counts_on_from_what_was_known() -> None:
+def test_restored_store_is_detected_and_continues_from_the_known_start_number() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     backup = engine.spaces.families[Family.META].copy()
@@ -112,7 +112,7 @@ def test_a_restored_folder_is_found_out_and_counts_on_from_what_was_known() -> N
     assert other.known("n1") == (5, 15)
 
 
-def test_an_older_folder_that_was_started_often_before_it_met_anybody_is_found_out() -> None:
+def test_old_store_with_a_higher_start_number_is_still_detected() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     backup = engine.spaces.families[Family.META].copy()
     for life in (11, 12):
@@ -125,7 +125,7 @@ def test_an_older_folder_that_was_started_often_before_it_met_anybody_is_found_o
     assert other.known("n1") == (4, 16)
 
 
-def test_a_node_is_told_that_a_copy_was_let_in_while_it_was_down() -> None:
+def test_node_becomes_unproven_if_a_copy_ran_while_it_was_down() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     copied = MemoryEngine()
@@ -137,7 +137,7 @@ def test_a_node_is_told_that_a_copy_was_let_in_while_it_was_down() -> None:
     assert not is_proven(back)
 
 
-def test_who_was_not_let_in_yet_claims_no_higher_number_than_it_has() -> None:
+def test_start_number_is_raised_only_after_the_peer_has_accepted_the_node() -> None:
     other = start(MemoryEngine(), 22, name="n2")
     meet(start(MemoryEngine(), 11), other)
     back = start(MemoryEngine(), 12)
@@ -148,7 +148,7 @@ def test_who_was_not_let_in_yet_claims_no_higher_number_than_it_has() -> None:
     assert back.start_number == 2
 
 
-def test_the_same_lost_life_is_admitted_once_whoever_tells_of_it() -> None:
+def test_unknown_incarnation_reported_by_several_peers_is_handled_once() -> None:
     others = [start(MemoryEngine(), 22, name="n2"), start(MemoryEngine(), 33, name="n3")]
     for other in others:
         meet(start(MemoryEngine(), 11), other)
@@ -164,7 +164,7 @@ def test_the_same_lost_life_is_admitted_once_whoever_tells_of_it() -> None:
     assert is_proven(again)
 
 
-def test_a_store_that_knows_one_life_of_its_own_goes_on_as_written_by_an_older_version() -> None:
+def test_start_record_of_an_older_version_is_understood() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     meet(start(engine, 11), other)
     engine.spaces.families[Family.META][b"start"] = struct.pack("<QQ", 1, 11)
@@ -174,21 +174,21 @@ def test_a_store_that_knows_one_life_of_its_own_goes_on_as_written_by_an_older_v
     assert identity.start_number == 2
 
 
-def test_a_doubt_about_a_restored_folder_is_written_down() -> None:
+def test_unproven_mark_of_a_restored_store_is_stored() -> None:
     engine, other = MemoryEngine(), start(MemoryEngine(), 22, name="n2")
     meet(start(MemoryEngine(), 11), other)
     meet(start(engine, 12), other)
     assert engine.multi_get(Family.META, [b"unproven"]) == [b""]
 
 
-def test_a_peers_older_life_does_not_replace_its_newer_one() -> None:
+def test_peers_older_incarnation_does_not_replace_its_newer_one() -> None:
     one = start(MemoryEngine())
     one.on_hello(peer_pb2.Hello(node="n2", incarnation=22, start_number=9))
     one.on_hello(peer_pb2.Hello(node="n2", incarnation=33, start_number=4))
     assert one.known("n2") == (9, 22)
 
 
-def test_peers_remember_where_a_life_is_and_since_when() -> None:
+def test_peers_remember_an_incarnations_place_and_start_time() -> None:
     engine, place = MemoryEngine(), f"{'a' * 32} box:/data"
     one = start(MemoryEngine(), 11, place=place)
     meet(one, start(engine, 22, name="n2"))
@@ -198,7 +198,7 @@ def test_peers_remember_where_a_life_is_and_since_when() -> None:
     assert abs(one.claimed_ms - wall_ms()) < 10_000
 
 
-def test_a_life_that_its_operator_vouches_for_follows_the_one_that_is_known() -> None:
+def test_incarnation_started_with_restored_replaces_the_known_one() -> None:
     other = start(MemoryEngine(), 22, name="n2")
     engine = MemoryEngine()
     for life in (11, 12, 13):
@@ -210,8 +210,8 @@ def test_a_life_that_its_operator_vouches_for_follows_the_one_that_is_known() ->
     assert other.known_incarnation("n1") == Incarnation(4, 14, restored.claimed_ms, "b" * 32)
 
 
-def test_a_refused_life_gives_its_start_number_back_and_ends_the_node() -> None:
-    """Else a copy that a supervisor starts again and again would outnumber the first."""
+def test_rejected_incarnation_restores_its_start_number_and_stops() -> None:
+    """Otherwise a copy that a supervisor keeps restarting would overtake the original."""
     engine = MemoryEngine()
     for life in (11, 12, 13, 14):
         identity, pump = start(engine, life), Submitted()
@@ -224,7 +224,7 @@ def test_a_refused_life_gives_its_start_number_back_and_ends_the_node() -> None:
     assert start(engine, 16).start_number == 2
 
 
-def test_a_refused_life_that_cannot_give_its_number_back_says_so() -> None:
+def test_rejection_reports_a_start_number_that_could_not_be_restored() -> None:
     engine, pump = MemoryEngine(), Submitted()
     identity = start(engine)
     identity.pump = pump
@@ -233,7 +233,7 @@ def test_a_refused_life_that_cannot_give_its_number_back_says_so() -> None:
     assert "its start number stays 1" in str(pump.failures[0])
 
 
-def test_a_start_number_that_cannot_be_read_is_no_first_start() -> None:
+def test_unreadable_start_number_is_damage_not_a_first_start() -> None:
     engine = MemoryEngine()
     start(engine)
     engine.spaces.unreadable[Family.META, b"start"] = "Corruption: injected"
@@ -241,7 +241,7 @@ def test_a_start_number_that_cannot_be_read_is_no_first_start() -> None:
         start(engine, 12)
 
 
-def test_what_had_to_wait_for_room_does_not_replace_what_was_learnt_since() -> None:
+def test_retried_write_does_not_overwrite_a_newer_incarnation() -> None:
     engine = MemoryEngine()
     retries: list[Callable[[], None]] = []
     one = start(engine, later=lambda _, act: retries.append(act))
@@ -256,7 +256,7 @@ def test_what_had_to_wait_for_room_does_not_replace_what_was_learnt_since() -> N
 
 
 @pytest.mark.parametrize("fault", ["is_stalled", "is_full"])
-def test_a_start_that_cannot_be_noted_now_is_noted_later(fault: str) -> None:
+def test_peer_incarnation_is_stored_once_the_store_accepts_writes(fault: str) -> None:
     async def test() -> None:
         engine = MemoryEngine()
         one = start(engine)
@@ -272,7 +272,7 @@ def test_a_start_that_cannot_be_noted_now_is_noted_later(fault: str) -> None:
 
 
 class Submitted:
-    """A pump that only keeps what it is given."""
+    """A fake pump that records events and failures."""
 
     def __init__(self) -> None:
         self.events: list[Any] = []
@@ -294,7 +294,7 @@ def framed(message: kv_pb2.Topology, identity: NodeIdentity) -> peer_pb2.PeerFra
     return frame
 
 
-def test_a_newer_topology_is_durable_then_in_force_and_followed() -> None:
+def test_newer_topology_is_stored_durably_and_applied() -> None:
     engine, pump = MemoryEngine(), Submitted()
     identity = start(engine)
     followed: list[int] = []
@@ -330,7 +330,7 @@ def spoil_members(message: kv_pb2.Topology) -> None:
 @pytest.mark.parametrize(
     "spoil", [spoil_cluster, spoil_walk, spoil_members], ids=lambda spoil: spoil.__name__
 )
-def test_a_topology_that_cannot_be_is_a_bad_frame(
+def test_invalid_topology_is_a_bad_frame(
     spoil: Callable[[kv_pb2.Topology], None],
 ) -> None:
     identity, message = start(MemoryEngine()), encode_topology(newer())
@@ -352,7 +352,7 @@ def test_a_topology_that_cannot_be_stored_now_is_taken_when_it_comes_again() -> 
     assert identity.topology == newer()
 
 
-def test_an_old_or_equal_topology_is_not_installed_by_hand_either() -> None:
+def test_install_rejects_a_topology_that_is_not_newer() -> None:
     with pytest.raises(ValueError, match="epoch 1 is not newer"):
         start(MemoryEngine()).install(encode_topology(topology()))
 
@@ -366,14 +366,14 @@ def test_the_header_says_cluster_epoch_and_clock() -> None:
     assert header.hlc >= ahead
 
 
-def test_no_frame_drags_the_clock_beyond_the_skew_that_is_allowed() -> None:
+def test_peer_cannot_advance_the_clock_beyond_the_allowed_skew() -> None:
     identity = start(MemoryEngine())
     identity.take(peer_pb2.PeerFrame(hlc=(wall_ms() + 3_600_000) << 16))
     assert identity.header().hlc >> 16 < wall_ms() + 61_000
 
 
 def new(name: str = "n1", **how: Any) -> NodeIdentity:
-    """Begin a life on an empty store, by a cluster.toml of three nodes."""
+    """Start a node on an empty store, with a cluster.toml of three nodes."""
     planned = node(replace(topology(), epoch=PLANNED_EPOCH), number=int(name[1:]))
     identity = NodeIdentity(planned, NodeId(name), MemoryEngine(), int(name[1:]), **how)
     identity.start_incarnation()
@@ -382,7 +382,7 @@ def new(name: str = "n1", **how: Any) -> NodeIdentity:
 
 
 def link(one: NodeIdentity, other: NodeIdentity) -> None:
-    """Have both say hello, and take what the answer brings."""
+    """Exchange hellos, including the topology that the response carries."""
     said, answer = new_frame(one.header()), new_frame(other.header())
     said.hello.CopyFrom(one.hello(other.id))
     if other.is_older(said):
@@ -394,7 +394,7 @@ def link(one: NodeIdentity, other: NodeIdentity) -> None:
     one.on_linked(answer)
 
 
-def test_new_nodes_found_their_cluster_once_all_have_met() -> None:
+def test_new_nodes_bootstrap_once_all_have_met() -> None:
     one, two, three = new("n1"), new("n2"), new("n3")
     link(one, two)
     assert (one.topology.epoch, "n3" in one.why_isolated) == (0, True)
@@ -405,7 +405,7 @@ def test_new_nodes_found_their_cluster_once_all_have_met() -> None:
     assert two.topology == topology()
 
 
-def test_a_cluster_is_founded_once_whatever_was_still_to_come() -> None:
+def test_late_bootstrap_timeout_does_not_reinstall_the_first_topology() -> None:
     waiting: list[Callable[[], None]] = []
     one = new(later=lambda _, act: waiting.append(act))
     one.start_bootstrap()
@@ -417,7 +417,7 @@ def test_a_cluster_is_founded_once_whatever_was_still_to_come() -> None:
     assert one.topology == newer()
 
 
-def test_a_founded_cluster_outlives_the_process() -> None:
+def test_bootstrapped_topology_is_durable() -> None:
     one, two, three = new("n1"), new("n2"), new("n3")
     link(one, two)
     link(one, three)
@@ -429,7 +429,7 @@ def test_a_founded_cluster_outlives_the_process() -> None:
     ]
 
 
-def test_a_cluster_that_cannot_be_noted_now_is_founded_later() -> None:
+def test_bootstrap_is_retried_after_a_full_disk() -> None:
     retries: list[Callable[[], None]] = []
     one = new(later=lambda _, act: retries.append(act))
     engine = one._engine
@@ -443,7 +443,7 @@ def test_a_cluster_that_cannot_be_noted_now_is_founded_later() -> None:
     assert one.topology.epoch == 1
 
 
-def test_a_node_that_is_no_member_of_the_living_cluster_stays_out_and_tells_once(
+def test_non_member_stays_isolated_and_logs_it_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     one, answer = new("n3"), new_frame(start(MemoryEngine()).header())

@@ -1,4 +1,4 @@
-"""What members agree on is put in force, at once or as soon as there is room."""
+"""A decided topology is installed immediately, or as soon as the store accepts writes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def encoded(value: Topology) -> bytes:
     return encode_topology(value).SerializeToString()
 
 
-def test_what_was_decided_is_followed_unless_it_is_late() -> None:
+def test_decided_topology_is_installed_unless_it_is_outdated() -> None:
     identity = start(MemoryEngine())
     identity.attach(Submitted())
     identity.on_decided(encoded(newer(2)))
@@ -33,7 +33,7 @@ def test_what_was_decided_is_followed_unless_it_is_late() -> None:
     assert identity.topology == newer(2)
 
 
-def test_without_room_it_is_followed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installation_is_retried_after_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     engine = MemoryEngine()
     waiting: list[Callable[[], None]] = []
     identity = start(engine, later=lambda _, act: waiting.append(act))
@@ -51,7 +51,7 @@ def test_without_room_it_is_followed_later(monkeypatch: pytest.MonkeyPatch) -> N
     assert identity.topology == newer(2)
 
 
-def test_a_store_that_fails_meanwhile_ends_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_failure_during_a_retry_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     engine, pump = MemoryEngine(), Submitted()
     waiting: list[Callable[[], None]] = []
     identity = start(engine, later=lambda _, act: waiting.append(act))
@@ -69,7 +69,7 @@ def test_a_store_that_fails_meanwhile_ends_the_node(monkeypatch: pytest.MonkeyPa
     assert [type(failure) for failure in pump.failures] == [StorageFenced]
 
 
-def test_who_waits_for_an_epoch_goes_on_as_it_comes() -> None:
+def test_wait_for_returns_when_the_epoch_is_installed() -> None:
     identity = start(MemoryEngine())
     identity.attach(Submitted())
 
@@ -84,7 +84,7 @@ def test_who_waits_for_an_epoch_goes_on_as_it_comes() -> None:
 
 
 def renumbered(known: Topology, *, epoch: int) -> Topology:
-    """Return a topology in which n3 is another member."""
+    """Return a topology in which n3 has a different member number."""
     members = [replace(each, number=each.number + (each.number == 3)) for each in known.members]
     living = Topology.at_birth(
         cluster_id=known.cluster_id,
@@ -96,7 +96,7 @@ def renumbered(known: Topology, *, epoch: int) -> Topology:
     return replace(living, epoch=epoch)
 
 
-def test_a_node_that_joins_in_another_place_begins_anew_by_the_topology() -> None:
+def test_node_that_joins_under_another_number_restarts_with_the_topology() -> None:
     planned = replace(topology(), epoch=PLANNED_EPOCH)
     engine, pump = MemoryEngine(), Submitted()
     served = node(planned, number=3)
@@ -112,7 +112,7 @@ def test_a_node_that_joins_in_another_place_begins_anew_by_the_topology() -> Non
     assert engine.multi_get(Family.META, [TOPOLOGY]) == [encoded(living)]
 
 
-def test_who_was_removed_and_added_again_begins_anew_and_is_not_its_own_peer() -> None:
+def test_node_that_is_removed_and_added_again_restarts_with_the_newest_topology() -> None:
     engine, pump = MemoryEngine(), Submitted()
     identity = start(engine, name="n3")
     identity.attach(pump)
@@ -127,10 +127,10 @@ def test_who_was_removed_and_added_again_begins_anew_and_is_not_its_own_peer() -
     assert engine.multi_get(Family.META, [TOPOLOGY]) == [encoded(again)], "and no older one"
 
 
-def test_a_node_that_is_no_member_any_more_serves_nobody() -> None:
+def test_removed_node_is_isolated() -> None:
     identity = start(MemoryEngine(), name="n3")
     identity.attach(Submitted())
     members = topology().members
     identity.on_decided(encoded(topology().with_members(members[:2])))
     assert identity.is_removed
-    assert identity.why_isolated == "n3 was removed by epoch 2"
+    assert identity.why_isolated == "n3 was removed from the cluster by epoch 2"

@@ -1,4 +1,4 @@
-"""What is remembered of lives, and which claimant must go: by words alone, without any network."""
+"""The rules for accepting or rejecting a process that claims a node's identity."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def hello(**said: Any) -> peer_pb2.Hello:
 
 
 @pytest.mark.parametrize("start", [1, 5])
-def test_a_claim_from_elsewhere_without_a_higher_start_must_go(start: int) -> None:
+def test_claim_from_another_place_without_a_higher_start_is_rejected(start: int) -> None:
     why = incarnations.judge("n2", KNOWN, hello(start_number=start))
     assert "n2 last ran at box:/data/n2" in why
     assert "start 5, incarnation 0000000000000016, since 2026-11-18 11:06:40 UTC" in why
@@ -46,7 +46,7 @@ def test_a_claim_from_elsewhere_without_a_higher_start_must_go(start: int) -> No
     ],
     ids=["moved", "restored in its place", "says no place", "itself", "vouched for"],
 )
-def test_every_other_claim_may_stay(said: dict[str, Any]) -> None:
+def test_move_restart_and_confirmed_restore_are_accepted(said: dict[str, Any]) -> None:
     assert incarnations.judge("n2", KNOWN, hello(**said)) == ""
 
 
@@ -62,7 +62,7 @@ def test_every_other_claim_may_stay(said: dict[str, Any]) -> None:
     ],
     ids=["itself", "itself beside", "a restart", "a restart beside", "a move", "a copy"],
 )
-def test_it_is_asked_who_answers_of_whoever_may_be_a_copy(
+def test_address_is_probed_whenever_the_claimant_may_be_a_copy(
     said: dict[str, Any], is_beside: bool, is_asked: bool
 ) -> None:
     claim = hello(**said)
@@ -87,7 +87,7 @@ def test_it_is_asked_who_answers_of_whoever_may_be_a_copy(
         "nobody answers", "the other is gone", "it answers itself",
     ],
 )  # fmt: skip
-def test_of_two_lives_the_one_at_the_nodes_address_stays(
+def test_of_two_incarnations_the_one_at_the_nodes_address_stays(
     why: str, alive: int, beside: int, is_final: bool | None
 ) -> None:
     claim, address = hello(start_number=6), "box:7001"
@@ -95,16 +95,16 @@ def test_of_two_lives_the_one_at_the_nodes_address_stays(
     assert (no and no.is_final) == is_final
 
 
-def test_of_a_stranger_every_claim_may_stay() -> None:
+def test_any_claim_is_accepted_for_an_unknown_node() -> None:
     assert incarnations.judge("n2", NOBODY, hello(start_number=1)) == ""
 
 
-def test_a_life_is_remembered_as_it_said() -> None:
+def test_incarnation_round_trips() -> None:
     for life in (KNOWN, KNOWN._replace(place=""), KNOWN._replace(place="ü" * 100)):
         assert incarnations.unpack(life.pack()) == life
 
 
-def test_what_an_older_version_remembered_has_no_place() -> None:
+def test_incarnation_stored_by_an_older_version_has_no_place() -> None:
     assert incarnations.unpack(struct.pack("<QQ", 5, 22)) == Incarnation(5, 22, 0, "")
 
 
@@ -147,7 +147,7 @@ class _Status(grpc.GenericRpcHandler):
 
 
 @pytest.mark.parametrize("is_sound", [True, False], ids=["status", "garbage"])
-def test_who_answers_is_asked_over_a_new_connection(is_sound: bool) -> None:
+def test_who_answers_probes_the_address_over_a_new_connection(is_sound: bool) -> None:
     sound = kv_pb2.Status(node="n2", incarnation=22).SerializeToString()
     status = _Status(sound if is_sound else b"\xff")
 

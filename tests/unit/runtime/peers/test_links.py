@@ -1,4 +1,4 @@
-"""Links: what takes a peer up and down, what is dialled anew, what travels where."""
+"""Outgoing links: peer state changes, reconnection, and the choice of stream."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def pair(port: int) -> Topology:
 
 
 class OtherNode:
-    """n2: a server that keeps what it hears and answers as a test tells it to."""
+    """A fake n2, which records the frames that it receives and replies as the test directs."""
 
     def __init__(self, port: int, cluster: Topology) -> None:
         self.header = Header(cluster.cluster_id, cluster.epoch, 0)
@@ -76,7 +76,7 @@ class OtherNode:
         self.server.add_insecure_port(f"127.0.0.1:{port}")
 
     async def write(self, kind: str, frame: bytes) -> None:
-        async with self._writing:  # gRPC takes one at a time
+        async with self._writing:  # gRPC allows one write at a time
             await self.streams[kind].write(frame)
 
     async def say(self, kind: str, *messages: PeerMessage) -> None:
@@ -84,20 +84,20 @@ class OtherNode:
         await self.write(kind, codec.encode(new_frame(self.header), messages))
 
     async def tell_time(self, shows_ms: int) -> None:
-        """Answer a heartbeat, and say what our clock shows."""
+        """Send a heartbeat reply with this wall-clock time."""
         frame = new_frame(self.header)
         frame.heartbeat.reply, frame.heartbeat.wall_ms = True, shows_ms
         await self.write("Link", frame.SerializeToString())
 
     async def next_request(self) -> tuple[str, peer_pb2.PeerFrame]:
-        """Return what comes next that is more than a heartbeat, and on which stream."""
+        """Return the next frame that is more than a heartbeat, and the kind of its stream."""
         while True:
             kind, frame = await self.heard.get()
             if not (frame.HasField("heartbeat") and frame.ByteSize() < 60):
                 return kind, frame
 
     def lose(self, kind: str) -> None:
-        """End a stream, as a node does that meets nonsense on it."""
+        """End a stream with an error, as a node does after a malformed frame."""
         self._ends[kind].set_result(None)
 
     async def greet(self, kind: str, stream: Stream) -> None:
@@ -109,7 +109,7 @@ class OtherNode:
 
     def _serve(self, kind: str) -> StreamMethod:
         async def method(stream: Stream) -> None:
-            self.streams[kind] = stream  # before a hello has anybody believe that it is there
+            self.streams[kind] = stream  # before the hello, after which the test may use the stream
             self._ends[kind] = asyncio.get_running_loop().create_future()
             await self.greet(kind, stream)
             self.dialled.put_nowait(kind)
@@ -136,7 +136,7 @@ class OtherNode:
 
 
 class Events:
-    """A pump that only keeps what it is given."""
+    """A fake pump that records the submitted events."""
 
     def __init__(self) -> None:
         self.tracing = Tracing(lambda _: None)
@@ -274,7 +274,7 @@ def test_large_requests_travel_on_the_bulk_stream_and_are_not_counted_on_the_oth
     run(test)
 
 
-def test_a_broken_stream_takes_the_peer_down_at_once_and_is_dialled_anew() -> None:
+def test_broken_stream_marks_the_peer_down_immediately_and_reconnects() -> None:
     async def test() -> None:
         async with Rig() as rig:
             await rig.up()
@@ -296,7 +296,7 @@ def test_a_lost_bulk_stream_takes_the_peer_down_too_since_what_was_on_it_is_unkn
     run(test)
 
 
-def test_a_silent_peer_is_down_though_its_stream_is_open_and_up_when_it_answers() -> None:
+def test_unresponsive_peer_is_down_despite_an_open_stream_until_it_answers() -> None:
     async def test() -> None:
         async with Rig(heartbeat_ms=10, silence_ms=300, failover_ms=100) as rig:
             rig.other.answers_beats = False
@@ -323,7 +323,7 @@ def test_frames_that_answer_nothing_do_not_keep_a_peer_up() -> None:
     run(test)
 
 
-def test_a_peer_that_owes_answers_and_says_nothing_is_silent_and_back_when_it_answers() -> None:
+def test_peer_with_unanswered_requests_is_suspect_until_it_answers() -> None:
     async def test() -> None:
         async with Rig(heartbeat_ms=20, silence_ms=5_000, failover_ms=50) as rig:
             await rig.up()
@@ -338,7 +338,7 @@ def test_a_peer_that_owes_answers_and_says_nothing_is_silent_and_back_when_it_an
     run(test)
 
 
-def test_a_peer_that_is_stopping_is_silent_before_it_goes() -> None:
+def test_draining_peer_is_suspect_before_it_is_down() -> None:
     async def test() -> None:
         async with Rig(heartbeat_ms=10) as rig:
             await rig.up()
@@ -349,15 +349,14 @@ def test_a_peer_that_is_stopping_is_silent_before_it_goes() -> None:
     run(test)
 
 
-def test_a_peers_clock_is_told_when_it_has_news_and_not_with_each_heartbeat(
+def test_peer_clock_is_reported_only_when_its_offset_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
         async with Rig() as rig:
             await rig.up()
             now, shown_ms = now_us(), wall_ms()
-            # This node's clock stands still: a busy machine takes longer between two looks at
-            # clocks than what is news.
+            # Freeze this node's clock, because a delay on a busy machine would look like a change.
             monkeypatch.setattr(links, "now_us", lambda: now)
             rig.peer.clock.forget()
             told = len(rig.events.of(PeerClock))
@@ -372,7 +371,7 @@ def test_a_peers_clock_is_told_when_it_has_news_and_not_with_each_heartbeat(
     run(test)
 
 
-def test_a_peer_that_stays_silent_is_dialled_anew() -> None:
+def test_link_to_an_unresponsive_peer_reconnects() -> None:
     async def test() -> None:
         async with Rig(heartbeat_ms=10, silence_ms=50) as rig:
             rig.other.answers_beats = False
@@ -386,7 +385,7 @@ def test_a_peer_that_stays_silent_is_dialled_anew() -> None:
     run(test)
 
 
-def test_a_heartbeat_goes_out_however_much_else_does() -> None:
+def test_heartbeats_are_sent_on_a_busy_link() -> None:
     async def test() -> None:
         async with Rig(heartbeat_ms=20) as rig:
             await rig.up()
@@ -401,7 +400,7 @@ def test_a_heartbeat_goes_out_however_much_else_does() -> None:
     run(test)
 
 
-def test_a_peer_that_does_not_read_is_down_and_dialled_anew() -> None:
+def test_peer_that_does_not_read_is_marked_down_and_reconnected() -> None:
     async def test() -> None:
         async with Rig(outbox_bytes=1 << 20, bulk_bytes=16 << 20) as rig:
             await rig.up()
@@ -427,7 +426,9 @@ def test_requests_to_a_peer_that_is_not_linked_are_dropped() -> None:
     run(test)
 
 
-def test_a_node_that_ends_as_a_stream_breaks_dials_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancellation_at_the_moment_a_stream_breaks_stops_the_link(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     peer = Mock(limits=Limits(), redial_s=0, is_dropped=False)
 
     async def dial(*_: object, **__: object) -> Mock:

@@ -1,4 +1,4 @@
-"""A node serves nobody before a topology is in force that names it, and says why."""
+"""A new node serves no requests until it has a topology that lists it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PLANNED = replace(topology(), epoch=PLANNED_EPOCH)
 
 
 class Node:
-    """The membership of n3, and what it has set going."""
+    """The membership state of n3, with the topologies and timers that it has triggered."""
 
     def __init__(self) -> None:
         self.begun: list[Topology] = []
@@ -24,13 +24,13 @@ class Node:
         self.membership.begin(lambda _, act: self.later.append(act))
 
 
-def test_it_waits_for_the_others_and_names_them() -> None:
+def test_new_node_names_the_peers_that_it_is_waiting_for() -> None:
     node = Node()
     assert "n3 is new and has not reached n1 and n2 yet" in node.membership.why_isolated
     assert not node.membership.is_outside
 
 
-def test_all_that_are_new_found_the_cluster_of_the_file() -> None:
+def test_cluster_bootstraps_when_all_nodes_are_new() -> None:
     node = Node()
     node.membership.on_new("n1")
     assert not node.begun
@@ -38,7 +38,7 @@ def test_all_that_are_new_found_the_cluster_of_the_file() -> None:
     assert node.begun == [topology()]
 
 
-def test_whoever_is_silent_for_a_moment_is_not_waited_for() -> None:
+def test_bootstrap_proceeds_without_a_missing_node_after_the_timeout() -> None:
     node = Node()
     node.membership.on_new("n1")
     (waited,) = node.later
@@ -46,7 +46,7 @@ def test_whoever_is_silent_for_a_moment_is_not_waited_for() -> None:
     assert node.begun == [topology()]
 
 
-def test_a_cluster_that_lives_without_a_node_keeps_it_from_founding_another() -> None:
+def test_non_member_of_a_running_cluster_does_not_bootstrap_another() -> None:
     node = Node()
     node.membership.on_topology_received(topology(2))
     node.membership.on_new("n1")
@@ -54,11 +54,11 @@ def test_a_cluster_that_lives_without_a_node_keeps_it_from_founding_another() ->
     assert not node.begun
     assert node.membership.is_outside
     assert (
-        "n3 is no member of cluster test (n1 and n2), which lives" in node.membership.why_isolated
+        "n3 is not a member of the running cluster test (n1 and n2)" in node.membership.why_isolated
     )
 
 
-def test_a_cluster_that_has_taken_a_node_in_is_followed_once_most_have_answered() -> None:
+def test_received_topology_is_adopted_once_most_voters_have_answered() -> None:
     node = Node()
     node.membership.on_topology_received(topology(2))
     joined = replace(topology(5, keyspaces=[NEWEST]), epoch=2)
@@ -71,7 +71,7 @@ def test_a_cluster_that_has_taken_a_node_in_is_followed_once_most_have_answered(
     assert node.begun == [joined]
 
 
-def test_whoever_does_not_answer_for_a_moment_is_not_waited_for() -> None:
+def test_received_topology_is_adopted_after_the_timeout() -> None:
     node = Node()
     node.membership.on_topology_received(topology())
     assert not node.begun
@@ -80,7 +80,7 @@ def test_whoever_does_not_answer_for_a_moment_is_not_waited_for() -> None:
     assert node.begun == [topology()]
 
 
-def test_a_member_that_is_behind_does_not_make_a_member_of_who_has_left() -> None:
+def test_outdated_topology_does_not_readmit_a_removed_node() -> None:
     node = Node()
     (waited,) = node.later
     waited()
@@ -90,7 +90,7 @@ def test_a_member_that_is_behind_does_not_make_a_member_of_who_has_left() -> Non
     assert not node.begun
 
 
-def test_names_are_listed_for_people() -> None:
+def test_listed_joins_and_abbreviates_names() -> None:
     assert listed(["n1"]) == "n1"
     assert listed(["n1", "n2"]) == "n1 and n2"
     names = [f"n{number}" for number in range(1, 21)]

@@ -1,4 +1,4 @@
-"""What a node lets another say to it, over real streams: hellos, epochs, and who is who."""
+"""The accepting side of peer links, over real streams: handshakes, epochs and identities."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def asked(talk: Talk, *messages: PeerMessage, epoch: int = 1) -> peer_pb2.
     return await heard(talk)
 
 
-def test_a_hello_is_answered_with_ones_own() -> None:
+def test_hello_is_answered_with_the_nodes_own_hello() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
@@ -102,7 +102,9 @@ def test_a_hello_is_answered_with_ones_own() -> None:
     ],
     ids=["garbage", "foreign"],
 )
-def test_who_does_not_belong_is_refused(first: bytes, code: grpc.StatusCode, text: str) -> None:
+def test_malformed_hello_or_foreign_cluster_is_rejected(
+    first: bytes, code: grpc.StatusCode, text: str
+) -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
@@ -116,7 +118,7 @@ def test_who_does_not_belong_is_refused(first: bytes, code: grpc.StatusCode, tex
 
 
 @pytest.mark.parametrize("first", [frame(), hello("n9")], ids=["nobody", "stranger"])
-def test_who_is_no_member_is_refused(first: peer_pb2.PeerFrame) -> None:
+def test_non_member_is_rejected(first: peer_pb2.PeerFrame) -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
@@ -124,14 +126,14 @@ def test_who_is_no_member_is_refused(first: peer_pb2.PeerFrame) -> None:
             answer = await heard(talk)
             assert answer.hello.refused
             assert not answer.HasField("topology")
-            told = f"{first.hello.node!r} is no member"
+            told = f"{first.hello.node!r} is not a member"
             assert await talk.end() == (grpc.StatusCode.PERMISSION_DENIED, told)
 
     run(test)
 
 
-def test_a_new_node_that_is_no_member_is_told_who_they_are() -> None:
-    """So it learns that its cluster lives, and without it."""
+def test_new_non_member_is_sent_the_topology() -> None:
+    """This is how it learns that the cluster is running without it."""
 
     async def test() -> None:
         async with Site() as site:
@@ -142,8 +144,8 @@ def test_a_new_node_that_is_no_member_is_told_who_they_are() -> None:
     run(test)
 
 
-def test_a_node_without_a_topology_in_force_refuses_what_its_peers_ask() -> None:
-    """It neither votes nor takes writes, and says of nothing that it is not there."""
+def test_node_without_a_topology_rejects_peer_requests() -> None:
+    """It must not accept writes or answer that a key does not exist."""
 
     async def test() -> None:
         async with Site(replace(topology(), epoch=PLANNED_EPOCH)) as site:
@@ -152,14 +154,16 @@ def test_a_node_without_a_topology_in_force_refuses_what_its_peers_ask() -> None
             answer = await asked(talk, read(6), write, put(id=7))
             assert list(answer.read_replies.status) == [Status.REFUSED_EPOCH]
             assert list(answer.write_replies.status) == [Status.REFUSED_EPOCH]
-            assert [each.message for each in answer.forward_failures] == ["this node is new"]
-            assert site.engine.written == 2  # a start of this node, one of its peer
+            assert [each.message for each in answer.forward_failures] == [
+                "this node has not joined the cluster yet"
+            ]
+            assert site.engine.written == 2  # only this node's start and its peer's
 
     run(test)
 
 
 @pytest.mark.parametrize("said", ["start_number", "known_start", "claimed_ms"])
-def test_a_hello_of_a_life_that_cannot_be_is_refused_and_the_node_lives(said: str) -> None:
+def test_hello_with_out_of_range_numbers_is_rejected_without_crashing(said: str) -> None:
     async def test() -> None:
         async with Site() as site:
             first = hello(known_incarnation=5)
@@ -168,7 +172,7 @@ def test_a_hello_of_a_life_that_cannot_be_is_refused_and_the_node_lives(said: st
             await talk.say(first)
             assert await talk.end() == (
                 grpc.StatusCode.INVALID_ARGUMENT,
-                "a hello of a life that cannot be",
+                "the hello's start number or start time is out of range",
             )
             assert not site.pump.failed.done()
             assert site.identity.known("n2") == (0, 0)
@@ -176,21 +180,21 @@ def test_a_hello_of_a_life_that_cannot_be_is_refused_and_the_node_lives(said: st
     run(test)
 
 
-def test_a_peer_that_takes_other_nodes_for_owners_is_refused_and_may_come_again() -> None:
+def test_peer_that_disagrees_on_ownership_is_rejected_but_may_retry() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
             await talk.say(hello(owners=5))
             answer = (await heard(talk)).hello
             assert (answer.refused, answer.final) == (True, False)
-            assert "n1 and n2 disagree on who owns what" in answer.reason
+            assert "n1 and n2 disagree on partition ownership" in answer.reason
             await linked(site, owners=digest_of_owners(site.identity.topology))
 
     run(test)
 
 
-def test_a_node_of_an_old_version_is_out_for_good_once_the_cluster_was_changed() -> None:
-    """It is told no topology: it would keep a part of it, and take that for the whole."""
+def test_old_version_is_rejected_permanently_after_a_topology_change() -> None:
+    """It is sent no topology, because it would store only the part that it understands."""
 
     async def test() -> None:
         async with Site() as site:
@@ -233,7 +237,7 @@ def test_an_acknowledgement_waits_for_the_log() -> None:
 
 
 @pytest.mark.slow
-def test_a_node_whose_store_takes_nothing_stops_reading_and_answers_all_once_it_does() -> None:
+def test_node_with_a_full_store_stops_reading_and_later_answers_every_request() -> None:
     async def test() -> None:
         async with Site() as site:
             is_full, take = True, site.engine.write
@@ -264,7 +268,7 @@ def test_a_node_whose_store_takes_nothing_stops_reading_and_answers_all_once_it_
     run(test)
 
 
-def test_a_node_that_can_store_nothing_lets_no_peer_in_until_it_can() -> None:
+def test_blocked_node_rejects_peers_until_it_is_unblocked() -> None:
     async def test() -> None:
         async with Site() as site:
             site.pump.is_blocked = True
@@ -277,7 +281,7 @@ def test_a_node_that_can_store_nothing_lets_no_peer_in_until_it_can() -> None:
     run(test)
 
 
-def test_a_peer_that_was_greeted_just_before_nothing_could_be_stored_is_not_let_in(
+def test_peer_is_rejected_if_the_node_blocks_during_the_handshake(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -299,7 +303,7 @@ def test_a_peer_that_was_greeted_just_before_nothing_could_be_stored_is_not_let_
     run(test)
 
 
-def test_a_heartbeat_is_echoed_though_there_is_nothing_to_say() -> None:
+def test_heartbeat_is_echoed_on_an_idle_stream() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
@@ -316,7 +320,7 @@ def test_a_heartbeat_is_echoed_though_there_is_nothing_to_say() -> None:
     run(test)
 
 
-def test_a_stopping_node_tells_its_peers_at_once_and_echoes_nothing_for_it() -> None:
+def test_draining_node_notifies_its_peers_immediately() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
@@ -344,14 +348,14 @@ def test_a_request_of_an_older_epoch_is_refused_with_the_topology_attached() -> 
             assert list(answer.read_replies.status) == [Status.REFUSED_EPOCH]
             (failure,) = answer.forward_failures
             assert failure.message == "epoch 1 is older than 2"
-            assert site.engine.written == 2  # a start of this node, one of its peer
+            assert site.engine.written == 2  # only this node's start and its peer's
             accepted = site.peers._streams[(2, "Link")]
             assert accepted.in_flight.count == 0
 
     run(test)
 
 
-def test_a_request_of_a_newer_epoch_brings_this_node_there_and_is_answered() -> None:
+def test_newer_topology_from_a_peer_is_installed_and_its_requests_are_answered() -> None:
     async def test() -> None:
         newer = topology().with_members(topology().members)
         async with Site() as site:
@@ -366,7 +370,7 @@ def test_a_request_of_a_newer_epoch_brings_this_node_there_and_is_answered() -> 
     run(test)
 
 
-def test_a_second_life_of_a_living_node_is_refused_on_either_stream() -> None:
+def test_second_incarnation_of_a_live_node_is_rejected_on_either_stream() -> None:
     async def test() -> None:
         async with Site(silence_ms=60_000) as site:
             await linked(site)
@@ -377,7 +381,7 @@ def test_a_second_life_of_a_living_node_is_refused_on_either_stream() -> None:
                 answer = await heard(talk)
                 assert answer.hello.refused
                 assert f"alive as incarnation {OTHERS_LIFE:016x}" in answer.hello.reason
-                assert not answer.hello.final  # nobody answers at its address: it may be dying
+                assert not answer.hello.final  # the probe got no answer, so the first may be dying
                 assert (await talk.end())[0] is grpc.StatusCode.ALREADY_EXISTS
             assert site.identity.known("n2") == (1, OTHERS_LIFE)
 
@@ -398,7 +402,7 @@ def test_a_silent_bulk_stream_does_not_let_a_copy_in() -> None:
     run(test)
 
 
-def test_a_new_life_follows_one_that_has_fallen_silent_and_ends_its_streams() -> None:
+def test_new_incarnation_replaces_a_silent_one_and_ends_its_streams() -> None:
     async def test() -> None:
         async with Site() as site:
             old = [await linked(site), await linked(site, "Bulk")]
@@ -414,7 +418,7 @@ def test_a_new_life_follows_one_that_has_fallen_silent_and_ends_its_streams() ->
 
 
 def answering(site: Site, life: int) -> list[tuple[str, str]]:
-    """Have this life answer wherever the site asks; return what it will have asked."""
+    """Make this incarnation answer every probe, and return the list that records the probes."""
     asked: list[tuple[str, str]] = []
 
     async def who_answers(address: str, node: NodeId) -> int:
@@ -429,7 +433,7 @@ HERE, THERE = "a" * 32 + " box:/n2", "b" * 32 + " box:/copy"
 
 
 async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
-    """Say hello on a stream of its own; return the refusal."""
+    """Send a hello on a new stream, and return the rejection."""
     talk = site.open("Peer/Link")
     await talk.say(hello(**claim))
     answer = await heard(talk)
@@ -438,7 +442,7 @@ async def refused(site: Site, **claim: Any) -> peer_pb2.Hello:
     return answer.hello
 
 
-def test_a_second_life_is_refused_for_good_while_the_first_answers_at_its_address() -> None:
+def test_second_incarnation_is_rejected_permanently_while_the_first_answers() -> None:
     async def test() -> None:
         async with Site() as site:
             await linked(site, place=HERE)
@@ -453,8 +457,8 @@ def test_a_second_life_is_refused_for_good_while_the_first_answers_at_its_addres
     run(test)
 
 
-def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> None:
-    """Also while that life happens not to be linked."""
+def test_higher_start_from_another_place_is_a_copy_if_the_known_incarnation_answers() -> None:
+    """This holds even while the known incarnation has no open link."""
 
     async def test() -> None:
         async with Site() as site:
@@ -468,7 +472,9 @@ def test_a_higher_start_from_elsewhere_is_a_copy_if_the_known_life_answers() -> 
 
 
 @pytest.mark.parametrize("answers", [0, 33], ids=["nobody", "the claimant"])
-def test_a_higher_start_from_elsewhere_is_a_move_if_the_known_life_is_gone(answers: int) -> None:
+def test_higher_start_from_another_place_is_a_move_if_the_known_incarnation_is_gone(
+    answers: int,
+) -> None:
     async def test() -> None:
         async with Site() as site:
             site.identity.on_hello(hello(place=HERE).hello)
@@ -479,9 +485,10 @@ def test_a_higher_start_from_elsewhere_is_a_move_if_the_known_life_is_gone(answe
     run(test)
 
 
-def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_let_in() -> None:
-    """The copy came while the node was down; the node was started more often than the copy since,
-    and may be known already: its peers dial it, too."""
+def test_incarnation_at_the_nodes_address_replaces_a_connected_copy() -> None:
+    """The copy connected while the node was down. The node now has the higher start number, and may
+    already be known through this node's outgoing link.
+    """
 
     async def test() -> None:
         async with Site(silence_ms=60_000) as site:
@@ -496,14 +503,14 @@ def test_a_life_that_answers_at_its_address_takes_the_place_of_a_copy_that_was_l
     run(test)
 
 
-def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
+def test_copy_of_a_node_that_is_down_is_rejected_unless_restored() -> None:
     async def test() -> None:
         async with Site() as site:
             site.identity.on_hello(hello(start=2, place=HERE).hello)
             asked = answering(site, 0)
             no = await refused(site, life=33, start=2, place=THERE)
             assert no.final
-            assert "held by a life at box:/n2 (start 2" in no.reason
+            assert "last ran at box:/n2 (start 2" in no.reason
             await linked(site, life=33, start=2, place=THERE, restored=True)
             assert site.identity.known("n2") == (3, 33)
             assert len(asked) == 2
@@ -511,7 +518,7 @@ def test_a_copy_of_a_life_that_is_down_just_now_is_refused_for_good() -> None:
     run(test)
 
 
-def test_an_older_folder_in_its_own_place_is_let_in_and_told_what_is_known() -> None:
+def test_older_store_in_the_same_place_is_accepted_and_sent_the_known_incarnation() -> None:
     async def test() -> None:
         async with Site() as site:
             site.identity.on_hello(hello(start=7, place=HERE).hello)
@@ -524,7 +531,7 @@ def test_an_older_folder_in_its_own_place_is_let_in_and_told_what_is_known() -> 
     run(test)
 
 
-def test_the_same_life_may_dial_again_and_its_earlier_stream_ends() -> None:
+def test_reconnection_of_the_same_incarnation_ends_its_earlier_stream() -> None:
     async def test() -> None:
         async with Site() as site:
             first = await linked(site)
@@ -535,18 +542,18 @@ def test_the_same_life_may_dial_again_and_its_earlier_stream_ends() -> None:
     run(test)
 
 
-def test_who_claims_to_be_this_very_node_is_refused() -> None:
+def test_peer_that_claims_this_nodes_id_is_rejected() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = site.open("Peer/Link")
             await talk.say(hello("n1", life=33))
             answer = await heard(talk)
-            assert answer.hello.reason == "n1 is this node, and it is alive"
+            assert answer.hello.reason == "n1 is this node's own id, and this node is running"
 
     run(test)
 
 
-def test_a_frame_that_makes_no_sense_ends_the_stream_and_not_the_node() -> None:
+def test_malformed_frame_ends_the_stream_but_not_the_node() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
@@ -560,7 +567,7 @@ def test_a_frame_that_makes_no_sense_ends_the_stream_and_not_the_node() -> None:
     run(test)
 
 
-def test_a_bug_in_taking_a_frame_ends_the_node() -> None:
+def test_bug_in_frame_handling_stops_the_node() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
@@ -610,7 +617,7 @@ def test_a_large_answer_leaves_nothing_in_flight_on_the_small_stream() -> None:
 
 
 @pytest.mark.parametrize("order", [("Link", "Bulk"), ("Bulk", "Link")], ids=" ".join)
-def test_what_came_on_bulk_is_in_flight_until_answered_whichever_stream_was_there_first(
+def test_both_streams_share_in_flight_requests_in_either_connection_order(
     order: tuple[str, str],
 ) -> None:
     async def test() -> None:
@@ -624,7 +631,7 @@ def test_what_came_on_bulk_is_in_flight_until_answered_whichever_stream_was_ther
     run(test)
 
 
-def test_replies_to_who_has_no_stream_here_are_dropped() -> None:
+def test_replies_to_a_peer_without_a_stream_are_dropped() -> None:
     async def test() -> None:
         async with Site() as site:
             site.peers.reply(3, [ReplicaWriteReply(1, Status.DONE, Encoded(b""))])
@@ -648,7 +655,7 @@ def test_a_peer_that_does_not_read_its_replies_loses_its_stream() -> None:
     run(test)
 
 
-def test_a_record_that_finds_no_room_on_the_way_to_a_peer_is_refused_and_the_stream_lives() -> None:
+def test_read_reply_that_does_not_fit_the_outbox_is_rejected_and_the_stream_stays() -> None:
     async def test() -> None:
         async with Site(outbox_bytes=1 << 20, bulk_bytes=16 << 20) as site:
             talk = await linked(site)
@@ -668,7 +675,7 @@ def test_a_record_that_finds_no_room_on_the_way_to_a_peer_is_refused_and_the_str
     run(test)
 
 
-def test_a_stopping_node_coordinates_no_forwarded_write_but_still_takes_copies() -> None:
+def test_draining_node_rejects_forwarded_writes_but_serves_replica_requests() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
@@ -684,11 +691,11 @@ def test_a_stopping_node_coordinates_no_forwarded_write_but_still_takes_copies()
     run(test)
 
 
-def test_ending_all_streams_takes_nothing_more_from_them() -> None:
+def test_no_frame_is_processed_after_end_streams() -> None:
     async def test() -> None:
         async with Site() as site:
             talk = await linked(site)
-            await asked(talk, read(5))  # a peer hears our hello before its stream is taken in
+            await asked(talk, read(5))  # the hello is sent before the stream is registered
             before = site.pump.events
             site.peers.end_streams()
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

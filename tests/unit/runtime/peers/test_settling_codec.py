@@ -1,4 +1,4 @@
-"""Settling on the wire: what is decoded is what was encoded, and what cannot be is refused."""
+"""Messages for settling conflicts round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ TELLS: list[SettleTell] = [
 ]
 
 
-def test_asks_come_back_as_they_were() -> None:
+def test_settling_requests_round_trip() -> None:
     rows = peer_pb2.SettleAsks()
     encode_settle_requests(rows, ASKS)
     assert decode_settle_requests(peer_pb2.SettleAsks.FromString(rows.SerializeToString())) == ASKS
 
 
-def test_tells_come_back_as_they_were() -> None:
+def test_settling_responses_round_trip() -> None:
     rows = peer_pb2.SettleTells()
     encode_settle_responses(rows, TELLS)
     assert (
@@ -64,7 +64,7 @@ def test_tells_come_back_as_they_were() -> None:
     )
 
 
-def test_they_travel_in_the_frames_of_peers() -> None:
+def test_settling_messages_round_trip_in_peer_frames() -> None:
     asks = codec().asks(2, sent(*ASKS))
     assert asks is not None
     assert asks.asks == ASKS
@@ -105,7 +105,7 @@ def test_they_travel_in_the_frames_of_peers() -> None:
     ],
     ids=["key", "key of a prune", "columns", "too many", "no winner", "rule", "entries", "order"],
 )
-def test_what_cannot_be_is_refused(broken: peer_pb2.SettleAsks) -> None:
+def test_malformed_settling_request_is_rejected(broken: peer_pb2.SettleAsks) -> None:
     with pytest.raises(BadSettling):
         decode_settle_requests(broken)
     with pytest.raises(BadFrame):

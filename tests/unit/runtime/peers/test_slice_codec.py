@@ -1,4 +1,4 @@
-"""Slices on the wire: what is decoded is what was encoded, and what cannot be is refused."""
+"""Slice messages round-trip, and malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ TELLS: list[Tell | SliceResponse] = [
 ]
 
 
-def test_slices_come_back_as_they_were() -> None:
+def test_slice_messages_round_trip() -> None:
     asks, tells = peer_pb2.ExchangeAsks(), peer_pb2.ExchangeTells()
     encode_exchange_requests(asks, ASKS)
     assert (
@@ -55,10 +55,10 @@ def test_slices_come_back_as_they_were() -> None:
     )
 
 
-def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
+def test_older_node_decodes_a_slice_request_as_a_keys_request() -> None:
     asks = peer_pb2.ExchangeAsks()
     encode_exchange_requests(asks, ASKS[1:2])
-    asks.keys[0].ClearField("slice")  # which it does not know
+    asks.keys[0].ClearField("slice")  # an older node does not know this field
     assert decode_exchange_requests(asks) == [
         KeysRequest(TOP, Partition(255), SPAN.start, SPAN.end, 1, is_legacy=True)
     ]
@@ -75,12 +75,12 @@ def test_an_older_node_takes_an_ask_for_one_of_keys() -> None:
         {"key": [KEY] * (SLICE_KEYS + 1), "state": [1] * (SLICE_KEYS + 1)},
     ],
 )
-def test_what_cannot_be_is_refused(bad: dict[str, object]) -> None:
+def test_malformed_slice_is_rejected(bad: dict[str, object]) -> None:
     tells = peer_pb2.ExchangeTells(slices=[peer_pb2.TellSlice(**bad)])  # type: ignore[arg-type]
     with pytest.raises(BadExchange):
         decode_exchange_responses(tells)
 
 
-def test_records_count_for_what_a_frame_may_hold() -> None:
+def test_payload_estimate_includes_keys_and_records() -> None:
     assert payload(TELLS[0]) > len(KEY) + len(b"record")
     assert payload(ASKS[1]) > 0

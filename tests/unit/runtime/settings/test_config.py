@@ -1,4 +1,4 @@
-"""cluster.toml: what is read from it, every way in which it is refused, and what is written."""
+"""Parsing, validating and writing cluster.toml."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ address = "127.0.0.1:7002"
 [[node]]
 id = "n3"
 address = "127.0.0.1:7003"
-"""  # nine lines: what a test adds begins in line 10
+"""  # nine lines, so text that a test appends starts on line 10
 
 
 def refusal(text: str) -> str:
@@ -47,7 +47,7 @@ def refusal(text: str) -> str:
     return str(error.value)
 
 
-# --- what is read ---------------------------------------------------------------------------------
+# --- parsing --------------------------------------------------------------------------------------
 
 
 def test_everything_in_a_file_is_read() -> None:
@@ -106,7 +106,7 @@ def test_a_file_with_nodes_alone_gets_the_defaults() -> None:
     assert config.warnings == ()
 
 
-def test_the_default_keyspace_comes_first_wherever_it_stands() -> None:
+def test_default_keyspace_comes_first_wherever_it_is_in_the_file() -> None:
     config = parse(THREE + "[keyspace.b]\n[keyspace.default]\nr = 3\n[keyspace.a]\n")
     assert [keyspace.name for keyspace in config.keyspaces] == ["default", "b", "a"]
     assert config.keyspaces[0].r == 3
@@ -136,7 +136,7 @@ def test_a_keyspace_may_have_any_printable_name() -> None:
     assert parse(THREE + '[keyspace."körbe und mehr"]\n').keyspaces[1].name == "körbe und mehr"
 
 
-# --- what is refused ------------------------------------------------------------------------------
+# --- validation -----------------------------------------------------------------------------------
 
 
 def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
@@ -154,7 +154,7 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ),
         (
             "[zzz]\n",
-            '10: top level: unknown key "zzz": known are cluster, node, keyspace, limits',
+            '10: top level: unknown key "zzz": valid keys are cluster, node, keyspace, limits',
         ),
         (
             "[limits]\ntimeout = 3\n",
@@ -228,19 +228,19 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
             "[limits]\noutbox_bytes = 1048576\n",
             (
                 "11: [limits]: outbox_bytes is 1048576, and must be at least 4 times value_bytes, "
-                "which is 1048576: writes of large values would end the links"
+                "which is 1048576: otherwise writes of large values would overflow peer connections"
             ),
         ),
         (
             "[limits]\ntimeout_ms = 99\nheartbeat_ms = 501\n",
             (
                 "12: [limits]: silence_ms is 1000, and must be at least 2 times heartbeat_ms, "
-                "which is 501: idle peers would count as unreachable"
+                "which is 501: otherwise idle peers would be considered unreachable"
             ),
         ),
         (
             '[keyspace."a\\u001b"]\n',
-            '10: a keyspace\'s name must be printable text of 1 to 64 bytes, not "a\\x1b"',
+            '10: a keyspace name must be printable text of 1 to 64 bytes, not "a\\x1b"',
         ),
         ("[keyspace]\nn = 3\n", "10: a keyspace table needs a name: write [keyspace.NAME]"),
         ("[[limits]]\n", " [limits] must be a table, not a list"),
@@ -276,7 +276,7 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ),
     ],
 )
-def test_a_wrong_setting_is_refused_with_its_place_and_what_would_be_right(
+def test_invalid_setting_is_rejected_with_its_line_and_the_allowed_values(
     added: str, text: str
 ) -> None:
     assert refusal(THREE + added) == f"cluster.toml:{text}"
@@ -292,7 +292,7 @@ def test_a_wrong_setting_is_refused_with_its_place_and_what_would_be_right(
         ("failover_ms", 200, "flush_after_ms = 100"),
     ],
 )
-def test_a_limit_must_leave_room_for_others(key: str, least: int, beside: str) -> None:
+def test_ratios_between_limits_are_enforced(key: str, least: int, beside: str) -> None:
     text = f"{THREE}[limits]\n{beside}\n{key} = "
     assert getattr(parse(f"{text}{least}").limits, key) == least
     assert f"{key} is {least - 1}, and must be at least" in refusal(f"{text}{least - 1}")
@@ -301,7 +301,7 @@ def test_a_limit_must_leave_room_for_others(key: str, least: int, beside: str) -
 def test_all_attempts_at_a_put_must_fit_into_a_record() -> None:
     text = f"{THREE}[limits]\noutbox_bytes = 67108864\nvalue_bytes = "
     assert parse(f"{text}{8 << 20}").limits.value_bytes == 8 << 20
-    assert "may be at most 8388608 where n is 3" in refusal(f"{text}{(8 << 20) + 1}")
+    assert "must be at most 8388608 when n is 3" in refusal(f"{text}{(8 << 20) + 1}")
 
 
 @pytest.mark.parametrize(
@@ -332,7 +332,7 @@ def test_all_attempts_at_a_put_must_fit_into_a_record() -> None:
         ),
     ],
 )
-def test_a_file_of_another_shape_is_refused_too(content: str, text: str) -> None:
+def test_structurally_invalid_file_is_rejected(content: str, text: str) -> None:
     assert refusal(content) == text
 
 
@@ -345,12 +345,12 @@ def outcome(content: str) -> str:
 
 
 @given(st.text(max_size=60))
-def test_whatever_the_text_the_answer_is_a_cluster_or_a_refusal(text: str) -> None:
+def test_any_text_parses_or_raises_config_error(text: str) -> None:
     assert outcome(text).startswith("cluster.toml:")
     assert outcome(THREE + text).startswith("cluster.toml:")
 
 
-# --- what is written ------------------------------------------------------------------------------
+# --- writing --------------------------------------------------------------------------------------
 
 
 def test_a_default_cluster_has_consecutive_ports_of_this_machine() -> None:
@@ -381,7 +381,7 @@ names = st.text(st.characters(categories=("L", "N", "P", "S")), min_size=1, max_
 
 
 @given(names, names, st.floats(0, 1000), st.none() | st.integers(1, 10**6))
-def test_what_is_written_reads_back_as_the_same(
+def test_rendered_configuration_round_trips(
     name: str, rack: str, weight: float, ttl_s: int | None
 ) -> None:
     config = dataclasses.replace(
@@ -397,14 +397,14 @@ def test_what_is_written_reads_back_as_the_same(
     assert parse(render(config)) == config
 
 
-def test_a_written_file_leaves_unchanged_limits_to_the_program() -> None:
+def test_render_omits_default_limits() -> None:
     assert "[limits]" not in render(default_config())
 
 
 def test_the_documented_defaults_are_the_defaults() -> None:
     text = render_defaults()
     assert parse(text) == default_config()
-    # And so they are when every comment that shows a default is put into force.
+    # The same holds when every commented default is uncommented.
     assert parse(re.sub(r"^#(?=[a-z])", "", text, flags=re.MULTILINE)) == default_config()
 
 
@@ -425,14 +425,14 @@ def test_no_line_of_the_documented_defaults_is_too_wide_to_read() -> None:
     assert max(map(len, render_defaults().splitlines())) <= 100
 
 
-def test_the_file_at_the_top_is_the_default_cluster_of_five() -> None:
+def test_repository_cluster_toml_is_the_default_five_node_cluster() -> None:
     assert load(ROOT / "cluster.toml") == default_config(5)
 
 
-# --- birth ----------------------------------------------------------------------------------------
+# --- the initial topology -------------------------------------------------------------------------
 
 
-def test_nodes_are_numbered_in_the_order_of_the_file_at_birth() -> None:
+def test_initial_topology_numbers_nodes_in_file_order() -> None:
     config = parse(THREE.replace("n2", "zz") + "rack = 'west'\nweight = 2\n[keyspace.a]\nn = 1\n")
     born = initial_topology(config, b"c" * 16)
     assert [(member.number, member.id) for member in born.members] == [
@@ -447,7 +447,7 @@ def test_nodes_are_numbered_in_the_order_of_the_file_at_birth() -> None:
     assert all(len(row) == 3 for row in born.owner_numbers)
 
 
-def test_who_has_the_weight_0_owns_nothing_and_somebody_must_own() -> None:
+def test_node_of_weight_0_owns_nothing_and_not_all_may_have_it() -> None:
     idle = THREE.replace('id = "n2"', 'id = "n2"\nweight = 0')
     config = parse(idle + "[keyspace.default]\nn = 2\n")
     born = initial_topology(config, b"c" * 16)

@@ -1,4 +1,4 @@
-"""What a value may be, how a refusal reads, and where in the file it points."""
+"""The kinds of settings, their error messages, and the line numbers in those."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_the_highest_ports_are_left_to_metrics() -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "LocalHost", "127.0.0.2", "[::1]"])
-def test_some_hosts_are_this_machines_alone(host: str) -> None:
+def test_loopback_hosts_are_recognized(host: str) -> None:
     assert toml.is_loopback(host)
 
 
@@ -46,7 +46,7 @@ def test_a_node_id_is_a_plain_name_since_it_names_a_folder(bad: object) -> None:
     ],
     ids=lambda value: value.words if isinstance(value, toml.Kind) else "",
 )
-def test_a_kind_allows_what_its_words_say(
+def test_each_kind_accepts_only_its_values(
     kind: toml.Kind, good: list[object], bad: list[object]
 ) -> None:
     assert [value for value in good if not kind.allows(value)] == []
@@ -139,7 +139,7 @@ def test_a_file_reads_the_same_whichever_editor_saved_it(
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be"])
-def test_text_of_two_bytes_a_character_is_named(tmp_path: Path, encoding: str) -> None:
+def test_utf_16_file_gets_a_specific_error(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "c.toml"
     path.write_bytes(TEXT.encode(encoding))
     with pytest.raises(ConfigError, match="the file is UTF-16; save it as UTF-8"):
@@ -152,7 +152,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
     assert str(error.value) == f"file not found: {tmp_path / 'c.toml'}"
 
 
-def test_a_folder_is_no_configuration(tmp_path: Path) -> None:
+def test_directory_is_rejected_as_a_configuration_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as error:
         Source.read(tmp_path)
     assert str(error.value) == f"{tmp_path}: cannot be read: Is a directory"
