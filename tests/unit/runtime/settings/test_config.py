@@ -222,7 +222,10 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ("[keyspace.a]\nn = 4\n", "11: keyspace a: n is 4, more than the number of nodes, 3"),
         (
             "weight = 0\n[keyspace.a]\nn = 3\n",
-            "12: keyspace a: n is 3, more than the number of nodes, 2 (not counting nodes of weight 0)",
+            (
+                "12: keyspace a: n is 3, more than the number of nodes, 2 "
+                "(not counting nodes of weight 0)"
+            ),
         ),
         (
             "[limits]\noutbox_bytes = 1048576\n",
@@ -254,7 +257,10 @@ def test_an_address_may_be_written_as_in_a_url_or_with_blanks() -> None:
         ),
         (
             '[[node]]\nid = "n4"\naddress = "127.0.0.1:8002"\n',
-            "6: node n2 serves metrics on port 8002 (its port plus 1,000), which node n4 already uses",
+            (
+                "6: node n2 serves metrics on port 8002 (its port plus 1,000), "
+                "which node n4 already uses"
+            ),
         ),
         (
             '[[node]]\nid = "n4"\naddress = "::1:7001"\n',
