@@ -221,7 +221,7 @@ def test_a_port_in_use_is_named(alone: Nodes, taken: Callable[[int], None], offs
     assert "in use" in said
 
 
-# ---- the data directory ---------------------------------------------------------------------------
+# ---- the data directory --------------------------------------------------------------------------
 
 
 def test_a_folder_in_use_is_refused_with_its_process(cluster: Cluster) -> None:

@@ -165,7 +165,7 @@ def test_a_refusal_reaches_either_kind_of_client_as_it_is() -> None:
 def test_a_stream_that_is_not_there_is_refused_by_name() -> None:
     async def test() -> None:
         async with House() as house:
-            with pytest.raises(StreamEnded, match="no stream is called"):
+            with pytest.raises(StreamEnded, match="unknown streaming method"):
                 await (await house.dial("/test.Echo/Shout")).read()
 
     run(test)
@@ -176,7 +176,7 @@ def test_a_bug_in_a_method_is_told_to_the_node() -> None:
         async with House() as house:
             stream = await house.dial()
             await stream.write(b"bug")
-            assert (await end_of(stream)).details == "this node met a bug"
+            assert (await end_of(stream)).details == "internal error in the node"
             assert [type(crash) for crash in house.crashes] == [KeyError]
 
     run(test)

@@ -174,7 +174,7 @@ def test_what_is_no_topology_is_refused(spoil: Callable[[kv_pb2.Topology], None]
 
 
 def test_an_empty_message_is_no_topology() -> None:
-    with pytest.raises(ValueError, match="owners do not fit"):
+    with pytest.raises(ValueError, match="preference lists do not match"):
         decode_topology(kv_pb2.Topology())
 
 
