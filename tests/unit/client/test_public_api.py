@@ -1,5 +1,6 @@
 """The public API of kvclient: its compatibility with releases, its names, and its docstrings."""
 
+import dataclasses
 import inspect
 import json
 import pickle
@@ -129,3 +130,15 @@ def test_every_public_method_documents_its_arguments_result_and_errors(cls):
 @pytest.mark.parametrize("cls", [kvclient.Client, kvclient.AsyncClient])
 def test_client_constructors_document_their_arguments_and_errors(cls):
     assert documentation_faults(cls.__init__, inspect.getdoc(cls)) == []
+
+
+def test_result_classes_and_bounds_document_every_field():
+    topology_classes = {"Topology", "Member", "KeyspaceSettings"}
+    undocumented = {
+        f"{name}.{field.name}"
+        for name, cls in CLASSES.items()
+        if dataclasses.is_dataclass(cls) and name not in topology_classes
+        for field in dataclasses.fields(cls)
+        if field.init and field.name not in entry_names(inspect.getdoc(cls), "Attributes")
+    }
+    assert undocumented == set()
