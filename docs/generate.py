@@ -95,7 +95,7 @@ def amount(value: object, unit: str = "") -> str:
 
 MAIN_CLASSES = (
     "Client", "SessionClient", "Keyspace", "Collection", "TypedKeyspace", "TypedCollection",
-    "Session",
+    "Session", "Listing",
 )  # fmt: skip
 CONSTRUCTED_BY_USERS = ("Client", "Cluster", "TLS")
 
@@ -137,10 +137,24 @@ def public_members(cls: type) -> dict[str, Any]:
     }
 
 
+def class_definition(cls: type) -> ast.ClassDef:
+    """Return the syntax tree of a class.
+
+    `inspect.getsource` cannot find kvclient's public classes, whose `__module__` is the package.
+    """
+    (definition,) = (
+        statement
+        for name, module in list(sys.modules.items())
+        if name.startswith(("kvclient", "kvproto")) and vars(module).get(cls.__name__) is cls
+        for statement in ast.parse(inspect.getsource(module)).body
+        if isinstance(statement, ast.ClassDef) and statement.name == cls.__name__
+    )
+    return definition
+
+
 def field_docs(cls: type) -> dict[str, tuple[str, str]]:
     """Return the annotation (or enum value) and the docstring of each public field of a class."""
-    (definition,) = ast.parse(inspect.getsource(cls)).body
-    assert isinstance(definition, ast.ClassDef)
+    definition = class_definition(cls)
     section = ATTRIBUTES.search(inspect.cleandoc(cls.__doc__ or ""))
     entries = re.split(r"\n    (?=\S)", section[1])[1:] if section else []
     described = {
