@@ -46,7 +46,7 @@ def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
     nodes.local.signal("n4", 9)
 
     assert "saved 504 keys" in told(nodes, "backup", folder)
-    assert " 0 B new" in told(nodes, "backup", folder)
+    assert " 0 B written" in told(nodes, "backup", folder)
     assert "verified 2 backups" in told(nodes, "backup", folder, "--verify")
 
     smaller = cluster(2)
@@ -95,7 +95,7 @@ def test_what_was_restored_is_the_same_conflict_log_included(
     with larger.client() as db:
         assert [lost_of(one) for one in db.conflicts(state="settled")] == log
         assert held(db) == before
-        assert " 0 B new" in told(larger, "backup", folder)
+        assert " 0 B written" in told(larger, "backup", folder)
         assert db.incr("visits") == 6
     saved = BackupFolder(Path(folder))
     first, again = map(saved.load, saved.names())
