@@ -40,6 +40,7 @@ CHECKS = (
     ("imports", "lint-imports"),
     ("generated code", "python", "proto/generate.py", "--check"),
     ("generated sync client", "python", "client/generate_sync.py", "--check"),
+    ("generated reference pages", "python", "docs/generate.py", "--check"),
     ("types", "mypy"),
 )
 """What runs before pytest, quickest first."""
