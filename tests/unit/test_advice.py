@@ -32,9 +32,7 @@ SAFE = {
     "only if its disk is permanently lost, run `kvnode remove {} --lost`": (
         "refused if other nodes lack its data"
     ),
-    "use an empty directory": "there is no store in the folder: it is no node's",
-    "restore it from a copy of the data directory": "one small file, and the store is to be kept",
-    "restore the old value": "cluster.toml, whose old text the nodes go by",
+    "may read, write and delete all data": "a warning, not advice",
     "use another disk. Copy this node's data directory there": "the damaged one is to be kept",
     "Only if its disk is permanently lost": "replace --lost is refused likewise",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
