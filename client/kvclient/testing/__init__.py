@@ -1,4 +1,4 @@
-"""A real cluster for the tests of an application, and what can happen to it.
+"""Runs a real cluster for an application's tests, and injects faults into it.
 
     from kvclient.testing import Cluster
 
@@ -9,8 +9,8 @@
         assert db.get("k") == b"v"
         cluster.heal()
 
-It runs the `kvnode` command as a subprocess and never imports the node. docs/chaos.md tells it all;
-the fixture for pytest is in `kvclient.testing.fixture`.
+The nodes are `kvnode` subprocesses; this package never imports the server's code. The pytest
+fixture is in `kvclient.testing.fixture`. See docs/chaos.md.
 """
 
 from kvclient.testing.cluster import Cluster

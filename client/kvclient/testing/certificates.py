@@ -1,7 +1,7 @@
-"""Certificates for a kit's cluster that speaks TLS, made by its own command.
+"""Creates the certificates of a test cluster that uses TLS, by running `kvnode certs`.
 
-While the cluster is there, KVNODE_CERTS says where they are: so every client and command that this
-process starts finds them, and none shows another cluster's. Tests: tests/cluster/test_kit.py.
+While the cluster is open, KVNODE_CERTS points to them. Every client and command that this process
+starts therefore uses them, and not those of another cluster.
 """
 
 from __future__ import annotations
@@ -18,7 +18,16 @@ _VARIABLE = "KVNODE_CERTS"
 
 
 def make_certificates(command: Sequence[str], folder: Path, nodes: Iterable[NodeFiles]) -> None:
-    """Make those of a cluster's folder; `nodes` may be no members yet. Raises: KitError."""
+    """Create the certificates in a cluster's directory.
+
+    Args:
+        command: The command line that runs kvnode.
+        folder: The cluster's directory.
+        nodes: The nodes that need a certificate, including those that may join later.
+
+    Raises:
+        KitError: `kvnode certs` failed.
+    """
     more = [word for node in nodes for word in ("--node", f"{node.id}={node.address}")]
     made = subprocess.run(
         [*command, "certs", "--data", str(folder), *more],
@@ -27,11 +36,15 @@ def make_certificates(command: Sequence[str], folder: Path, nodes: Iterable[Node
         check=False,
     )
     if made.returncode:
-        raise KitError(f"no certificates: {made.stderr.strip()}")
+        raise KitError(f"cannot create the certificates: {made.stderr.strip()}")
 
 
 def use(folder: Path | None) -> Callable[[], None]:
-    """Have clients find the certificates of a cluster, or none; return what undoes it."""
+    """Point KVNODE_CERTS to the certificates in a cluster's directory, or unset it for None.
+
+    Returns:
+        A function that restores the previous value.
+    """
     before = os.environ.get(_VARIABLE)
     _set(None if folder is None else str(folder / CERTS))
     return partial(_set, before)

@@ -1,15 +1,16 @@
-"""Changes of a cluster while it serves: nodes that come and go, and a keyspace that does, and has
-fewer copies for a while.
+"""Changes a running test cluster: adds, removes, replaces and reweights nodes, and alters a
+keyspace.
 
-    begun: asked for, and waited for --> ended: the contrary asked for, and waited for
+Each scheduled change is requested and awaited, and later undone in the same way. Faults continue in
+the meantime, because the purpose is to kill or cut off nodes during rebalancing.
 
-Laws: who joins starts empty, whoever it was before; who has left ends by itself; at the end there
-are as many nodes as before, of the same weight, and the same keyspaces. A change waits for nodes
-that are away; two that concern the same node come one after the other, and no more than two go on
-at once, however slow the machine is. Faults go on meanwhile: a node that is killed or cut off while
-copies move is what this is for.
-Tests: tests/unit/client/test_testing_changing.py, tests/cluster/test_growing.py.
-Left out: choosing (kvclient/testing/schedule.py).
+Invariants:
+- A joining node starts with no data, even if it was a member before.
+- A node that has left exits by itself.
+- At the end, the cluster has the same number of nodes, weights and keyspaces as at the start.
+- A change waits for nodes that are down.
+- Changes to the same node run one after the other, and at most two changes run at once, however
+  slow the machine is.
 """
 
 from __future__ import annotations
@@ -30,16 +31,17 @@ from kvproto.change_syntax import AND, parted
 
 CHANGE_S = 180.0
 PASSING = "passing"
-"""The keyspace that comes and goes. It is another one each time, of the same name."""
+"""The name of the temporary keyspace that is repeatedly created and dropped."""
 _PASSING_KEYS = 50
 _ANSWER_S = 5.0
 _POLL_S = 0.5
-"""Whoever asks what moves costs a node some of its time."""
-_NOT_YET = "does not answer", "that is done"
-"""What is said of a newcomer that is starting, or was killed; and where copies move between nodes
-while a keyspace is to have others, or the reverse: one waits for the other."""
+"""The interval between polls of the rebalancing status. Each poll costs a node some CPU time."""
+_TEMPORARY_REFUSALS = "does not answer", "that is done"
+"""Texts of refusals that are temporary: a joining node is still starting or was killed, or
+rebalancing and a change of a keyspace's n have to wait for each other.
+"""
 _FEWER, _USUAL = (2, 1, 2), (3, 2, 2)
-"""A keyspace's n, r and w."""
+"""The two settings of (n, r, w) between which the temporary keyspace alternates."""
 
 WORDS: Mapping[str, tuple[str, str]] = {
     "add": ("add {0}", "remove {0}"),
@@ -47,45 +49,55 @@ WORDS: Mapping[str, tuple[str, str]] = {
     "replace": ("replace {0} {1}", "replace {1} {0}"),
     "weigh": ("set {0} --weight 2", "set {0} --weight 1"),
 }
-"""What each kind asks for, and what undoes it."""
+"""For each kind of change, the command that makes it and the command that undoes it."""
 
 
 class Changeable(Protocol):
-    """A cluster, as far as it is changed."""
+    """The part of `Cluster` that a `Changer` uses."""
 
     async def async_change(self, wanted: str) -> None:
-        """Have nodes come and go; return when they have."""
+        """Apply the membership change `wanted`, and wait until it is complete."""
 
     def async_client(self, **options: Any) -> AsyncClient:
-        """Return a client."""
+        """Return an `AsyncClient` for the cluster, created with `options`."""
 
 
 class Changer:
-    """Carries out the changes of a schedule."""
+    """Applies the topology changes of a schedule, and undoes them."""
 
     def __init__(
         self, cluster: Changeable, changes: Sequence[Fault], on_event: Callable[[Event], None]
     ) -> None:
-        """Do nothing yet. `on_event` is called in the event loop of `run`."""
+        """Prepare the changes without starting them.
+
+        Args:
+            cluster: The cluster to change.
+            changes: The scheduled changes.
+            on_event: Called in the event loop of `run` when a change begins or has been undone.
+        """
         self._cluster = cluster
         self._changes = changes
         self._on_event = on_event
         self._is_over = asyncio.Event()
-        self._under_way = 0
-        self._room = asyncio.Semaphore(NEWCOMERS)
+        self._active = 0
+        self._slots = asyncio.Semaphore(NEWCOMERS)
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     @property
     def is_busy(self) -> bool:
-        """Whether something has begun, and has not been undone."""
-        return self._under_way > 0
+        """Whether a change has begun and has not been undone yet."""
+        return self._active > 0
 
     def finish(self) -> None:
-        """Have `run` undo what has begun, begin nothing more, and return."""
+        """Make `run` undo the current changes, skip the remaining ones, and return."""
         self._is_over.set()
 
     async def run(self) -> None:
-        """Carry out the schedule from now on. Raises: KitError."""
+        """Apply the schedule, with its times counted from now.
+
+        Raises:
+            ExceptionGroup: Contains a KitError for each change that failed or timed out.
+        """
         origin = asyncio.get_running_loop().time()
         async with asyncio.TaskGroup() as tasks:
             for change in self._changes:
@@ -94,17 +106,18 @@ class Changer:
     async def _carry_out(self, change: Fault, origin: float) -> None:
         await self._wait_until(origin + change.at_s)
         async with AsyncExitStack() as held:
-            for name in sorted(change.nodes or (PASSING,)):  # in order, or two wait for each other
+            for name in sorted(change.nodes or (PASSING,)):  # sorted, to avoid a deadlock
                 await held.enter_async_context(self._locks[name])
-            await held.enter_async_context(self._room)  # last: who waits for a node takes none
+            # last, so that waiting for a node holds no slot
+            await held.enter_async_context(self._slots)
             if self._is_over.is_set():
                 return
-            self._under_way += 1
+            self._active += 1
             self._on_event(Event("begun", change))
             await self._make(change, is_undone=False)
             await self._wait_until(origin + change.end_s)
             await self._make(change, is_undone=True)
-            self._under_way -= 1
+            self._active -= 1
             self._on_event(Event("ended", change))
 
     async def _make(self, change: Fault, *, is_undone: bool) -> None:
@@ -118,18 +131,18 @@ class Changer:
             raise KitError(f"{change}: {error}") from error
 
     async def _wait_until(self, at: float) -> None:
-        """Return at a moment, or as soon as it is over."""
+        """Sleep until the given time, or until `finish` is called."""
         with suppress(TimeoutError):
             async with asyncio.timeout_at(at):
                 await self._is_over.wait()
 
 
 async def _make_keyspace(client: AsyncClient) -> None:
-    """Make a keyspace, use it, and alter it."""
+    """Create the temporary keyspace, fill it, and alter its settings."""
     await client.create_keyspace(PASSING, sloppy=False)
     space = client.keyspace(PASSING)
     if old := await space.get("0"):
-        raise KitError(f"a keyspace that was made anew has {old!r} of an earlier one")
+        raise KitError(f"a recreated keyspace returned {old!r}, a value from the dropped keyspace")
     for number in range(_PASSING_KEYS):
         await space.put(str(number), str(number).encode())
     await client.alter_keyspace(PASSING, resolve="siblings")
@@ -137,7 +150,7 @@ async def _make_keyspace(client: AsyncClient) -> None:
 
 
 async def _drop_keyspace(client: AsyncClient) -> None:
-    """Look whether all is in it, and drop it."""
+    """Check that the temporary keyspace still has all its keys, and drop it."""
     await _alter(client, _USUAL)
     space = client.keyspace(PASSING)
     for number in range(_PASSING_KEYS):
@@ -147,20 +160,20 @@ async def _drop_keyspace(client: AsyncClient) -> None:
 
 
 async def _alter(client: AsyncClient, numbers: tuple[int, int, int]) -> None:
-    """Have the keyspace get other numbers, as soon as no copies move between nodes."""
+    """Set the temporary keyspace's n, r and w, retrying while rebalancing is in progress."""
     n, r, w = numbers
     for _ in range(int(CHANGE_S / _POLL_S)):
         try:
             return await client.alter_keyspace(PASSING, n=n, r=r, w=w)
         except InvalidRequest as error:
-            if not _may_be_later(error):
+            if not _is_temporary(error):
                 raise
         await asyncio.sleep(_POLL_S)
-    raise KitError(f"copies move all the time: keyspace {PASSING} could not get n = {n}")
+    raise KitError(f"cannot set n = {n} for keyspace {PASSING}: rebalancing did not finish in time")
 
 
-def _may_be_later(error: KVError) -> bool:
-    return any(words in str(error) for words in _NOT_YET)
+def _is_temporary(error: KVError) -> bool:
+    return any(words in str(error) for words in _TEMPORARY_REFUSALS)
 
 
 # ---- members -----------------------------------------------------------------------------------
@@ -169,23 +182,26 @@ def _may_be_later(error: KVError) -> bool:
 async def change(
     nodes: Mapping[str, NodeProcess], watch: Callable[[int], None], wanted: str, timeout_s: float
 ) -> None:
-    """Have members of a cluster come and go; return when they have. Raises: KitError.
+    """Change a cluster's membership, and wait until the change is complete.
 
     Args:
-        nodes: all that there are or may be, by name.
-        watch: is told the pid of each that is started.
-        wanted: as for `AsyncClient.change`, without addresses.
-        timeout_s: for all of it.
+        nodes: All current and potential nodes, by id.
+        watch: Called with the pid of each node that is started.
+        wanted: The change, as for `AsyncClient.change` but without addresses.
+        timeout_s: The timeout for the whole change.
+
+    Raises:
+        KitError: The change is invalid or timed out, or a joining node crashed.
     """
     words, comes, goes = _read(wanted, nodes)
     seeds = [node.files.address for node in nodes.values() if node.pid is not None]
     for node in goes:
         node.standing = "leaving"
-    for node in comes:  # in a thread: whoever shares this loop would wait for disk and process
+    for node in comes:  # in a thread, so that disk and process I/O do not block the loop
         await asyncio.to_thread(watch, await asyncio.to_thread(node.welcome))
     try:
         async with asyncio.timeout(timeout_s), AsyncExitStack() as stack:
-            # Not entered: it connects as it is asked, and where nobody answers in time, anew.
+            # No `async with`: the client connects on first use, and again after a timeout.
             client = AsyncClient(seeds, session=False, timeout=_ANSWER_S)
             stack.push_async_callback(client.close)
             names = {node.files.id for node in comes}, {node.files.id for node in goes}
@@ -200,13 +216,13 @@ async def change(
             while any(node.pid is not None for node in goes):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
-        raise KitError(f"not done after {timeout_s:.0f} s: {wanted}") from error
+        raise KitError(f"the change did not finish within {timeout_s:.0f} s: {wanted}") from error
 
 
 def _read(
     wanted: str, nodes: Mapping[str, NodeProcess]
 ) -> tuple[str, list[NodeProcess], list[NodeProcess]]:
-    """Return the words with addresses, who comes, and who goes."""
+    """Return the command with addresses inserted, the joining nodes and the leaving nodes."""
     parts, comes, goes = parted(wanted.split()), list[NodeProcess](), list[NodeProcess]()
     try:
         for part in parts:
@@ -218,25 +234,28 @@ def _read(
                 part.insert(at + 1, comes[-1].files.address)
     except LookupError as error:
         known = ", ".join(nodes)
-        raise KitError(f"{wanted!r} names no node of {known}: see `newcomers`") from error
+        raise KitError(
+            f"{wanted!r} must name a node out of {known}; Cluster(newcomers=...) provides more "
+            "nodes"
+        ) from error
     return f" {AND} ".join(" ".join(part) for part in parts), comes, goes
 
 
 async def _pause(comes: Sequence[NodeProcess]) -> None:
-    """Wait a moment. Raises: KitError, if a newcomer has crashed."""
+    """Wait for one poll interval, or raise KitError if a joining node has crashed."""
     for node in comes:
         node.refuse_crash()
     await asyncio.sleep(_POLL_S)
 
 
 async def _is_agreed(client: AsyncClient, words: str, comes: set[str], goes: set[str]) -> bool:
-    """Ask for a change; return whether it is made. Raises: KitError, if it never can be."""
+    """Request a change, and return whether it was accepted. Raise KitError if it never can be."""
     try:
         await client.change(words)
     except KVError as error:
         if (comes or goes) and await _is_begun(client, comes, goes):
-            return True  # by an attempt of which nobody knew what became
-        if isinstance(error, InvalidRequest | UnknownKeyspace) and not _may_be_later(error):
+            return True  # an earlier attempt with an uncertain outcome was applied
+        if isinstance(error, InvalidRequest | UnknownKeyspace) and not _is_temporary(error):
             raise KitError(f"{words}: {error}") from error
         return False
     return True
@@ -259,7 +278,15 @@ async def _is_done(client: AsyncClient, comes: set[str], goes: set[str]) -> bool
 
 
 async def wait_settled(client: AsyncClient, timeout_s: float) -> bool:
-    """Wait until no copy moves any more; return whether that came."""
+    """Wait until rebalancing has finished.
+
+    Args:
+        client: A client of the cluster.
+        timeout_s: The maximum time to wait.
+
+    Returns:
+        False if the timeout passed first.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             while True:

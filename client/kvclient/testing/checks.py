@@ -1,34 +1,35 @@
-"""Checks: what a history proves about the store that answered it.
+"""Checks a recorded history of operations for consistency violations.
 
-`check` judges every read of every key by what causality, sessions and, in a strict keyspace, real
-time allow. Nothing is said of which of several concurrent writes should win.
+`check` tests every read against causality, session guarantees and, in a strict keyspace, real-time
+order. It makes no claim about which of several concurrent writes should win.
 
-One write *covers* another if its context must have held it: a put with the context of a get covers
-what that returned; a plain put or a delete covers all that its worker has seen of the key, by
-acknowledgements and by reads; and what a covered write covers. One worker is one session, as those
-of kvclient/testing/drive.py are, or part of one. Then:
+A write *covers* another if its context must have included it. A put with the context of a get
+covers the writes that the get returned. A plain put or a delete covers every write of the key that
+its worker has read or had acknowledged. Covering is transitive. Each worker is one session (as in
+`drive`), or part of one.
 
-- A worker never reads what is covered by something that it has seen, and finds absent only what a
-  delete may have removed since.
-- After the final mark, nobody reads what is covered by anything that was acknowledged or read; no
-  acknowledged value is absent unless a delete may have removed it; and where siblings are kept,
-  every write that was acknowledged or read is among them or covered by one of them.
-- No read returns siblings of which one covers another.
-- In a strict keyspace (no stand-ins, r + w > n, 2w > n), no read returns a write that had ended
-  before another began which was acknowledged before the read began; where siblings are kept, it
-  returns or covers whatever was acknowledged before it began.
-- In a timed keyspace (clocks agree, no disk is lost, 2w > n) the same holds of plain writes after
-  the final mark, whoever made them and whatever had been seen, if one ended some time before the
-  other began. Not of keys that were put with a context: those replace exactly what it names.
-- No read ever returns a write that was said to be not applied, or a value that nobody wrote.
+The rules:
+- A worker never reads a write that is covered by one it has seen. It finds a key absent only if a
+  delete may have removed the value.
+- After the final mark, no read returns a write that is covered by any acknowledged or read write.
+  No acknowledged value is absent unless a delete may have removed it. In a keyspace that keeps
+  siblings, every acknowledged or read write is among the siblings or covered by one of them.
+- No read returns two siblings of which one covers the other.
+- In a strict keyspace (no sloppy quorum, r + w > n, 2w > n), no read returns a write that ended
+  before the start of another write that was acknowledged before the read began. If siblings are
+  kept, the read returns or covers every write acknowledged before it began.
+- In a timed keyspace (clocks agree, no disk is lost, 2w > n), the same holds for plain writes after
+  the final mark, across all sessions, if one write ended some time before the other began. Keys
+  that were put with a context are exempt, because such a put replaces exactly what its context
+  covers.
+- No read returns a write that was reported as not applied, or a value that was never written.
 
-Laws: a sound history has no findings, whether its uncertain writes appear or not and however late;
-each planted error is found. Held by tests/unit/client/test_testing_checks.py and
-tests/property/test_sound_histories.py. Pure: no clock, no I/O.
-Cost: for each key quadratic bits in its writes: some 12 MB for 10,000 writes of one key, one key at
-a time.
-Source: docs/client.md; Elle and Jepsen's set and register checkers for the idea.
-Left out: expiry; cross-key claims; what a write acknowledged through hints alone may lose.
+A correct history has no findings, whether or not its uncertain writes become visible, and however
+late. Expiry, claims across keys, and the loss of writes that were acknowledged only through hints
+are not checked.
+
+Keys are checked one at a time. Memory is quadratic in a key's writes: about 12 MB for 10,000
+writes. The approach follows Elle and Jepsen's set and register checkers.
 """
 
 from __future__ import annotations
@@ -42,34 +43,41 @@ from kvclient.testing.history import NEVER, History, HistoryError, Op, Place
 from kvclient.testing.slowest import slow, slowest
 
 _CLOCKS_MS = 100.0
-"""So far may the clocks of clients be apart that follow the same nodes."""
+"""The maximum difference between the clocks of clients of the same cluster."""
 
 
 class Kind(StrEnum):
-    """What may be found."""
+    """The kinds of consistency violation."""
 
     LOST = "lost acknowledged write"
-    """An acknowledged write is gone, with nothing that replaced it."""
+    """An acknowledged write is gone, and no write replaced it."""
     ZOMBIE = "zombie"
     """A deleted value came back."""
     STALE = "stale read"
-    """A read returned what the reader, or in a strict keyspace anybody, had seen replaced."""
+    """A read returned a value that its session, or in a strict keyspace any session, had seen
+    replaced.
+    """
     PHANTOM = "visible not-applied write"
-    """A write that was said to be nowhere was read."""
+    """A read returned a write that was reported as not applied."""
     RESURFACED = "replaced sibling that came back"
-    """A read returned siblings of which one had replaced another: nothing is gone, but the replaced
-    one must be merged away again."""
+    """A read returned a sibling together with the write that had replaced it. No data is lost, but
+    the application has to merge the replaced value again.
+    """
     UNKNOWN = "value from nowhere"
-    """A value that nobody had written by then was read."""
+    """A read returned a value that had not been written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that must not be.
+    """One consistency violation.
 
     Attributes:
-        op: the read that shows it.
-        because: the write that should have been seen, or should not have; -1 if there is none.
+        kind: The kind of violation.
+        keyspace: The keyspace of the key.
+        key: The affected key.
+        op: The number of the read that revealed it.
+        because: The number of the write that was wrongly missing or visible; -1 if there is none.
+        text: A description for people.
     """
 
     kind: Kind
@@ -82,18 +90,18 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a history proves.
+    """The result of checking a history.
 
     Attributes:
-        operations: all, failed ones included.
-        ends: how they ended: ok, not_applied, uncertain, fail, and `none` for those cut short.
-        errors: failures by the name of the error.
-        worst_ms: the longest operation, however it ended.
-        findings: what must not be, in the order of the reads that show it.
-        slow: operations that took longer than a second.
-        slowest: the longest few, a line each.
-        unread: keys that nobody has read since the final mark, so that what became of them is not
-            known; None if there is no mark.
+        operations: The number of operations, including failed ones.
+        ends: The operations by outcome: ok, not_applied, uncertain, fail, or `none` if unfinished.
+        errors: The failures by error class name.
+        worst_ms: The highest latency of any operation, successful or not.
+        findings: The violations, in the order of the reads that revealed them.
+        slow: The number of operations that took longer than a second.
+        slowest: One line for each of the slowest few operations.
+        unread: The number of keys that were not read after the final mark, so that their final
+            state is unknown; None if the history has no final mark.
     """
 
     operations: int
@@ -107,21 +115,23 @@ class Verdict:
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing was found."""
+        """Whether no violation was found."""
         return not self.findings
 
     @property
     def is_complete(self) -> bool:
-        """Whether a loss would have been found, whichever key it had concerned."""
+        """Whether every key was read after the final mark, so that any lost write would have been
+        found.
+        """
         return self.unread == 0
 
     @property
     def failed(self) -> int:
-        """Operations that did not succeed."""
+        """The number of operations that did not succeed."""
         return self.operations - self.ends["ok"]
 
     def count(self, kind: Kind) -> int:
-        """How many findings are of this kind."""
+        """Return the number of findings of the given kind."""
         return sum(finding.kind is kind for finding in self.findings)
 
 
@@ -132,15 +142,19 @@ def check(
     siblings: Collection[str] = (),
     timed: Collection[str] = (),
 ) -> Verdict:
-    """Return what a history proves.
+    """Check a history for consistency violations.
 
     Args:
-        history: of one run; sound or not.
-        strict: names of the keyspaces in which real time counts.
-        siblings: names of those whose reads return all concurrent values.
-        timed: names of those in which, once all is well again, the last plain write has won.
+        history: The history of one run.
+        strict: The keyspaces in which reads must respect real-time order.
+        siblings: The keyspaces whose reads return all concurrent values.
+        timed: The keyspaces in which the last plain write must have won after convergence.
 
-    Raises: HistoryError if two writes of a key put the same value: nobody could tell them apart.
+    Returns:
+        The violations found, and statistics about the operations.
+
+    Raises:
+        HistoryError: Two writes of one key have the same value, so reads cannot tell them apart.
     """
     keys: dict[tuple[str, str], list[Op]] = {}
     for op in history.ops:
@@ -179,12 +193,12 @@ def _unread(history: History) -> int | None:
 
 
 def _is_long_before(write: Op, later: Op) -> bool:
-    """Say whether clients whose clocks agree must have stamped one write below the other."""
+    """Return whether `write` must have a lower timestamp than `later`, given agreeing clocks."""
     return write.ended != NEVER and write.ended_ms + _CLOCKS_MS < later.invoked_ms
 
 
 def _members(mask: int) -> Iterable[int]:
-    """Yield the places of the bits that are set."""
+    """Yield the positions of the set bits."""
     while mask:
         low = mask & -mask
         yield low.bit_length() - 1
@@ -193,7 +207,7 @@ def _members(mask: int) -> Iterable[int]:
 
 @dataclass(slots=True)
 class _Seen:
-    """What a session, or everybody together, knows: writes, as bits by their number."""
+    """The writes known to one session or to all sessions, as bit sets indexed by write number."""
 
     writes: int = 0
     covered: int = 0
@@ -204,7 +218,7 @@ class _Seen:
 
 
 class _Key:
-    """Judges one key: walks its events in order and keeps what each worker has seen."""
+    """Checks one key by replaying its events in order and tracking what each worker has seen."""
 
     def __init__(
         self,
@@ -225,17 +239,17 @@ class _Key:
         if len(self._by_value) < sum(op.f == "put" for op in self._writes):
             raise HistoryError(f"two writes of {ops[0].key} have the same value")
         self._deletes: list[int] = []
-        """Numbers of those that have begun, and may have taken effect."""
+        """The numbers of the deletes that have started and may have taken effect."""
         self._covers = [0] * len(self._writes)
         self._sessions: dict[int, _Seen] = {}
         self._all = _Seen()
         self._acked = 0
-        """What is acknowledged by now, as bits."""
+        """The bit set of the writes acknowledged so far."""
         self._newest_acked = -1
-        """The latest place at which a write was invoked that is acknowledged by now."""
+        """The latest start position of any write acknowledged so far."""
         self._at_invoke: dict[int, tuple[_Seen, int]] = {}
         self._returned: dict[int, int] = {}
-        """By read: what its context covers."""
+        """For each read, the writes that its context covers."""
         self._found: list[Finding] = []
         self._events = sorted(
             [(op.invoked, False, op) for op in ops]
@@ -244,7 +258,7 @@ class _Key:
         )
 
     def findings(self) -> list[Finding]:
-        """Return what must not be."""
+        """Return the violations for this key."""
         for _, is_end, op in self._events:
             if not is_end:
                 self._on_invoke(op)
@@ -254,7 +268,7 @@ class _Key:
                 self._on_read(op)
         return self._found
 
-    # ---- what is known -------------------------------------------------------------------------
+    # ---- tracking what each worker has seen ----
 
     def _on_invoke(self, op: Op) -> None:
         seen = self._sessions.setdefault(op.worker, _Seen())
@@ -284,15 +298,20 @@ class _Key:
         is_final = read.invoked > self._final_at
         looked_up = [self._by_value.get(value) for value in read.values]
         found = [write for write in looked_up if write is not None]
-        beside = self._covered_by(found)
+        covered_by_siblings = self._covered_by(found)
         for value, write in zip(read.values, looked_up, strict=True):
             if write is None or write.invoked > read.ended:
-                self._tell(Kind.UNKNOWN, read, None, f"{value} was read, which nobody had written")
+                self._report(Kind.UNKNOWN, read, None, f"read {value}, which had not been written")
             elif write.end == "not_applied":
-                self._tell(Kind.PHANTOM, read, write, f"{value} was read, which was not applied")
-            elif beside >> self._number[write.op] & 1:
-                text = f"{value} was read beside what had replaced it"
-                self._tell(Kind.RESURFACED, read, write, text)
+                self._report(
+                    Kind.PHANTOM,
+                    read,
+                    write,
+                    f"read {value}, whose write was reported as not applied",
+                )
+            elif covered_by_siblings >> self._number[write.op] & 1:
+                text = f"read {value} together with the write that had replaced it"
+                self._report(Kind.RESURFACED, read, write, text)
             else:
                 self._judge(read, write, known, newest_acked, is_final=is_final)
         if self._keeps and (is_final or self._is_strict):
@@ -304,20 +323,20 @@ class _Key:
             self._learn(write, read.worker)
 
     def _covered_by(self, writes: Iterable[Op]) -> int:
-        """Return what any of these covers."""
+        """Return the bit set of the writes that any of `writes` covers."""
         covered = 0
         for write in writes:
             covered |= self._covers[self._number[write.op]]
         return covered
 
     def _with_covered(self, writes: Sequence[Op]) -> int:
-        """Return these, and what any of them covers."""
+        """Return the bit set of `writes` and of all the writes that they cover."""
         there = self._covered_by(writes)
         for write in writes:
             there |= 1 << self._number[write.op]
         return there
 
-    # ---- judgement -----------------------------------------------------------------------------
+    # ---- checking reads ----
 
     def _judge(
         self, read: Op, write: Op, known: _Seen, newest_acked: Place, *, is_final: bool
@@ -325,19 +344,21 @@ class _Key:
         number = self._number[write.op]
         if known.covered >> number & 1:
             by = [n for n in _members(known.writes) if self._covers[n] >> number & 1]
-            self._tell_covered(read, write, [self._writes[n] for n in by], is_final=is_final)
+            self._report_covered(read, write, [self._writes[n] for n in by], is_final=is_final)
         elif self._is_strict and not self._keeps and write.ended < newest_acked:
             later = self._acked_after(write.ended, read.invoked)
-            self._tell_covered(read, write, later, is_final=is_final)
+            self._report_covered(read, write, later, is_final=is_final)
         elif self._is_timed and is_final and (later := self._acked_long_after(write, read)):
-            self._tell_covered(read, write, later, is_final=True)
+            self._report_covered(read, write, later, is_final=True)
 
-    def _tell_covered(self, read: Op, write: Op, later: Sequence[Op], *, is_final: bool) -> None:
+    def _report_covered(self, read: Op, write: Op, later: Sequence[Op], *, is_final: bool) -> None:
         deletes = [op for op in later if op.f == "delete"]
         by = (deletes or list(later))[0]
         kind = Kind.ZOMBIE if deletes else Kind.LOST if is_final else Kind.STALE
         what = "deleted" if deletes else "replaced"
-        self._tell(kind, read, by, f"{write.value} was read after operation {by.op} had {what} it")
+        self._report(
+            kind, read, by, f"{write.value} was read after operation {by.op} had {what} it"
+        )
 
     def _judge_absence(
         self, read: Op, known: _Seen, newest_acked: Place, *, is_final: bool
@@ -346,43 +367,49 @@ class _Key:
         lost = [op for op in live if op.f == "put"]
         if lost and not self._may_be_deleted(known.covered, -1):
             kind = Kind.LOST if is_final else Kind.STALE
-            self._tell(kind, read, lost[0], f"nothing was read, but {lost[0].value} is there")
+            self._report(
+                kind, read, lost[0], f"the key was absent, but should hold {lost[0].value}"
+            )
         elif self._is_strict and not self._may_be_deleted(known.covered, newest_acked):
             later = [op for op in self._acked_after(-1, read.invoked) if op.f == "put"]
             if later:
                 kind = Kind.LOST if is_final else Kind.STALE
-                text = f"nothing was read, after {later[-1].value} was acknowledged"
-                self._tell(kind, read, later[-1], text)
+                text = f"the key was absent after {later[-1].value} was acknowledged"
+                self._report(kind, read, later[-1], text)
         elif self._is_timed and is_final:
             self._judge_absence_by_time(read)
 
     def _judge_absence_by_time(self, read: Op) -> None:
-        """A value is there unless a delete began after it, or not long enough before."""
+        """Report an absent key as lost if an acknowledged put began well after every delete had
+        ended.
+        """
         deletes = [self._writes[number] for number in self._deletes]
         for put in self._acked_after(-1, read.invoked):
             if put.f == "put" and all(_is_long_before(delete, put) for delete in deletes):
-                text = f"nothing was read, but {put.value} came after every delete"
-                self._tell(Kind.LOST, read, put, text)
+                text = f"the key was absent, but {put.value} was written after every delete"
+                self._report(Kind.LOST, read, put, text)
                 return
 
     def _may_be_deleted(self, covered: int, newest_acked: Place) -> bool:
-        """Tell whether some delete may be what a read saw that ends now."""
+        """Return whether some delete can explain why a read that ends now found the key absent."""
         return any(
             self._writes[number].ended >= newest_acked and not covered >> number & 1
-            for number in reversed(self._deletes)  # it is among the last, if it is one
+            for number in reversed(self._deletes)  # a match is most likely among the latest
         )
 
     def _judge_siblings(
         self, read: Op, found: Sequence[Op], known: _Seen, *, is_final: bool
     ) -> None:
-        """Whatever was known is returned, covered by what is, or deleted for all we know."""
+        """Check that every known put is returned, covered by a returned sibling, or possibly
+        deleted.
+        """
         there = self._with_covered(found)
         for number in _members(known.writes & ~there):
             write = self._writes[number]
             deleted = any(self._covers[n] >> number & 1 for n in self._deletes)
             if write.f == "put" and not deleted:
                 text = f"{write.value} is neither among the siblings nor covered by them"
-                self._tell(Kind.LOST if is_final else Kind.STALE, read, write, text)
+                self._report(Kind.LOST if is_final else Kind.STALE, read, write, text)
 
     def _acked_after(self, ended: Place, before: Place) -> list[Op]:
         """Return the writes that began after `ended` and were acknowledged before `before`."""
@@ -391,9 +418,11 @@ class _Key:
         ]
 
     def _acked_long_after(self, write: Op, read: Op) -> list[Op]:
-        """Return the writes, acknowledged before a read, that no clock puts before this one."""
+        """Return the writes acknowledged before `read` whose timestamps must be above that of
+        `write`.
+        """
         return [op for op in self._acked_after(-1, read.invoked) if _is_long_before(write, op)]
 
-    def _tell(self, kind: Kind, read: Op, because: Op | None, text: str) -> None:
+    def _report(self, kind: Kind, read: Op, because: Op | None, text: str) -> None:
         number = -1 if because is None else because.op
         self._found.append(Finding(kind, read.keyspace, read.key, read.op, number, text))

@@ -1,13 +1,15 @@
-"""Cluster: a real cluster on this machine, and what can happen to it.
+"""`Cluster`: a real cluster on this machine, with methods that inject faults.
 
-Laws: `with` returns when every node is ready and linked with every other; at its end, also after a
-failure or a death of this process, no process, port or folder of it is left (a folder that the
-caller named, or wants to keep, stays). A method returns when what it does has happened; what then
-follows from it (a node that notices, a link that comes back) has not, unless the method says so.
-Nothing here restarts a node by itself. Only processes that this object started are touched.
-Tests: tests/cluster/test_kit.py. For people: docs/chaos.md.
-Left out: which faults to choose (kvclient/testing/schedule.py), and partitions between clients and
-nodes: clients dial nodes directly.
+Invariants:
+- Entering the `with` block returns when every node is ready and connected to every other node.
+- Leaving it frees all processes, ports and files, even after an error or if this process is killed.
+  A directory that the caller supplied or chose to keep is not removed.
+- A method returns when its action has been performed. Unless it says otherwise, it does not wait
+  for the consequences, such as other nodes noticing a failure.
+- Nodes are never restarted automatically, and only processes that this object started are touched.
+
+Network faults affect only the links between nodes: clients connect to nodes directly. See
+docs/chaos.md.
 """
 
 from __future__ import annotations
@@ -44,27 +46,33 @@ from kvproto.tls import usual
 
 NODES_MAX = 50
 READY_S = 60.0
-"""A node that recovers a large log takes its time; past this the start has failed."""
+"""The default timeout for a node to start. Recovering a large log takes a while."""
 _STATUS_S = 2.0
 _ENDINGS = (SIGKILL, SIGTERM)
 
 
 class Cluster:
-    """A cluster of `kvnode` processes on loopback ports, made for one test or run.
+    """A cluster of `kvnode` processes on loopback ports, for one test or run.
+
+    Use it as a context manager. Methods identify nodes by id ("n1", "n2", ...), and raise KitError
+    for an unknown id or if the cluster has not been opened. Times are in seconds unless a name ends
+    in `_ms`.
 
     Args:
-        nodes: how many, n1 and up; 1 to 50.
-        directory: where to keep everything, and to leave it; None: a temporary folder, removed at
-            the end.
-        settings: further text for cluster.toml, such as `[keyspace.strict]` and `[limits]`.
-        links: whether bytes between nodes go through the relay, without which nothing can be
-            partitioned or slowed. It costs some 0.1 ms of processor time an operation.
-        command: how to call kvnode, if not as the command beside this Python.
-        environment: further variables for the nodes.
-        newcomers: how many more nodes may join while it runs, named on from `nodes`.
-        is_secured: whether it speaks TLS alone; clients find the certificates by themselves.
+        nodes: The number of nodes, 1 to 50.
+        directory: Where to store the configuration, data and logs. It is kept afterwards. The
+            default is a temporary directory, which is removed.
+        settings: Additional text for cluster.toml, such as `[keyspace.strict]` and `[limits]`.
+        links: Whether traffic between nodes passes through a relay, which network partitions and
+            delays require. The relay costs about 0.1 ms of CPU time per operation.
+        command: The command line that runs kvnode. The default is the `kvnode` next to this Python.
+        environment: Additional environment variables for the nodes.
+        newcomers: The number of spare nodes that `change` can add. Their ids follow the members'
+            ids.
+        is_secured: Whether the cluster requires TLS. Clients find the certificates automatically.
 
-    Times are in seconds where a name says nothing else.
+    Raises:
+        ValueError: `nodes` is out of range.
     """
 
     def __init__(
@@ -80,7 +88,7 @@ class Cluster:
         is_secured: bool = False,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
-            raise ValueError(f"a cluster of the kit has 1 to {NODES_MAX} nodes, not {nodes}")
+            raise ValueError(f"a test cluster must have 1 to {NODES_MAX} nodes, not {nodes}")
         everyone = tuple(f"n{number}" for number in range(1, nodes + newcomers + 1))
         self.ids, self.newcomers = everyone[:nodes], everyone[nodes:]
         self._given = directory
@@ -90,13 +98,13 @@ class Cluster:
         self._more = dict(environment or {})
         self._nodes: dict[str, NodeProcess] = {}
         self._is_secured = is_secured
-        self._unuse: Callable[[], None] = lambda: None
+        self._restore_certs: Callable[[], None] = lambda: None
         self._slowed_ms: dict[str | Flow, float] = {}
         self._directory: Path | None = None
         self._links: Links | None = None
         self._ports: Ports | None = None
 
-    # ---- its life ----------------------------------------------------------------------------
+    # ---- lifecycle ----
 
     def __enter__(self) -> Self:
         try:
@@ -117,13 +125,20 @@ class Cluster:
         self.close()
 
     def open(self) -> None:
-        """Make the folder and the links; `start` starts nodes. `with` does both."""
+        """Create the cluster's directory and links without starting any node.
+
+        `start` starts the nodes. A `with` block does both.
+
+        Raises:
+            KitError: No ports are free, the directory already holds a cluster, or the certificates
+                cannot be created.
+        """
         everyone = (*self.ids, *self.newcomers)
         self._ports = Ports(len(everyone))
         self._links = Links()
         self._directory = self._given or Path(tempfile.mkdtemp(prefix="kvcluster-"))
         if self._given is None:
-            self._links.own(self._directory)  # we may be killed
+            self._links.own(self._directory)  # the relay removes it if this process is killed
         files = make_folder(
             self._directory,
             self._ports.numbers,
@@ -133,7 +148,7 @@ class Cluster:
         )
         if self._is_secured:
             make_certificates(self._command, self._directory, files.values())
-        self._unuse = use(self._directory if self._is_secured else None)
+        self._restore_certs = use(self._directory if self._is_secured else None)
         tls = usual()
         for name in everyone:
             command = self._serve(files, name)
@@ -142,22 +157,26 @@ class Cluster:
             self._nodes[name].see_off()
 
     def close(self) -> None:
-        """Kill what runs and remove what was made. Idempotent."""
+        """Kill all nodes, and release the ports and the temporary directory. Idempotent.
+
+        Raises:
+            KitError: A node did not exit after SIGKILL.
+        """
         for node in self._nodes.values():
-            node.strike()  # all, before the first is waited for
+            node.strike()  # signal all nodes before waiting for any
         try:
             for node in self._nodes.values():
                 node.kill()
         finally:
-            self._give_back()
+            self._release()
 
     def keep(self) -> None:
-        """Leave its folder at the end, as if the caller had named it: somebody is to look at it."""
+        """Keep the cluster's directory after `close`, so that it can be inspected."""
         self._given = self.directory
         self._relay.own(None)
 
-    def _give_back(self) -> None:
-        self._unuse()
+    def _release(self) -> None:
+        self._restore_certs()
         if self._directory is not None and self._given is None:
             shutil.rmtree(self._directory, ignore_errors=True)
         if self._links is not None:
@@ -166,7 +185,7 @@ class Cluster:
             self._ports.close()
 
     def _serve(self, files: Mapping[str, NodeFiles], name: str) -> list[str]:
-        """Return the command line of a node, its links opened."""
+        """Open a node's links to its peers, and return its command line."""
         config = SETTINGS if name in self.ids else NEWCOMERS
         words = ["serve", "--node", name, "--config", str(self.directory / config)]
         words += ["--data", str(files[name].folder)]
@@ -175,73 +194,99 @@ class Cluster:
                 words += ["--peer", f"{peer.id}={self._relay.open((name, peer.id), peer.port)}"]
         return [*self._command, *words]
 
-    # ---- where it is ---------------------------------------------------------------------------
+    # ---- addresses, logs and clients ----
 
     @property
     def directory(self) -> Path:
-        """Its folder; `kvnode status --data` and others find the cluster by it."""
+        """The cluster's directory. Pass it as `--data` to `kvnode status` and other commands."""
         if self._directory is None:
             raise KitError("this cluster is not open: use `with`")
         return self._directory
 
     @property
     def seeds(self) -> str:
-        """The addresses of all nodes, for any client."""
+        """The comma-separated addresses of the initial nodes, for use as a client's seeds."""
         return ",".join(self.node(name).address for name in self.ids)
 
     @property
     def running(self) -> tuple[str, ...]:
-        """Ids of the nodes whose processes live, paused ones included."""
+        """The ids of the nodes whose processes are running, including paused ones."""
         return tuple(name for name, node in self._nodes.items() if node.pid is not None)
 
     def node(self, name: str) -> NodeFiles:
-        """Return where a node is."""
+        """Return the address and file paths of the node with id `name`."""
         return self._node(name).files
 
     def pid(self, name: str) -> int | None:
-        """Return the pid of a node; None if it does not run."""
+        """Return the pid of the node with id `name`, or None if it is not running."""
         return self._node(name).pid
 
     def log(self, name: str) -> str:
-        """Return what a node has logged."""
+        """Return the log of the node with id `name`, followed by its standard error output."""
         return self.node(name).log_text()
 
     def refuse_crashed(self, *names: str) -> None:
-        """Raise KitError if a node (any, if none is named) ended by itself; with its last words."""
+        """Check that no node has exited unexpectedly.
+
+        Args:
+            *names: The nodes to check. The default is all nodes.
+
+        Raises:
+            KitError: A node has crashed. The message includes the end of its log.
+        """
         for name in names or self._nodes:
             self._node(name).refuse_crash()
 
     def metric(self, name: str, metric: str) -> float:
-        """Return a figure of a node's /metrics, named as there without `kvnode_` and `_total`.
+        """Return the value of one of a node's metrics.
 
-        Raises: KitError, if the node does not answer or has no such figure.
+        Args:
+            name: The node's id.
+            metric: The name of an unlabelled metric in /metrics, without `kvnode_` and `_total`.
+
+        Raises:
+            KitError: The node does not respond, or has no such metric.
         """
         return figure(self._node(name).page("/metrics"), metric)
 
     def client(self, **options: Any) -> Client:
-        """Return a client of this cluster; `options` are those of `kvclient.Client`."""
+        """Return a `kvclient.Client` for this cluster. `options` are passed to its constructor."""
         return Client(self.seeds, **options)
 
     def async_client(self, **options: Any) -> AsyncClient:
-        """Return a client for an event loop; `options` are those of `kvclient.AsyncClient`."""
+        """Return a `kvclient.AsyncClient` for this cluster. `options` are passed to its
+        constructor.
+        """
         return AsyncClient(self.seeds, **options)
 
     # ---- processes -------------------------------------------------------------------------------
 
     def start(self, *names: str, timeout_s: float = READY_S) -> None:
-        """Start nodes (all that do not run, if none is named); return when they are ready.
+        """Start nodes, and wait until they are ready. Nodes that have left the cluster are skipped.
 
-        Those that have left the cluster stay away.
+        Args:
+            *names: The nodes to start. The default is all initial nodes that are not running.
+            timeout_s: The maximum time to wait for each node.
 
-        Raises: KitError, with a node's last words, when it dies or is not ready in time.
+        Raises:
+            KitError: A named node is already running, or a node is not ready in time, or it exits.
+                In the last case the message includes the end of its log.
         """
         for name in names:
             if self.pid(name) is not None:
-                raise KitError(f"{name} runs already")
+                raise KitError(f"{name} is already running")
         self.revive(*(names or self.ids), timeout_s=timeout_s)
 
     def revive(self, *names: str, timeout_s: float = READY_S) -> None:
-        """Do the same for those of these that do not run, whoever else starts or ends them."""
+        """Like `start`, but skip nodes that are already running. Safe to call concurrently.
+
+        Args:
+            *names: The nodes to start.
+            timeout_s: The maximum time to wait for each node.
+
+        Raises:
+            KitError: A node exits, or is not ready in time.
+        """
         nodes = [self._node(name) for name in names]
         for node in nodes:
             if (pid := node.revive()) is not None:
@@ -250,7 +295,15 @@ class Cluster:
             until(node.is_ready, timeout_s, f"{node.files.id} is not ready")
 
     def kill(self, *names: str, signal: int = SIGKILL) -> None:
-        """Send nodes a signal. Of SIGKILL and SIGTERM the end is waited for."""
+        """Send a signal to nodes. After SIGKILL or SIGTERM, wait until they have exited.
+
+        Args:
+            *names: The nodes to signal.
+            signal: The signal to send.
+
+        Raises:
+            KitError: A node is not running, or does not exit in time.
+        """
         nodes = [self._node(name) for name in names]
         pids = [node.pid for node in nodes]
         for node in nodes:
@@ -258,7 +311,7 @@ class Cluster:
         for node, pid in zip(nodes, pids, strict=True) if signal in _ENDINGS else ():
             end_s = END_S + self._drain_s() if signal == SIGTERM else END_S
             if not node.wait(end_s):
-                raise KitError(f"{node.files.id} still runs {end_s} s after signal {signal}")
+                raise KitError(f"{node.files.id} is still running {end_s} s after signal {signal}")
             if pid is not None:
                 self._relay.forget(pid)
 
@@ -267,86 +320,165 @@ class Cluster:
         return float(tomllib.loads(self._settings).get("limits", {}).get("drain_ms", 0)) / 1_000
 
     def restart(self, *names: str) -> None:
-        """Stop nodes gracefully and start them again; return when they are ready."""
+        """Stop nodes gracefully, start them again, and wait until they are ready.
+
+        Args:
+            *names: The nodes to restart.
+
+        Raises:
+            KitError: A node is not running, or does not stop or start in time.
+        """
         self.kill(*names, signal=SIGTERM)
         self.start(*names)
 
     def pause(self, *names: str) -> None:
-        """Halt nodes as if their machines hung: connections stay, nothing is answered."""
+        """Suspend nodes with SIGSTOP, as if their machines hung. Their connections stay open.
+
+        Args:
+            *names: The nodes to pause.
+
+        Raises:
+            KitError: A node is not running, or does not stop in time.
+        """
         for name in names:
             self._node(name).pause()
 
     def resume(self, *names: str) -> None:
-        """Let halted nodes go on (all that are halted, if none is named)."""
+        """Resume paused nodes.
+
+        Args:
+            *names: The nodes to resume. The default is all paused nodes.
+
+        Raises:
+            KitError: A node is not running.
+        """
         halted = [name for name, node in self._nodes.items() if node.is_paused]
         for name in names or halted:
             self._node(name).resume()
 
     def wipe(self, *names: str) -> None:
-        """Kill nodes if they run, and remove their data; `start` brings them back empty."""
+        """Kill nodes and delete their data, but not their logs. `start` restarts them empty.
+
+        Args:
+            *names: The nodes to wipe. They do not have to be running.
+        """
         self.kill(*(name for name in names if self._node(name).pid is not None))
         for name in names:
             self.node(name).wipe()
 
-    # ---- who is a member -------------------------------------------------------------------------
+    # ---- membership ----
 
     def change(self, wanted: str, timeout_s: float = changing.CHANGE_S) -> None:
-        """Have nodes come and go: `add n6`, `remove n2`, `replace n2 n6`, `set n2 --weight 2`.
+        """Change the cluster's membership, and wait until the change is complete.
 
-        Who joins starts empty. Returns when they own their part, or have ended. Raises: KitError.
+        A joining node starts empty. The call returns when joining nodes own their partitions and
+        leaving nodes have exited.
+
+        Args:
+            wanted: The change, such as `add n6`, `remove n2`, `replace n2 n6` or `set n2 --weight
+                2`. Use the `newcomers` argument of `Cluster` to have nodes to add.
+            timeout_s: The timeout for the whole change.
+
+        Raises:
+            KitError: The change is invalid or timed out, or a joining node crashed.
         """
         asyncio.run(self.async_change(wanted, timeout_s))
 
     async def async_change(self, wanted: str, timeout_s: float = changing.CHANGE_S) -> None:
-        """Do the same in an event loop."""
+        """The async version of `change`, with the same arguments and errors."""
         await changing.change(self._nodes, self._relay.watch, wanted, timeout_s)
 
     # ---- the network -----------------------------------------------------------------------------
 
     def partition(self, groups: str | Groups) -> None:
-        """Let nodes reach each other only within groups, given or by the name of a shape.
+        """Partition the network, so that nodes can reach each other only within groups.
 
-        A node in several groups reaches them all; one in none is alone. Shapes, with the nodes in
-        order: `halves`, `bridge`, `ring`, `isolated` (n1). It takes the place of an earlier one.
+        This replaces all earlier partitions and cuts.
+
+        Args:
+            groups: Lists of node ids. A node in several groups reaches all of them, and a node in
+                none is isolated. Alternatively the name of a shape: `halves`, `bridge`, `ring` or
+                `isolated` (n1). See `shapes.groups_of`.
+
+        Raises:
+            ValueError: The shape or a node is unknown, or the shape needs more nodes.
+            KitError: The cluster was created with `links=False`.
         """
         chosen = groups_of(groups, self.ids) if isinstance(groups, str) else groups
         self.cut_flows(flows_cut(self.ids, chosen))
 
     def isolate(self, name: str) -> None:
-        """Cut one node off from all others."""
+        """Cut one node off from all others. This replaces all earlier partitions and cuts.
+
+        Args:
+            name: The node's id.
+
+        Raises:
+            KitError: The cluster was created with `links=False`.
+        """
         self._node(name)
         self.partition([[other for other in self.ids if other != name]])
 
     def cut(self, source: str, sink: str) -> None:
-        """Cut one way: what `source` sends no longer reaches `sink`. Adds to what is cut."""
+        """Cut the traffic between two nodes in one direction, in addition to earlier cuts.
+
+        Args:
+            source: The node whose traffic is blocked.
+            sink: The node that no longer receives it.
+
+        Raises:
+            KitError: The nodes are the same, or the cluster was created with `links=False`.
+        """
         self.cut_flows([*self._relay.cut_flows, self._flow(source, sink)])
 
     def cut_flows(self, flows: Iterable[Flow]) -> None:
-        """Cut exactly these flows: their bytes stall. Others are healed."""
+        """Cut exactly the given flows, and heal all others. Traffic on a cut flow stalls.
+
+        Args:
+            flows: Pairs of node ids, each as (sender, receiver).
+
+        Raises:
+            KitError: A flow leads from a node to itself, or the cluster was created with
+                `links=False`.
+        """
         if not self._has_links:
-            raise KitError("this cluster has no links to cut: it was made with links=False")
+            raise KitError("cannot cut links: this cluster was created with links=False")
         self._relay.cut([self._flow(*flow) for flow in flows])
 
     def heal(self) -> None:
-        """Undo every cut; connections that were cut are reset, and made anew by the nodes."""
+        """Undo all partitions and cuts. The affected connections are reset, and the nodes
+        reconnect.
+
+        Raises:
+            KitError: The cluster was created with `links=False`.
+        """
         self.cut_flows([])
 
     def slow(self, where: str | Flow, delay_ms: float) -> None:
-        """Delay all bytes to and from a node, or those from one node to another; 0 ends just that.
+        """Add latency to the traffic between nodes. If several delays apply, the longest is used.
 
-        Bytes that several delays concern have the longest of them.
+        Args:
+            where: A node's id for all its traffic with other nodes, or a (sender, receiver) pair.
+            delay_ms: The delay. 0 removes the delay that was set for the same `where`.
+
+        Raises:
+            KitError: The cluster was created with `links=False`.
         """
         if not self._has_links:
-            raise KitError("this cluster has no links to slow: it was made with links=False")
-        self._flows_at(where)  # or it is refused
+            raise KitError("cannot slow links: this cluster was created with links=False")
+        self._flows_at(where)  # validate before storing it
         self._slowed_ms[where] = delay_ms
-        slowed = sorted(self._slowed_ms.items(), key=lambda each: each[1])  # the longest is last
+        slowed = sorted(self._slowed_ms.items(), key=lambda each: each[1])  # the longest wins
         self._relay.slow({flow: ms for at, ms in slowed for flow in self._flows_at(at)})
 
     def wait_linked(self, timeout_s: float = 30.0) -> None:
-        """Wait until every node that runs is linked with every other one.
+        """Wait until every running node is connected to every other running node.
 
-        Raises: KitError, if that takes longer.
+        Args:
+            timeout_s: The maximum time to wait.
+
+        Raises:
+            KitError: The timeout passed.
         """
         with Client(self.seeds, session=False, timeout=timeout_s) as db:
             until(lambda: self._is_linked(db), timeout_s, "the nodes are not linked")
@@ -357,10 +489,10 @@ class Cluster:
             status = db.status(timeout=_STATUS_S)
         except KVError:
             return False
-        told = {name: one for name, one in status.items() if one is not None}
+        statuses = {name: one for name, one in status.items() if one is not None}
         return all(
-            name in told
-            and {peer for peer, state in told[name].peers.items() if state == "up"}
+            name in statuses
+            and {peer for peer, state in statuses[name].peers.items() if state == "up"}
             >= running - {name}
             for name in running
         )
@@ -368,14 +500,24 @@ class Cluster:
     # ---- clocks and disks ------------------------------------------------------------------------
 
     def skew(self, name: str, offset_ms: float) -> None:
-        """Set how far a node's wall clock is ahead; below 0 it is behind. Seen within 0.1 s."""
+        """Offset a node's wall clock. The node applies this within 0.1 s.
+
+        Args:
+            name: The node's id.
+            offset_ms: How far the clock is ahead, or behind if negative. 0 removes the offset.
+        """
         self.node(name).suffer(CLOCK_OFFSET, offset_ms)
 
     def slow_disk(self, name: str, delay_ms: float) -> None:
-        """Make every sync of a node's log take so much longer; 0 ends it. Seen within 0.1 s."""
+        """Delay every sync of a node's write-ahead log. The node applies this within 0.1 s.
+
+        Args:
+            name: The node's id.
+            delay_ms: The delay per sync. 0 removes it.
+        """
         self.node(name).suffer(SYNC_DELAY, delay_ms)
 
-    # ---- parts ---------------------------------------------------------------------------------
+    # ---- helpers ----
 
     @property
     def _relay(self) -> Links:
@@ -385,14 +527,16 @@ class Cluster:
 
     def _node(self, name: str) -> NodeProcess:
         if name not in self._nodes:
-            raise KitError(f"no node {name!r}; there are {', '.join(self._nodes) or 'none yet'}")
+            raise KitError(
+                f"unknown node {name!r}; the nodes are: {', '.join(self._nodes) or 'none yet'}"
+            )
         return self._nodes[name]
 
     def _flow(self, source: str, sink: str) -> Flow:
         self._node(source)
         self._node(sink)
         if source == sink:
-            raise KitError(f"{source} needs no network to reach itself")
+            raise KitError(f"a flow needs two different nodes, got {source} twice")
         return source, sink
 
     def _flows_at(self, where: str | Flow) -> list[Flow]:

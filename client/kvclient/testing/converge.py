@@ -1,11 +1,8 @@
-"""Whether a cluster has converged: nothing differs between the owners of a key, and nothing will.
+"""Waits until a cluster has converged, which means that all replicas of each key are equal.
 
-Decides by asking the cluster, where its nodes can tell (`AsyncClient.wait_converged`); else by
-reading every key of the run with an explanation, over and over, until all of its owners answer with
-the same versions.
-Such reads mend what differs, so the second way also brings about what it waits for; it sees no
-hints, and no keys that the run did not use.
-Tests: tests/unit/client/test_testing_converge.py.
+If the nodes can report convergence, this uses `AsyncClient.wait_converged`. Otherwise it repeatedly
+reads each key with an explanation, until all its replicas return the same versions. Those reads
+also trigger read repair. They cannot see hints, or keys that the run did not use.
 """
 
 from __future__ import annotations
@@ -20,21 +17,30 @@ from kvclient.results import ReplicaReport
 READERS = 64
 _PAUSE_S = 0.2
 _READ_S = 5.0
-_HEARD = ("record", "absent")
+_ANSWERED = ("record", "absent")
 
 Key = tuple[str, str]
-"""A keyspace and a key in it."""
+"""A (keyspace, key) pair."""
 
 
 async def wait_converged(
     client: AsyncClient, keys: Iterable[Key], timeout_s: float
 ) -> float | None:
-    """Wait until nothing differs; return after how many seconds, or None at the time-out."""
+    """Wait until the cluster has converged.
+
+    Args:
+        client: A client of the cluster.
+        keys: The keys to compare if the nodes cannot report convergence themselves.
+        timeout_s: The maximum time to wait.
+
+    Returns:
+        The seconds that it took, or None if the timeout passed or a request failed.
+    """
     loop = asyncio.get_running_loop()
     began = loop.time()
     try:
         async with asyncio.timeout(timeout_s):
-            if await _can_tell(client):
+            if await _reports_convergence(client):
                 await client.wait_converged(timeout_s)
             else:
                 await _read_until_equal(client, list(keys))
@@ -43,8 +49,8 @@ async def wait_converged(
     return loop.time() - began
 
 
-async def _can_tell(client: AsyncClient) -> bool:
-    """Tell whether nodes know what keeps them from rest: they do not, in their first versions."""
+async def _reports_convergence(client: AsyncClient) -> bool:
+    """Return whether the nodes can report convergence. Early versions cannot."""
     found = await client.convergence()
     return len(found.silent) < len(client.topology.members)
 
@@ -55,7 +61,7 @@ async def _read_until_equal(client: AsyncClient, keys: list[Key]) -> None:
 
 
 async def _unequal(client: AsyncClient, keys: Iterable[Key]) -> list[Key]:
-    """Return those whose owners differ, or do not all answer."""
+    """Return the keys whose replicas differ or do not all respond."""
     found: list[Key] = []
     waiting: Iterator[Key] = iter(keys)
 
@@ -80,7 +86,7 @@ async def _is_equal(client: AsyncClient, keyspace: str, key: str) -> bool:
 
 
 def agree(replicas: Iterable[ReplicaReport]) -> bool:
-    """Tell whether all owners have answered, with the same versions."""
+    """Return whether all primary replicas in `replicas` responded with the same versions."""
     owners = [each for each in replicas if each.is_primary]
     versions = {frozenset(each.versions) for each in owners}
-    return len(versions) == 1 and all(each.answer in _HEARD for each in owners)
+    return len(versions) == 1 and all(each.answer in _ANSWERED for each in owners)

@@ -1,13 +1,13 @@
-"""Drives a load: its clients and workers, from the first operation to the last reads.
+"""Runs a workload's clients and workers, from the first operation to the final reads.
 
-    prepare --> load, for its seconds --> (whoever drives heals the cluster) --> final reads
+    prepare --> run the load --> (the caller heals the cluster) --> final reads
 
-Laws: each worker has a session of its own, over one of a few connections; workers end by
-themselves, within the time-out of their last operation; a worker that crashes ends the run with its
-error; the final reads read every key of the history, as somebody who has seen nothing, and ask
-again where they got no answer, as far as their time allows.
-Tests: tests/unit/client/test_testing_drive.py, tests/cluster/test_kit.py.
-Left out: faults (kvclient/testing/nemesis.py).
+Invariants:
+- Each worker has its own session, on one of a few shared clients.
+- Workers stop by themselves, within the timeout of their last operation.
+- If a worker crashes, the run ends with its exception.
+- The final reads cover every key in the history, use no session, and are retried while time
+  remains.
 """
 
 from __future__ import annotations
@@ -24,37 +24,47 @@ from kvclient.testing.history import Recorder
 from kvclient.testing.workloads import WORKLOADS, Load, Pace, Tally, Worker, Workload
 
 READERS = 64
-"""Final reads at once."""
+"""The number of concurrent final reads."""
 READ_ALL_S = 120.0
-"""A cluster that is not well may take seconds to refuse each read."""
+"""The time limit for the final reads. An unhealthy cluster can take seconds to refuse each one."""
 READER = 1_000_000
-"""The number of the worker that reads at the end: no other has it."""
+"""The worker number that is reserved for the final reads."""
 _FINAL_RATE = 5_000.0
 _AGAIN_S = 0.2
-"""A reader who got no answer waits for so long: some are refused at once, for all of READ_ALL_S."""
+"""The pause after a failed final read, so that immediate refusals cause no busy loop."""
 _FREEZE_S = 1.0
 
 
 async def drive(seeds: str, load: Load, recorder: Recorder, tally: Tally) -> None:
-    """Put a load on a cluster until its time is over."""
+    """Run a load against a cluster for `load.seconds`. Failed operations are recorded, not raised.
+
+    Args:
+        seeds: The cluster's addresses.
+        load: The workloads and their parameters.
+        recorder: Records every operation.
+        tally: Receives running totals.
+
+    Raises:
+        KVError: A client could not connect.
+    """
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(AsyncClient(seeds, timeout=load.timeout_s))
             for _ in range(min(load.clients, load.workers))
         ]
-        staff = list(_staff(load, clients, recorder, tally))
-        stack.push_async_callback(_end, loop.create_task(_keep_out_of_the_way()))
-        await _all(_prepare(workload, worker) for workload, worker in staff)
+        workers = list(_workers(load, clients, recorder, tally))
+        stack.push_async_callback(_end, loop.create_task(_freeze_garbage()))
+        await _all(_prepare(workload, worker) for workload, worker in workers)
         end_s = loop.time() + load.seconds
-        await _all(_work(workload, worker, end_s) for workload, worker in staff)
+        await _all(_work(workload, worker, end_s) for workload, worker in workers)
 
 
-async def _keep_out_of_the_way() -> None:
-    """Keep the collector of garbage off the history, which only grows.
+async def _freeze_garbage() -> None:
+    """Keep the garbage collector from scanning the history, which only grows.
 
-    Each time that it went through a million operations all clients of this process stood still for
-    half a second, and on busy processors for more than one, which then was the cluster's fault.
+    Scanning a million operations stalls all clients in this process for half a second or more,
+    which would be reported as the cluster's latency.
     """
     is_ours = not gc.get_freeze_count()
     try:
@@ -62,7 +72,7 @@ async def _keep_out_of_the_way() -> None:
             gc.freeze()
             await asyncio.sleep(_FREEZE_S)
     finally:
-        if is_ours:  # else whoever froze something wants it to stay so
+        if is_ours:  # otherwise the application froze objects itself, and they must stay frozen
             gc.unfreeze()
 
 
@@ -71,10 +81,10 @@ async def _end(task: asyncio.Task[None]) -> None:
     await asyncio.gather(task, return_exceptions=True)
 
 
-def _staff(
+def _workers(
     load: Load, clients: list[AsyncClient], recorder: Recorder, tally: Tally
 ) -> Iterator[tuple[Workload, Worker]]:
-    """Yield each worker with what it does; each is a user of its own."""
+    """Yield each worker with its workload. Each worker has its own session."""
     pace = Pace(load.rate)
     chosen = [WORKLOADS[name] for name in load.workloads]
     for number in range(load.workers):
@@ -107,7 +117,18 @@ async def _work(workload: Workload, worker: Worker, end_s: float) -> None:
 async def read_all(
     seeds: str, load: Load, recorder: Recorder, tally: Tally, *, limit_s: float = READ_ALL_S
 ) -> None:
-    """Read every key of the history until it was answered, or the limit is reached."""
+    """Read every key in the history, retrying failed reads until the time limit.
+
+    Args:
+        seeds: The cluster's addresses.
+        load: Supplies the timeout of each read.
+        recorder: Supplies the keys, and records the reads.
+        tally: Receives running totals.
+        limit_s: The time limit for all reads.
+
+    Raises:
+        KVError: The client could not connect.
+    """
     loop = asyncio.get_running_loop()
     end_s = loop.time() + limit_s
     waiting = deque(dict.fromkeys((op.keyspace, op.key) for op in recorder.history.ops))

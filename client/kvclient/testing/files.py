@@ -1,14 +1,16 @@
-"""The folder of a kit's cluster: what `kvnode serve` reads, and where each node's things are.
+"""The directory of a test cluster: its configuration, and each node's files.
 
-    DIR/cluster.toml   members, keyspaces, limits       DIR/<id>/           a node's data
-    DIR/newcomers.toml the same, and nodes that may join, if there are any
-    DIR/cluster.key    the cluster's id and key         DIR/<id>/node.log   its log
-    DIR/faults/<id>/   what its clock and disk suffer   DIR/<id>.err        what it complains of
-    DIR/history.jsonl  what clients were told, if somebody records it
+    DIR/cluster.toml     members, keyspaces and limits
+    DIR/newcomers.toml   the same plus the spare nodes, if there are any
+    DIR/cluster.key      the cluster's id and key
+    DIR/<id>/            a node's data
+    DIR/<id>/node.log    its log
+    DIR/<id>.err         its standard error output
+    DIR/faults/<id>/     its injected clock and disk faults
+    DIR/history.jsonl    the history of operations, if it is recorded
 
-Laws: the folder looks as `kvnode up` would have made it, so that other commands find the cluster by
-`--data DIR`; a fault is one file, replaced whole.
-Tests: tests/unit/client/test_testing_files.py.
+The layout is that of `kvnode up`, so other commands find the cluster with `--data DIR`. Each fault
+is one file, which is replaced atomically.
 """
 
 from __future__ import annotations
@@ -24,28 +26,28 @@ from pathlib import Path
 LOG = "node.log"
 SETTINGS = "cluster.toml"
 NEWCOMERS = "newcomers.toml"
-"""What those are started with that are no members: it names them."""
+"""The configuration for the spare nodes, which are not in cluster.toml."""
 CERTS = "certs"
 HISTORY = "history.jsonl"
 CLOCK_OFFSET = "clock_offset_ms"
 SYNC_DELAY = "sync_delay_ms"
 FAULTS_VARIABLE = "KVNODE_FAULTS"
-"""Tells a node where its faults are. It looks for none unless this is set."""
+"""The environment variable with a node's fault directory. Without it, a node injects no faults."""
 
 
 class KitError(Exception):
-    """What was asked of the cluster cannot be done; the text says why."""
+    """The test cluster could not do what was requested. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFiles:
-    """Where one node is.
+    """The address and file paths of one node.
 
     Attributes:
-        id: n1 and up.
-        port: for clients and peers, on 127.0.0.1.
-        folder: of its data, and of its log.
-        faults: of what its clock and disk are to suffer.
+        id: The node's id: n1, n2 and so on.
+        port: Its port on 127.0.0.1, for clients and peers.
+        folder: Its data directory, which also holds its log.
+        faults: The directory of its injected clock and disk faults.
     """
 
     id: str
@@ -55,26 +57,28 @@ class NodeFiles:
 
     @property
     def address(self) -> str:
-        """Where clients reach it."""
+        """The node's address, as host:port."""
         return f"127.0.0.1:{self.port}"
 
     @property
     def log(self) -> Path:
-        """What happens to it."""
+        """The path of the node's log."""
         return self.folder / LOG
 
     @property
     def complaints(self) -> Path:
-        """What its latest process wrote to standard error: the log is rotated, by the node."""
+        """The path of the latest process's standard error. It is separate because the node rotates
+        its log.
+        """
         return self.folder.with_name(f"{self.id}.err")
 
     def log_text(self) -> str:
-        """Return what it has logged, then what it complains of; nothing if it never ran."""
+        """Return the node's log followed by its standard error output; empty if it never ran."""
         files = (self.log, self.complaints)
         return "".join(file.read_text("utf-8", "replace") for file in files if file.exists())
 
     def wipe(self) -> None:
-        """Remove its data, and leave its logs."""
+        """Delete the node's data, but keep its logs."""
         if not self.folder.exists():
             return
         for path in sorted(self.folder.iterdir()):
@@ -84,7 +88,12 @@ class NodeFiles:
                 path.unlink()
 
     def suffer(self, fault: str, amount_ms: float) -> None:
-        """Set a fault; 0 ends it."""
+        """Inject a fault into the node.
+
+        Args:
+            fault: `CLOCK_OFFSET` or `SYNC_DELAY`.
+            amount_ms: The offset or delay. 0 removes the fault.
+        """
         draft = self.faults / f"{fault}.new"
         draft.write_text(f"{amount_ms}\n")
         draft.replace(self.faults / fault)
@@ -98,19 +107,23 @@ def make_folder(
     newcomers: int = 0,
     is_secured: bool = False,
 ) -> dict[str, NodeFiles]:
-    """Make a cluster's folder; return its nodes by id.
+    """Create a cluster's directory and configuration.
 
     Args:
-        directory: where; there must be no cluster in it yet.
-        ports: of the nodes.
-        settings: further text for cluster.toml, such as keyspaces and limits.
-        newcomers: how many of them, the last ones, are no members yet.
-        is_secured: whether they speak TLS, by certificates that are still to be made.
+        directory: The directory to use.
+        ports: One port for each node.
+        settings: Additional text for cluster.toml, such as keyspaces and limits.
+        newcomers: How many of the last nodes are spares and not yet members.
+        is_secured: Whether to enable TLS. The certificates have to be created separately.
 
-    Raises: KitError.
+    Returns:
+        The nodes by id.
+
+    Raises:
+        KitError: The directory already holds a cluster.
     """
     if (directory / SETTINGS).exists():
-        raise KitError(f"there is a cluster in {directory} already")
+        raise KitError(f"{directory} already contains a cluster")
     nodes = {
         f"n{number}": NodeFiles(
             f"n{number}",
@@ -134,13 +147,13 @@ def make_folder(
 
 
 def _described(nodes: Sequence[NodeFiles], certs: str, settings: str) -> str:
-    """Return a cluster.toml."""
+    """Return the text of a cluster.toml."""
     named = [f'[[node]]\nid = "{node.id}"\naddress = "{node.address}"\n' for node in nodes]
     return "\n".join([f'[cluster]\nname = "kit"\n{certs}', *named, settings])
 
 
 def _write_key(path: Path, nodes: list[str]) -> None:
-    """Write the file that every node of a cluster needs, readable by its owner alone."""
+    """Write cluster.key, readable only by its owner."""
     born = {"cluster_id": secrets.token_hex(16), "key": secrets.token_hex(32), "nodes": nodes}
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "w", encoding="ascii") as file:

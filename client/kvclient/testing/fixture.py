@@ -1,17 +1,16 @@
-"""The pytest plugin: `pytest_plugins = ["kvclient.testing.fixture"]` in a conftest.py.
+"""The pytest plugin. Enable it with `pytest_plugins = ["kvclient.testing.fixture"]` in conftest.py.
 
     @pytest.mark.kvcluster(nodes=5)
-    def test_a_death_is_not_noticed(kvcluster):
+    def test_read_survives_a_node_failure(kvcluster):
         with kvcluster.client() as db:
             db.put("k", b"v")
             kvcluster.kill("n2")
             assert db.get("k") == b"v"
 
-Decides nothing but the life of a cluster: one for each test, 3 nodes unless the marker says
-otherwise; its arguments are those of `Cluster`. Laws: nothing is left behind, whatever the test
-does; when a test fails, the report shows the end of what each node has logged.
-Tests: tests/unit/client/test_testing_fixture.py, tests/cluster/test_kit.py.
-This module alone imports pytest, which the client does not need.
+Each test gets its own cluster, of 3 nodes by default. The marker takes the arguments of `Cluster`.
+The cluster is always cleaned up, and the report of a failed test shows the end of each node's log.
+
+This is the only module of the client that imports pytest.
 """
 
 from __future__ import annotations
@@ -25,23 +24,30 @@ from kvclient.testing.probes import lacks
 
 _CLUSTER = pytest.StashKey[Cluster]()
 _LOG_TAIL = 4_000
-_MARKER = "kvcluster(nodes=3, **options): what cluster the fixture of this name gives"
+_MARKER = "kvcluster(nodes=3, **options): the arguments of Cluster for the kvcluster fixture"
 
 
 def requires(*needs: str) -> pytest.MarkDecorator:
-    """Return a mark that skips a test, with the reason, where the machine lacks one of `needs`."""
+    """Return a mark that skips a test, with the reason, if this machine lacks a capability.
+
+    Args:
+        *needs: Any of "linux", "root", "strace" and "tmpfs".
+
+    Raises:
+        ValueError: A capability is unknown.
+    """
     missing = lacks(*needs)
     return pytest.mark.skipif(bool(missing), reason=missing or "nothing is missing")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the marker known."""
+    """Register the `kvcluster` marker."""
     config.addinivalue_line("markers", _MARKER)
 
 
 @pytest.fixture
 def kvcluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Give a cluster of real nodes, linked and ready."""
+    """Provide a running `Cluster` whose nodes are ready and connected."""
     mark = request.node.get_closest_marker("kvcluster")
     options = dict(mark.kwargs) if mark else {}
     with Cluster(*(mark.args if mark else ()), **options) as cluster:
@@ -53,7 +59,7 @@ def kvcluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Show what the nodes have said with a failure of the test itself."""
+    """Add the end of each node's log to the report of a failed test."""
     report = yield
     cluster = item.stash.get(_CLUSTER, None)
     if report.failed and report.when == "call" and cluster is not None:

@@ -1,23 +1,26 @@
-"""Histories: what a run's clients asked for, when, and what they were told.
+"""Records and reads histories: the operations of a run, with their timing and results.
 
-As a file, JSON lines, two for each operation, in the order in which they happened in one process:
+A history file is JSON Lines, with two lines per operation, in the order of events in one process:
 
     {"op": 7, "worker": 3, "type": "invoke", "f": "put", "key": "r3", "value": "3.12", "time_ms": 1}
     {"op": 7, "worker": 3, "type": "ok", "f": "put", "key": "r3", "time_ms": 3.4, "nodes": ["n1"]}
 
-`type` is `invoke`, or how it ended: `ok`; for a write `not_applied` (certainly nowhere) or
-`uncertain` (may be or become visible); for a read `fail`. `f` is `put`, `get` or `delete`. A put
-has its `value`; the end of a get has what it returned (null: absent), and under `siblings` all
-concurrent values where the keyspace keeps them. `context` names the get whose context a put used.
-`keyspace` is left out for `default`, `error` is there after a failure. A line {"type": "fault"}
-says in its `text` that one has begun or ended. A line {"type": "final"} says that faults are over
-and the cluster has converged: what was acknowledged must be read then.
+- `type` is `invoke` or the outcome: `ok`, `not_applied` or `uncertain` for a write, and `ok` or
+  `fail` for a read.
+- `f` is `put`, `get` or `delete`.
+- `value` is the value of a put, or the result of a get (null if absent). It is a short token that
+  is unique in the history. `siblings` lists all concurrent values if the keyspace keeps them.
+- `context` is the number of the get whose context a put used.
+- `keyspace` is omitted for `default`, and `error` is present after a failure.
+- A line of type `fault` says in its `text` that a fault began or ended.
+- A line of type `final` (the final mark) says that all faults are over and the cluster has
+  converged. Every acknowledged write must be readable from then on.
 
-Laws: what `Recorder` writes `read` reads back as the same operations; an operation without an end
-counts as uncertain, since it may have taken effect; places in the order, not clocks, say what came
-before what; a last line that was cut short, as by the death of its writer, counts as not written.
-Tests: tests/unit/client/test_testing_history.py.
-Left out: values' bytes. A value is a short token that no other write of the history has.
+Invariants:
+- `read` returns the same operations that `Recorder` wrote.
+- An operation without an outcome counts as uncertain.
+- The order of events is given by their position, not by their times.
+- A truncated last line, such as a killed writer leaves, is ignored.
 """
 
 from __future__ import annotations
@@ -32,29 +35,40 @@ from kvclient.errors import KVError
 
 DEFAULT: Final = "default"
 NEVER: Final = 1 << 62
-"""The place of an end that did not come."""
+"""The position of an event that never happened."""
 ENDS = ("ok", "not_applied", "uncertain", "fail")
 WRITES = ("put", "delete")
 TOKEN_CHARS = 64
 
 T = TypeVar("T")
 Place: TypeAlias = int
-"""Where in the history an event stands, from 0."""
+"""The position of an event in the history, starting at 0."""
 
 
 class HistoryError(Exception):
-    """A file is no history; the text names the line."""
+    """A history is malformed. For a file, the message names the line."""
 
 
 @dataclass(slots=True)
 class Op:
-    """One operation.
+    """One recorded operation.
 
     Attributes:
-        end: how it ended; None while it has not.
-        values: what a get returned, all siblings; empty when absent.
-        context: the op of the get whose context a put used; None for a plain one.
-        nodes: who acknowledged.
+        op: The operation's number.
+        worker: The number of the worker that ran it.
+        f: "put", "get" or "delete".
+        keyspace: The keyspace.
+        key: The key.
+        value: The value of a put.
+        context: The number of the get whose context a put used; None for a plain put.
+        invoked: The position of its start in the history.
+        invoked_ms: The time of its start.
+        end: Its outcome, one of `ENDS`; None while it is unfinished.
+        ended: The position of its end, or `NEVER`.
+        ended_ms: The time of its end.
+        values: The values that a get returned, including all siblings; empty if the key was absent.
+        nodes: The nodes that acknowledged a write.
+        error: The class name of its error, if it failed.
     """
 
     op: int
@@ -75,18 +89,18 @@ class Op:
 
     @property
     def is_write(self) -> bool:
-        """Whether it is a put or a delete."""
+        """Whether the operation is a put or a delete."""
         return self.f in WRITES
 
     @property
     def latency_ms(self) -> float | None:
-        """How long it took; None if it never ended."""
+        """The operation's latency; None if it never finished."""
         return None if self.end is None else self.ended_ms - self.invoked_ms
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A fault has begun or ended."""
+    """The start or end of a fault, as recorded in a history."""
 
     text: str
     time_ms: float
@@ -98,21 +112,26 @@ class History:
 
     ops: list[Op] = field(default_factory=list)
     faults: list[Mark] = field(default_factory=list)
-    """In the order in which they came."""
+    """The starts and ends of faults, in order."""
     final_at: Place = NEVER
-    """From here on the cluster had converged."""
+    """The position of the final mark, from which on the cluster had converged."""
 
 
 class Recorder:
-    """Records the operations of one process, in memory and as lines.
+    """Records the operations of one process, in memory and optionally as JSON Lines.
 
-    Not for several threads: an event loop is what makes the order one.
+    It is not thread-safe: a single event loop is what gives the events a total order.
     """
 
     def __init__(
         self, lines: TextIO | None = None, now: Callable[[], float] = time.monotonic
     ) -> None:
-        """Begin at 0 ms. Lines go to `lines` as they happen, if there is one."""
+        """Start an empty history at 0 ms.
+
+        Args:
+            lines: A text file to which each event is written as it happens.
+            now: The clock, in seconds.
+        """
         self.history = History()
         self._lines = lines
         self._now = now
@@ -129,7 +148,19 @@ class Recorder:
         keyspace: str = DEFAULT,
         context: int | None = None,
     ) -> Op:
-        """Record that an operation begins; it is to be ended by one of the other methods."""
+        """Record the start of an operation.
+
+        Args:
+            worker: The number of the worker that runs it.
+            f: "put", "get" or "delete".
+            key: The key.
+            value: The value of a put: a unique token of at most `TOKEN_CHARS` characters.
+            keyspace: The keyspace.
+            context: The number of the get whose context a put uses.
+
+        Returns:
+            The operation, to be passed to `ok` or `failed` when it ends.
+        """
         assert value is None or len(value) <= TOKEN_CHARS, "values are short tokens"
         number, now_ms = len(self.history.ops), self._now_ms()
         op = Op(number, worker, f, keyspace, key, value, context, self._next(), now_ms)
@@ -138,12 +169,23 @@ class Recorder:
         return op
 
     def ok(self, op: Op, values: Sequence[str] = (), nodes: Sequence[str] = ()) -> None:
-        """Record success: what a get returned, or who holds a write."""
+        """Record that an operation succeeded.
+
+        Args:
+            op: The result of `invoke`.
+            values: The values that a get returned.
+            nodes: The nodes that acknowledged a write.
+        """
         op.values, op.nodes = tuple(values), tuple(nodes)
         self._end(op, "ok")
 
     def failed(self, op: Op, error: KVError) -> None:
-        """Record a failure, and what may be concluded from it."""
+        """Record that an operation failed.
+
+        Args:
+            op: The result of `invoke`.
+            error: The error. Its `outcome` decides whether a write is `not_applied` or `uncertain`.
+        """
         op.error = type(error).__name__
         if not op.is_write:
             self._end(op, "fail")
@@ -151,14 +193,14 @@ class Recorder:
             self._end(op, "not_applied" if error.outcome == "not applied" else "uncertain")
 
     def fault(self, text: str) -> None:
-        """Record that a fault has begun or ended."""
+        """Record the start or end of a fault, described by `text`."""
         self._next()
         mark = Mark(text, self._now_ms())
         self.history.faults.append(mark)
         self._write(_fault_line, mark)
 
     def final(self) -> None:
-        """Record that faults are over and the cluster has converged."""
+        """Record the final mark: all faults are over, and the cluster has converged."""
         self.history.final_at = self._next()
         self._write(_final_line, self._now_ms())
 
@@ -218,7 +260,11 @@ def _final_line(time_ms: float) -> dict[str, Any]:
 
 
 def read(lines: Iterable[str]) -> History:
-    """Return the history that the lines of a file hold. Raises: HistoryError."""
+    """Parse the lines of a history file.
+
+    Raises:
+        HistoryError: A line is malformed. The message gives its number.
+    """
     history, by_number = History(), dict[int, Op]()
     unfinished: HistoryError | None = None
     for number, text in enumerate(lines):

@@ -1,10 +1,11 @@
-"""The kit's end of the relay: starts it, gives it orders, and ends it.
+"""Starts, controls and stops the relay process that carries the traffic between nodes.
 
-Laws: an order has been obeyed when its method returns; what is not cut and not slowed by the last
-order is as it was; the relay ends with us, whatever happens to us, and with it the nodes and their
-folder.
-Tests: tests/unit/client/test_testing_links.py. Left out: what a cut does to a connection:
-kvclient/testing/relay.py.
+Invariants:
+- When a method returns, the relay has executed its command.
+- `cut` and `slow` each replace the previous setting: flows that they do not list are back to
+  normal.
+- The relay exits when this process does, for any reason. It then kills the nodes and removes their
+  temporary directory.
 """
 
 from __future__ import annotations
@@ -26,13 +27,14 @@ _END_S = 10.0
 
 
 class Links:
-    """All links between the nodes of a cluster, through one relay process.
+    """The links between the nodes of a cluster, all carried by one relay process.
 
-    May be used from several threads.
+    It is thread-safe. All methods except `close` raise KitError if the relay has exited or rejects
+    a command.
     """
 
     def __init__(self) -> None:
-        """Start the relay; it carries nothing yet."""
+        """Start the relay, without any links."""
         self._lock = threading.Lock()
         self._cut: dict[Flow, None] = {}
         self._process = subprocess.Popen(
@@ -44,40 +46,54 @@ class Links:
 
     @property
     def cut_flows(self) -> tuple[Flow, ...]:
-        """What is cut now."""
+        """The flows that are currently cut."""
         return tuple(self._cut)
 
     def open(self, flow: Flow, port: int) -> str:
-        """Open the link from one node to another, which listens at `port`; return its address."""
+        """Open a link from one node to another.
+
+        Args:
+            flow: The ids of the connecting node and of the target node.
+            port: The port on which the target listens.
+
+        Returns:
+            The address that the connecting node must use for the target.
+        """
         answer = self._order(do="link", name=flow, host="127.0.0.1", port=port)
         return f"127.0.0.1:{answer['port']}"
 
     def cut(self, flows: Iterable[Flow]) -> None:
-        """Stall exactly these; what was cut and is not among them is healed."""
+        """Stall exactly the given (sender, receiver) flows, and heal all others."""
         self._cut = dict.fromkeys(flows)
         self._order(do="cut", flows=list(self._cut))
 
     def slow(self, delays_ms: Mapping[Flow, float]) -> None:
-        """Hold the bytes of exactly these back, each for so many milliseconds; 0 is none."""
+        """Delay each flow in `delays_ms` by its number of milliseconds, and remove all other
+        delays.
+        """
         self._order(do="delay", flows=[(*flow, ms) for flow, ms in delays_ms.items()])
 
     def watch(self, pid: int) -> None:
-        """Have a process killed if we end without `close`."""
+        """Make the relay kill the process `pid` when it exits, even if `close` is never called."""
         self._order(do="watch", pid=pid)
 
     def forget(self, pid: int) -> None:
-        """Watch a process no longer: it has ended, and its pid may come to name another."""
+        """Stop watching the process `pid`, because it has exited and its pid may be reused."""
         self._order(do="forget", pid=pid)
 
     def own(self, folder: Path | None) -> None:
-        """Have this folder, and no other, removed when we end, however that is; None: none."""
+        """Make the relay remove `folder` when it exits. This replaces any earlier one; None clears
+        it.
+        """
         self._order(do="own", folder=None if folder is None else str(folder.absolute()))
 
     def close(self) -> None:
-        """End the relay; what it still watches is killed, what it owns removed. Idempotent."""
+        """Stop the relay, which kills the watched processes and removes its directory.
+        Idempotent.
+        """
         stdin, stdout = self._pipes()
         with self._lock:
-            with contextlib.suppress(OSError):  # it may be dead, with an order unread
+            with contextlib.suppress(OSError):  # the relay may have died with a command unread
                 stdin.close()
             try:
                 self._process.wait(_END_S)

@@ -1,14 +1,17 @@
-"""The nemesis: carries out a schedule of faults on a cluster, and undoes them.
+"""The nemesis, which injects the faults of a schedule into a cluster and undoes them.
 
-Laws: each fault is undone when its time is over, and all are when the nemesis ends, whatever ended
-it; what takes longer than planned (a node's start) puts off all that follows, so that faults never
-meet which were not meant to; faults on one thing that overlap are undone together with the last; a
-fault that finds its node in no state to suffer it (a dead one to be paused) is passed over and
-told. A node that does not come back is an error, and ends the run; so is one to be wiped that has
-crashed, whose end nobody would learn of.
-Tests: tests/unit/client/test_testing_nemesis.py.
-Left out: choosing (kvclient/testing/schedule.py), and changes of the cluster itself, which go on
-beside this (kvclient/testing/changing.py).
+Invariants:
+- Each fault is undone when its time is over. All faults are undone when the nemesis stops, for any
+  reason.
+- A step that takes longer than planned, such as starting a node, delays all later steps, so faults
+  overlap only if the schedule says so.
+- Overlapping faults of one kind on the same nodes are undone when the last of them ends.
+- A fault that does not apply to its node's state, such as pausing a dead node, is skipped and
+  reported as "passed over".
+- The run fails if a node does not restart, or if a node that is to be wiped has crashed. Wiping
+  would hide the crash.
+
+Topology changes run concurrently, in `changing`.
 """
 
 from __future__ import annotations
@@ -26,66 +29,72 @@ What: TypeAlias = Literal["begun", "ended", "passed over"]
 
 
 class Sufferer(Protocol):
-    """A cluster, as far as it is made to suffer."""
+    """The part of `Cluster` that a `Nemesis` uses. See `Cluster` for the arguments and errors."""
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """All nodes."""
+        """The ids of the initial nodes."""
 
     @property
     def newcomers(self) -> tuple[str, ...]:
-        """Those that may be there at times."""
+        """The ids of the spare nodes, which may join temporarily."""
 
     @property
     def running(self) -> tuple[str, ...]:
-        """Those whose processes live."""
+        """The ids of the nodes whose processes are running."""
 
     def refuse_crashed(self, *names: str) -> None:
-        """Raise KitError if a node ended by itself."""
+        """Raise KitError if a node has exited unexpectedly."""
 
     def kill(self, *names: str) -> None:
         """Kill nodes."""
 
     def revive(self, *names: str) -> None:
-        """Start nodes that do not run, unless they have left; return when they are ready."""
+        """Start stopped nodes that are still members, and wait until they are ready."""
 
     def pause(self, *names: str) -> None:
-        """Halt nodes."""
+        """Suspend nodes."""
 
     def resume(self, *names: str) -> None:
-        """Let nodes go on."""
+        """Resume suspended nodes."""
 
     def wipe(self, *names: str) -> None:
         """Kill nodes and remove their data."""
 
     def cut_flows(self, flows: Sequence[Flow]) -> None:
-        """Cut exactly these."""
+        """Cut exactly the given flows, and heal all others."""
 
     def slow(self, where: str, delay_ms: float) -> None:
-        """Delay what goes to and from a node."""
+        """Delay the traffic to and from a node."""
 
     def slow_disk(self, name: str, delay_ms: float) -> None:
         """Delay a node's syncs."""
 
     def skew(self, name: str, offset_ms: float) -> None:
-        """Set a node's clock off."""
+        """Offset a node's clock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """What has happened to a fault."""
+    """Reports that a fault has begun, has ended, or was skipped ("passed over")."""
 
     what: What
     fault: Fault
 
 
 class Nemesis:
-    """Carries out one schedule. Its calls block; `run` makes them on a thread."""
+    """Executes one fault schedule. `begin` and `end` block, so `run` calls them in a thread."""
 
     def __init__(
         self, cluster: Sufferer, faults: Sequence[Fault], on_event: Callable[[Event], None]
     ) -> None:
-        """Do nothing yet. `on_event` is called in the event loop of `run`."""
+        """Prepare the schedule without starting it.
+
+        Args:
+            cluster: The cluster to inject faults into.
+            faults: The schedule.
+            on_event: Called in the event loop of `run` when a fault begins, ends or is skipped.
+        """
         self._cluster = cluster
         self._faults = sorted(faults, key=lambda fault: fault.at_s)
         self._on_event = on_event
@@ -93,17 +102,21 @@ class Nemesis:
 
     @property
     def active(self) -> tuple[Fault, ...]:
-        """What is being suffered now."""
+        """The faults that are currently in effect."""
         return tuple(self._active)
 
     async def run(self) -> None:
-        """Carry out the schedule from now on; at the end nothing is suffered any more."""
+        """Execute the schedule, with its times counted from now. All faults are undone on exit.
+
+        Raises:
+            KitError: A fault could not be injected or undone.
+        """
         loop = asyncio.get_running_loop()
         origin = loop.time()
         try:
             for at_s, is_end, fault in self._moments():
                 if is_end and fault not in self._active:
-                    continue  # it was passed over, and that was told
+                    continue  # it was skipped, which has been reported
                 await asyncio.sleep(max(0.0, origin + at_s - loop.time()))
                 origin = max(origin, loop.time() - at_s)
                 await self._do(self.end if is_end else self.begin, fault)
@@ -111,7 +124,14 @@ class Nemesis:
             await asyncio.shield(asyncio.ensure_future(self._undo_all()))
 
     def begin(self, fault: Fault) -> What:
-        """Make the cluster suffer a fault, if it can. Raises: KitError."""
+        """Inject a fault now.
+
+        Returns:
+            "begun", or "passed over" if the node to kill or pause is not up.
+
+        Raises:
+            KitError: The fault could not be injected, or the node to wipe has crashed.
+        """
         (name,) = fault.nodes if len(fault.nodes) == 1 else ("",)
         if fault.kind in ("kill", "pause") and not self._is_up(name):
             return "passed over"
@@ -130,7 +150,14 @@ class Nemesis:
         return "begun"
 
     def end(self, fault: Fault) -> What:
-        """Undo a fault, if it was begun; the last of several on one thing undoes them."""
+        """Undo a fault now. Its effect lasts while a similar fault on the same nodes is active.
+
+        Returns:
+            "ended", or "passed over" if the fault is not active.
+
+        Raises:
+            KitError: The fault could not be undone, for example because a node did not restart.
+        """
         if fault not in self._active:
             return "passed over"
         self._active.remove(fault)
@@ -148,7 +175,7 @@ class Nemesis:
         return "ended"
 
     async def _undo_all(self) -> None:
-        """Undo what is left, all of it, and only then tell what could not be undone."""
+        """Try to undo every active fault, and only then raise the first error."""
         errors: list[KitError] = []
         while self._active:
             try:
@@ -159,7 +186,7 @@ class Nemesis:
             raise errors[0]
 
     def _show(self, fault: Fault, amount_ms: float) -> None:
-        """Bring about what is now active, of a kind that is a state and not a process."""
+        """Apply the current setting for a network, disk or clock fault."""
         match fault.kind:
             case "slow":
                 self._cluster.slow(fault.nodes[0], amount_ms)
@@ -186,17 +213,24 @@ class Nemesis:
         try:
             await asyncio.shield(acting)
         finally:
-            # Also when we are cancelled: nothing may go on behind whoever comes next.
+            # Wait for the thread even when cancelled, so that it cannot overlap the next step.
             self._on_event(Event(await acting, fault))
 
 
 def is_like(one: Fault, other: Fault) -> bool:
-    """Tell whether two faults are undone by the same thing."""
+    """Return whether the same action undoes both faults."""
     return one.kind == other.kind or {one.kind, other.kind} <= {"kill", "wipe"}
 
 
 def flows_of(fault: Fault, ids: Sequence[str], newcomers: Sequence[str] = ()) -> list[Flow]:
-    """Return what a fault cuts. Newcomers are on both sides of a partition of all."""
+    """Return the flows that a fault cuts.
+
+    Args:
+        fault: Any fault. Only network faults cut flows.
+        ids: The ids of the initial nodes.
+        newcomers: The ids of the spare nodes. A partition of the whole cluster does not affect
+            them.
+    """
     if fault.kind == "cut":
         source, sink = fault.nodes
         return [(source, sink)]

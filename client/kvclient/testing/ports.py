@@ -1,11 +1,11 @@
-"""Ports for nodes: free now, and kept for as long as the cluster lives, also while a node is dead.
+"""Reserves ports for nodes for the lifetime of a cluster, including while a node is down.
 
-Laws: two clusters of kits on one machine never share a port, whatever the processes; a process that
-dies gives its ports back. A dead node's port is kept by holding the UDP port of the same number,
-which nobody else here uses and which takes nothing from the node.
-Tests: tests/unit/client/test_testing_ports.py.
-Left out: other programs that take a port between a node's death and its next start. Ports are
-chosen below those that the kernel gives to outgoing connections, which makes that unlikely.
+A TCP port is reserved by binding the UDP port with the same number, which does not interfere with
+the node. Two test clusters on one machine therefore never share a port, even in different
+processes, and a process that dies releases its ports.
+
+An unrelated program could still take a port while its node is down. That is unlikely, because the
+ports are below the kernel's ephemeral range.
 """
 
 from __future__ import annotations
@@ -16,27 +16,31 @@ import socket
 from kvclient.testing.files import KitError
 
 HTTP_PORT_OFFSET = 1_000
-"""A node serves metrics and health at its port plus this."""
+"""A node serves metrics and health checks on its port plus this offset."""
 _FIRST, _LAST = 10_000, 31_000
 _TRIES = 2_000
 
 
 class Ports:
-    """Adjacent ports on the loopback address, each with the one for metrics above it."""
+    """Consecutive loopback ports, listed in `numbers`, each reserved along with its HTTP port."""
 
     def __init__(self, count: int) -> None:
-        """Take so many. Raises: KitError when there are none."""
+        """Reserve `count` ports.
+
+        Raises:
+            KitError: No range of free ports was found.
+        """
         self._held: list[socket.socket] = []
         self.numbers = self._taken(count)
 
     def close(self) -> None:
-        """Give them back."""
+        """Release the ports."""
         for one in self._held:
             one.close()
         self._held.clear()
 
     def _taken(self, count: int) -> tuple[int, ...]:
-        chance = random.SystemRandom()  # seeded ones would make clusters begin at the same ports
+        chance = random.SystemRandom()  # unseeded, so that clusters try different ports
         for _ in range(_TRIES):
             first = chance.randrange(_FIRST, _LAST)
             numbers = tuple(range(first, first + count))

@@ -1,8 +1,7 @@
-"""What this machine offers to tests that need more than Python.
+"""Detects whether this machine has the capabilities that some tests need, such as root or strace.
 
-Decides what is missing, and how that is told. Laws: a probe tries the very thing and undoes it; the
-answer says what is missing and how to get it, and is the reason of a skip that a report shows.
-Tests: tests/unit/client/test_testing_probes.py.
+A probe tries the actual operation and undoes it. Its result says what is missing and how to get it,
+and is used as the reason for skipping a test.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ def _linux() -> str | None:
 
 
 def _strace() -> str | None:
-    """Tracing may be forbidden where the program is there: try it."""
+    """Run strace, because tracing may be forbidden even if it is installed."""
     if shutil.which("strace") is None:
         return "needs strace: apt-get install strace"
-    return _tried(["strace", "-f", "-o", os.devnull, "true"], "needs leave to trace processes")
+    return _tried(["strace", "-f", "-o", os.devnull, "true"], "needs permission to trace processes")
 
 
 def _tmpfs() -> str | None:
-    """Mounting may be forbidden even to root, as in a container: try it."""
+    """Mount a tmpfs, because even root may be forbidden to, as in a container."""
     if _linux() or _root():
         return "needs root on Linux, to mount a tmpfs"
     with tempfile.TemporaryDirectory() as folder:
         mount = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", folder]
-        missing = _tried(mount, "needs leave to mount a tmpfs")
-        return missing or _tried(["umount", folder], "needs leave to unmount a tmpfs")
+        missing = _tried(mount, "needs permission to mount a tmpfs")
+        return missing or _tried(["umount", folder], "needs permission to unmount a tmpfs")
 
 
 def _tried(command: list[str], otherwise: str) -> str | None:
@@ -62,15 +61,21 @@ PROBES: Mapping[str, Callable[[], str | None]] = {
 
 @functools.cache
 def lack(need: str) -> str | None:
-    """Return what keeps this machine from offering `need`, or None; each probe runs once.
+    """Return why this machine lacks the capability `need`, or None if it has it. Results are
+    cached.
 
-    Raises: ValueError for what there is no probe for.
+    Raises:
+        ValueError: `need` is not a key of `PROBES`.
     """
     if need not in PROBES:
-        raise ValueError(f"no probe for {need!r}; there are {', '.join(PROBES)}")
+        raise ValueError(f"no probe for {need!r}; the probes are: {', '.join(PROBES)}")
     return PROBES[need]()
 
 
 def lacks(*needs: str) -> str:
-    """Return all that is missing as one line; an empty one if nothing is."""
+    """Return the reasons for all missing capabilities in one line; empty if none is missing.
+
+    Raises:
+        ValueError: One of `needs` is not a key of `PROBES`.
+    """
     return "; ".join(missing for missing in map(lack, needs) if missing)

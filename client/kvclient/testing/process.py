@@ -1,9 +1,10 @@
-"""One node's process: started, asked whether it is ready, paused, ended.
+"""Controls one node's process: starts it, checks readiness, pauses it and stops it.
 
-Laws: only processes that we started are signalled, and only while they have not been waited for, so
-that a pid is never another's; a pause has happened when the call returns; who leaves its cluster
-ends by itself, which is no crash, and is not started again until it is welcome.
-Tests: tests/unit/client/test_testing_process.py.
+Invariants:
+- Only child processes that have not been reaped are signalled, so a reused pid is never hit.
+- The process is stopped by the time `pause` returns.
+- A node that leaves its cluster exits by itself. That is not a crash, and the node is not restarted
+  until `welcome` is called.
 """
 
 from __future__ import annotations
@@ -28,22 +29,23 @@ from kvclient.testing.ports import HTTP_PORT_OFFSET
 from kvproto.tls import TLS
 
 END_S = 20.0
-"""A stopping node drains and syncs; past this it is killed."""
+"""How long a node may take to drain, sync and exit."""
 _PAUSE_S = 5.0
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
 _ANSWER_S = 1.0
-_LAST_WORDS = 2_000
+_LOG_TAIL = 2_000
 _REMOVED = "was removed"
-"""What a node says that learns at its start that it has left."""
+"""The text that a node prints if it finds at startup that it was removed from the cluster."""
 
 Standing: TypeAlias = Literal["joining", "inside", "leaving", "outside"]
-"""Of a node to its cluster, as far as we have asked for it."""
+"""A node's membership state, according to the changes that the test has requested."""
 
 
 def command_found() -> tuple[str, ...]:
-    """Return how to call kvnode: the command beside this Python, else on the path, else its module.
+    """Return the command line that runs kvnode.
 
-    The module is found wherever this Python finds modules; see `environment_for`.
+    This is the `kvnode` next to this Python, or else the one on PATH, or else the Python module,
+    which `environment_for` makes importable.
     """
     beside = Path(sys.executable).with_name("kvnode")
     if beside.exists():
@@ -59,13 +61,16 @@ def command_found() -> tuple[str, ...]:
 
 
 def environment_for(node: NodeFiles, more: Mapping[str, str]) -> dict[str, str]:
-    """Return our environment, with what we import on the path: a checkout works too."""
+    """Return the environment for `node`: this process's environment, plus the variables in `more`.
+
+    PYTHONPATH is set to this process's `sys.path`, so that kvnode also runs from a source checkout.
+    """
     path = os.pathsep.join(str(Path(entry).resolve()) for entry in sys.path if entry)
     return {**os.environ, "PYTHONPATH": path, FAULTS_VARIABLE: str(node.faults), **more}
 
 
 class NodeProcess:
-    """The process of one node, or its absence."""
+    """Manages the process of one node across restarts."""
 
     def __init__(
         self,
@@ -74,68 +79,86 @@ class NodeProcess:
         environment: Mapping[str, str],
         tls: TLS | None = None,
     ) -> None:
-        """Start nothing yet. `command` is all that the process is called with; `tls` is shown to
-        its HTTP side, if that speaks TLS."""
+        """Prepare the node without starting it.
+
+        Args:
+            files: The node's address and paths.
+            command: The node's full command line.
+            environment: Additional environment variables.
+            tls: The credentials for the node's HTTP port, if it uses TLS.
+        """
         self._tls = tls
         self.files = files
         self.is_paused = False
         self.standing: Standing = "inside"
         self._lock = threading.RLock()
-        """Held by who starts it, or decides whether it may be started."""
-        self._is_told_to_end = False
+        """Held while starting the node, or while deciding whether it may be started."""
+        self._is_exit_expected = False
         self._command = [*command]
         self._environment = environment_for(files, environment)
         self._child: subprocess.Popen[bytes] | None = None
 
     @property
     def pid(self) -> int | None:
-        """The pid of the living process."""
+        """The pid of the process; None if it is not running."""
         return self._child.pid if self._child is not None and self._child.poll() is None else None
 
     @property
     def exit_status(self) -> int | None:
-        """How the last process ended: 0, 3, -9; None while it runs or if there was none."""
+        """The last process's exit status (negative for a signal); None if it is running or never
+        ran.
+        """
         return None if self._child is None else self._child.poll()
 
     def revive(self) -> int | None:
-        """Start it, unless it runs or is outside; return its pid if it was started."""
+        """Start the node and return its pid. Return None if it is running or is not a member."""
         with self._lock:
             return self.start() if self.pid is None and self.standing != "outside" else None
 
     def welcome(self) -> int:
-        """Start it without any data, as one that is to join; return its pid."""
+        """Delete the node's data, start it as a joining node, and return its pid.
+
+        Raises:
+            KitError: The node is already running.
+        """
         with self._lock:
             self.files.wipe()
             self.standing = "joining"
             return self.start()
 
     def see_off(self) -> None:
-        """It is no member any more: it ends by itself, and stays away."""
+        """Mark the node as no longer a member. It exits by itself, and `revive` will skip it."""
         with self._lock:
             self.standing = "outside"
 
     def start(self) -> int:
-        """Start it; return its pid. Raises: KitError if it runs already."""
+        """Start the node, and return its pid.
+
+        Raises:
+            KitError: The node is already running.
+        """
         if self.pid is not None:
-            raise KitError(f"{self.files.id} runs already")
-        self.is_paused = self._is_told_to_end = False
+            raise KitError(f"{self.files.id} is already running")
+        self.is_paused = self._is_exit_expected = False
         self.files.folder.mkdir(parents=True, exist_ok=True)
         with self.files.complaints.open("wb") as complaints:
             self._child = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,  # what is there is in its log
+                stdout=subprocess.DEVNULL,  # the same text is in its log
                 stderr=complaints,
-                start_new_session=True,  # Ctrl-C is for us
+                start_new_session=True,  # so that Ctrl-C reaches only this process
                 env=self._environment,
             )
         return self._child.pid
 
     def is_ready(self) -> bool:
-        """Tell whether it takes requests, or need not: it has left, or waits to be added, which may
-        have to wait for other changes.
+        """Return whether the node accepts requests, or is not expected to.
 
-        Raises: KitError, with its last words, if it has died.
+        A node is not expected to if it has left, or if it is up and waiting to be added.
+
+        Raises:
+            KitError: The node has died. The message includes the end of its log.
         """
         if self.standing == "outside" or self._has_left:
             return True
@@ -147,50 +170,66 @@ class NodeProcess:
             return False
 
     def refuse_crash(self) -> None:
-        """Raise KitError, with its last words, if it has ended and we did not tell it to."""
-        is_expected = self._is_told_to_end or self._has_left
+        """Raise KitError, with the end of the node's log, if the node has exited unexpectedly."""
+        is_expected = self._is_exit_expected or self._has_left
         if self.exit_status is not None and not is_expected:
             raise self._died()
 
     def page(self, path: str) -> str:
-        """Return a page of its HTTP side. Raises: KitError, if it does not answer."""
+        """Return the body of the page at `path` on the node's HTTP port.
+
+        Raises:
+            KitError: The node does not respond.
+        """
         try:
             return self._ask(path)[1]
         except (OSError, http.client.HTTPException) as error:
             raise KitError(f"{self.files.id} does not answer: {error}") from error
 
     def signal(self, number: int) -> None:
-        """Send a signal; SIGTERM also wakes it. Raises: KitError if it does not run."""
+        """Send the signal `number` to the node. SIGTERM also resumes a paused node.
+
+        Raises:
+            KitError: The node is not running.
+        """
         if self._has_left:
-            return  # a moment ago
+            return  # it has just left the cluster and exited
         if self.pid is None:
-            raise KitError(f"{self.files.id} does not run")
+            raise KitError(f"{self.files.id} is not running")
         assert self._child is not None
-        self._is_told_to_end |= number not in (SIGSTOP, SIGCONT)
+        self._is_exit_expected |= number not in (SIGSTOP, SIGCONT)
         self._child.send_signal(number)
         if number == SIGTERM:
-            self._child.send_signal(SIGCONT)  # halted it could not obey
+            self._child.send_signal(SIGCONT)  # a stopped process cannot handle SIGTERM
         if number in (SIGTERM, SIGCONT):
             self.is_paused = False
 
     def pause(self) -> None:
-        """Halt it, as a machine that hangs; return once it is halted, also if it was before."""
+        """Suspend the node with SIGSTOP, and wait until it has stopped. Idempotent.
+
+        Raises:
+            KitError: The node is not running, or does not stop in time.
+        """
         self.signal(SIGSTOP)
         if self.is_paused:
-            return  # the system tells of each halt once
+            return  # waitpid reports each stop only once
         deadline = time.monotonic() + _PAUSE_S
         while not (self._has_left or self._has_stopped()):
             if time.monotonic() > deadline:
-                raise KitError(f"{self.files.id} does not halt")
+                raise KitError(f"{self.files.id} did not stop after SIGSTOP")
             time.sleep(_POLL_S)
         self.is_paused = True
 
     def resume(self) -> None:
-        """Let it go on."""
+        """Resume the node with SIGCONT.
+
+        Raises:
+            KitError: The node is not running.
+        """
         self.signal(SIGCONT)
 
     def wait(self, timeout_s: float = END_S) -> bool:
-        """Wait for its end; return whether it came."""
+        """Wait up to `timeout_s` for the process to exit, and return whether it did."""
         if self._child is None:
             return True
         with contextlib.suppress(subprocess.TimeoutExpired):
@@ -198,27 +237,31 @@ class NodeProcess:
         return self._child.poll() is not None
 
     def strike(self) -> None:
-        """SIGKILL it, if it runs, and do not wait for its end."""
+        """Send SIGKILL if the node is running, without waiting for it to exit."""
         if self._child is not None:
-            self._is_told_to_end = True
-            self._child.send_signal(SIGKILL)  # does nothing, if it has ended meanwhile
+            self._is_exit_expected = True
+            self._child.send_signal(SIGKILL)  # does nothing if it has already exited
 
     def kill(self) -> None:
-        """SIGKILL it, if it runs, and wait for its end."""
+        """Send SIGKILL if the node is running, and wait for it to exit.
+
+        Raises:
+            KitError: The node did not exit in time.
+        """
         self.strike()
         if not self.wait():
-            raise KitError(f"{self.files.id} survives SIGKILL")
+            raise KitError(f"{self.files.id} did not exit after SIGKILL")
 
     @property
     def _has_left(self) -> bool:
-        """Whether it has ended as one that is no member any more."""
+        """Whether the node has exited because it is no longer a member."""
         if self.standing in ("joining", "inside") or self.exit_status is None:
             return False
         return self.exit_status == 0 or _REMOVED in self.files.complaints.read_text("utf-8")
 
     def _died(self) -> KitError:
-        said = self.files.log_text()[-_LAST_WORDS:]
-        return KitError(f"{self.files.id} died ({self.exit_status}): {said}")
+        log_tail = self.files.log_text()[-_LOG_TAIL:]
+        return KitError(f"{self.files.id} died ({self.exit_status}): {log_tail}")
 
     def _ask(self, path: str) -> tuple[int, str]:
         connection = self._connection("127.0.0.1", self.files.port + HTTP_PORT_OFFSET)
@@ -237,20 +280,28 @@ class NodeProcess:
 
     def _has_stopped(self) -> bool:
         assert self._child is not None
-        died = KitError(f"{self.files.id} died instead of halting")
+        died = KitError(f"{self.files.id} died while being paused")
         try:
-            # Not waitid, which tells of halts alone: macOS has it only since Python 3.13.
+            # waitid could wait for stops only, but macOS has it only since Python 3.13.
             pid, status = os.waitpid(self._child.pid, os.WUNTRACED | os.WNOHANG)
         except ChildProcessError as error:
             raise died from error
         if pid and not os.WIFSTOPPED(status):
-            self._child.returncode = os.waitstatus_to_exitcode(status)  # nobody is told again
+            self._child.returncode = os.waitstatus_to_exitcode(status)  # it is reported only once
             raise died
         return pid != 0
 
 
 def figure(page: str, metric: str) -> float:
-    """Return a figure of a page in the form of Prometheus. Raises: KitError, if it has none."""
+    """Return the value of an unlabelled metric.
+
+    Args:
+        page: Metrics in the Prometheus text format.
+        metric: The metric's name, without `kvnode_` and `_total`.
+
+    Raises:
+        KitError: The page has no such metric.
+    """
     found = re.search(rf"^kvnode_{re.escape(metric)}(?:_total)? (\S+)$", page, re.MULTILINE)
     if found is None:
         raise KitError(f"no metric {metric!r}")
@@ -258,7 +309,16 @@ def figure(page: str, metric: str) -> float:
 
 
 def until(is_so: Callable[[], bool], timeout_s: float, otherwise: str) -> None:
-    """Return once it is so. Raises: KitError, with what is not."""
+    """Poll until a condition is true.
+
+    Args:
+        is_so: The condition.
+        timeout_s: The maximum time to wait.
+        otherwise: The start of the error message.
+
+    Raises:
+        KitError: The timeout passed.
+    """
     began = time.monotonic()
     while not is_so():
         waited_s = time.monotonic() - began

@@ -1,19 +1,21 @@
-"""The relay: a process that carries the bytes between nodes, and can cut or slow them.
+"""The relay: a TCP proxy process that carries the traffic between nodes, and can cut or delay it.
 
-Each directed link (node x dials node y) is a listening port of ours; a connection to it becomes one
-to y. Bytes from x to y are one *flow*, whoever dialled: cutting x to y stalls what x sends on its
-own connections and what it answers on those of y, as a network that drops packets one way would.
+Each directed link (node x connects to node y) is a listening port of the relay, which forwards
+connections to y. All bytes from x to y form one *flow*, whichever node connected. Cutting that flow
+stalls both x's requests and its responses to y, like a network that drops packets in one direction.
 
-Laws: a cut flow stalls, nothing is closed, not even when an end dies; once it is healed, every
-connection that the cut touched is reset, and so is one that was opened during it. A delayed flow
-keeps its order. What is buffered is bounded: past the bound the sender is no longer read, and feels
-it as it would feel a slow network. When whoever started us is gone, the processes that it told us
-to watch are killed, the folder that they worked in is removed, and we end: nothing is left behind.
-Tests: tests/unit/client/test_testing_relay.py.
-Left out: dropping, doubling and reordering, which TCP hides from the nodes anyway.
+Invariants:
+- A cut flow stalls. Its connections are not closed, even if one end dies.
+- Healing a cut resets every connection that it affected, including those opened during the cut.
+- A delayed flow keeps its order.
+- Buffers are bounded. When one is full, the relay stops reading, and the sender sees a slow
+  network.
+- When its parent exits, the relay kills the watched processes, removes their directory, and exits.
 
-Commands are JSON lines on standard input, each answered by one on standard output. This file is run
-by its path and needs the standard library alone, so that it starts in some 30 ms.
+Packet loss, duplication and reordering are not simulated, because TCP hides them from the nodes.
+
+Commands are JSON lines on standard input, each answered by one line on standard output. This file
+is run as a script and uses only the standard library, so that it starts in about 30 ms.
 """
 
 from __future__ import annotations
@@ -32,24 +34,26 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 
 CHUNK_BYTES = 256 * 1024
-"""Read at once."""
+"""The size of one read."""
 FLOW_BYTES = 1024 * 1024
-"""Held for a flow without delay, at most this and a chunk."""
+"""The buffer limit of a flow without a delay. It can be exceeded by one chunk."""
 DELAYED_BYTES = 8 * 1024 * 1024
-"""Held for one with: it carries at most this per delay."""
+"""The buffer limit of a delayed flow, and so the most that it carries per delay period."""
 CONNECTIONS = 64
-"""Of one link. One more takes the place of the oldest."""
+"""The maximum connections per link. A further connection evicts the oldest."""
 _RESET = struct.pack("ii", 1, 0)
 _REMOVAL_S = 10.0
 _POLL_S = 0.01
 _WAITING = (errno.EAGAIN, errno.EWOULDBLOCK, errno.EINPROGRESS)
 
 FlowName: TypeAlias = tuple[str, str]
-"""Whose bytes, and to whom."""
+"""The ids of a flow's sender and receiver."""
 
 
 class Flow:
-    """One direction of one connection: what was read from `source` and is not yet in `sink`."""
+    """One direction of a connection, with the bytes read from `source` and not yet sent to
+    `sink`.
+    """
 
     __slots__ = ("connection", "has_ended", "held", "held_bytes", "name", "sink", "source")
 
@@ -61,13 +65,13 @@ class Flow:
         self.source = source
         self.sink = sink
         self.held: deque[tuple[float, memoryview]] = deque()
-        """With the instant before which each may not leave, nor what is behind it."""
+        """The buffered chunks in order, each with the earliest time at which it may be sent."""
         self.held_bytes = 0
         self.has_ended = False
 
 
 class Connection:
-    """A connection from x, and ours to y in its place."""
+    """An accepted connection from node x, paired with the relay's connection to node y."""
 
     __slots__ = ("back", "forth", "is_frozen", "is_open", "is_touched", "link")
 
@@ -78,13 +82,13 @@ class Connection:
         self.back = Flow(self, (y, x), there, here)
         self.is_open = False
         self.is_touched = False
-        """A cut was here: healing resets it."""
+        """Whether a cut has affected the connection, so that healing must reset it."""
         self.is_frozen = False
-        """An end is gone and the other must not know."""
+        """Whether one end has closed during a cut, which must be hidden from the other end."""
 
 
 class Link:
-    """One directed link: a port of ours, and where it leads."""
+    """One directed link: a listening port of the relay, and its target address."""
 
     __slots__ = ("connections", "listener", "name", "target")
 
@@ -97,31 +101,31 @@ class Link:
 
 
 class Relay:
-    """All links of one cluster, on one selector."""
+    """Serves all links of one cluster with one selector."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._selector = selectors.DefaultSelector()
         self._masks: dict[socket.socket, int] = {}
         self._flows: dict[socket.socket, tuple[Flow, Flow]] = {}
-        """By socket: the flow that it feeds, and the flow that it drains."""
+        """For each socket, the flow that it is read into and the flow that is written to it."""
         self._links: dict[FlowName, Link] = {}
         self._cut: frozenset[FlowName] = frozenset()
         self._delays_s: dict[FlowName, float] = {}
         self._timers: list[tuple[float, int, Flow]] = []
         self._timer_count = 0
 
-    # ---- what may be commanded -----------------------------------------------------------------
+    # ---- commands ----
 
     def link(self, name: FlowName, target: tuple[str, int]) -> int:
-        """Open a link; return its port."""
+        """Open the link `name` to the address `target`, and return the port that it listens on."""
         link = self._links[name] = Link(name, target)
         self._selector.register(link.listener, selectors.EVENT_READ, link)
         port: int = link.listener.getsockname()[1]
         return port
 
     def cut(self, flows: Iterable[FlowName]) -> None:
-        """Stall exactly these flows; reset the connections of those that are healed by it."""
+        """Stall exactly the given flows, and reset the connections that this heals."""
         before, self._cut = self._cut, frozenset(flows)
         healed = before - self._cut
         for connection in self._connections():
@@ -134,13 +138,18 @@ class Relay:
                 self._rearm(connection)
 
     def delay(self, delays_ms: dict[FlowName, float]) -> None:
-        """Hold every byte of exactly these flows back for so long."""
+        """Delay each flow in `delays_ms` by its number of milliseconds, and remove all other
+        delays.
+        """
         self._delays_s = {name: ms / 1_000 for name, ms in delays_ms.items() if ms > 0}
 
     def turn(self, timeout_s: float | None) -> list[Any]:
-        """Carry what can be carried; return what else is readable. Waits for at most `timeout_s`.
+        """Run one iteration of the event loop, waiting at most `timeout_s` (None: indefinitely).
 
-        Cost: a receive and a send a message, and a system call to learn of it.
+        Each message costs one receive, one send and one poll.
+
+        Returns:
+            The `data` of each descriptor from `listen_to` that is readable.
         """
         others = []
         for key, mask in self._selector.select(self._wait_s(timeout_s)):
@@ -154,11 +163,11 @@ class Relay:
         return others
 
     def listen_to(self, descriptor: int, data: object) -> None:
-        """Have `turn` return `data` when `descriptor` is readable."""
+        """Make `turn` return `data` when `descriptor` is readable."""
         self._selector.register(descriptor, selectors.EVENT_READ, data)
 
     def close(self) -> None:
-        """Close everything."""
+        """Close all connections and links."""
         for connection in self._connections():
             self._reset(connection)
         for link in self._links.values():
@@ -168,7 +177,7 @@ class Relay:
 
     @property
     def held_bytes(self) -> int:
-        """What is buffered now, in all flows."""
+        """The total number of bytes buffered in all flows."""
         return sum(c.forth.held_bytes + c.back.held_bytes for c in self._connections())
 
     # ---- connections -----------------------------------------------------------------------------
@@ -180,7 +189,7 @@ class Relay:
         try:
             here, _ = link.listener.accept()
         except OSError:
-            return  # it has gone again
+            return  # the peer has already disconnected
         while len(link.connections) >= CONNECTIONS:
             self._reset(next(iter(link.connections)))
         there = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
@@ -192,7 +201,7 @@ class Relay:
         self._flows[here] = connection.forth, connection.back
         self._flows[there] = connection.back, connection.forth
         if self._is_cut(connection):
-            connection.is_touched = True  # neither SYN nor answer would get through
+            connection.is_touched = True  # the TCP handshake would not get through
             return
         if there.connect_ex(link.target) not in (0, *_WAITING):
             self._fail(connection)
@@ -225,7 +234,9 @@ class Relay:
             self._rearm(connection)
 
     def _fail(self, connection: Connection) -> None:
-        """End a connection whose one end is gone, unless a cut keeps that from the other end."""
+        """Reset a connection that has lost one end, or freeze it if a cut hides that from the
+        other.
+        """
         if self._is_cut(connection):
             connection.is_frozen = True
             self._rearm(connection)
@@ -246,7 +257,7 @@ class Relay:
     # ---- bytes -----------------------------------------------------------------------------------
 
     def _feed(self, flow: Flow) -> None:
-        """Read what has come, and pass it on."""
+        """Read from a flow's source, and forward or buffer the data."""
         if flow.name in self._cut:
             return
         try:
@@ -266,7 +277,7 @@ class Relay:
             self._pass_on(flow, data)
 
     def _pass_on(self, flow: Flow, data: bytes) -> None:
-        """Send at once: the usual case, in which nothing is held and no interest changes."""
+        """Forward data at once. This is the common case, in which nothing is buffered."""
         try:
             sent = flow.sink.send(data)
         except OSError as error:
@@ -287,7 +298,7 @@ class Relay:
         self._rearm(flow.connection)
 
     def _drain(self, flow: Flow) -> None:
-        """Send what is due."""
+        """Send the buffered chunks that are due."""
         now = self._now()
         while flow.held and flow.name not in self._cut and flow.held[0][0] <= now:
             due, data = flow.held[0]
@@ -306,7 +317,9 @@ class Relay:
         self._settle(flow)
 
     def _settle(self, flow: Flow) -> None:
-        """Pass an end on once all before it is out; forget what has ended both ways."""
+        """Forward an EOF once the buffer is empty, and close a connection that has ended both
+        ways.
+        """
         connection = flow.connection
         if flow.has_ended and not flow.held:
             try:
@@ -319,10 +332,10 @@ class Relay:
                 return
         self._rearm(connection)
 
-    # ---- interest and time -----------------------------------------------------------------------
+    # ---- selector and timers ----
 
     def _rearm(self, connection: Connection) -> None:
-        """Wait for exactly what can be made use of."""
+        """Register a connection's sockets for exactly the events that can be acted on."""
         forth, back = connection.forth, connection.back
         self._want(forth.source, self._mask(connection, feeds=forth, drains=back))
         self._want(back.source, self._mask(connection, feeds=back, drains=forth))
@@ -372,25 +385,27 @@ class Relay:
 
 
 class Watch:
-    """Processes, and their folder, that must not outlive whoever made them."""
+    """The processes and the directory to clean up when the relay's parent exits."""
 
     def __init__(self) -> None:
         self.folder: str | None = None
         self._handles: dict[int, int | None] = {}
 
     def add(self, pid: int) -> None:
-        """Watch a living process; on Linux by a handle that no reused pid can be taken for."""
+        """Watch the running process `pid`. On Linux this uses a pidfd, which is safe from pid
+        reuse.
+        """
         opened = getattr(os, "pidfd_open", None)
         self._handles[pid] = None if opened is None else opened(pid)
 
     def forget(self, pid: int) -> None:
-        """Watch it no longer."""
+        """Stop watching the process `pid`."""
         handle = self._handles.pop(pid, None)
         if handle is not None:
             os.close(handle)
 
     def kill_all(self) -> None:
-        """Kill those that still run."""
+        """Kill the watched processes that are still running."""
         for pid, handle in self._handles.items():
             try:
                 if handle is None:
@@ -401,7 +416,9 @@ class Watch:
                 continue
 
     def remove_folder(self) -> None:
-        """Remove the folder, if one was named; again, where somebody who is killed still wrote."""
+        """Remove the directory, if one was set. Retry in case a dying process is still writing to
+        it.
+        """
         if self.folder is None:
             return
         import shutil  # noqa: PLC0415 (slow, as is pathlib: only where they are needed)
@@ -413,7 +430,7 @@ class Watch:
             time.sleep(_POLL_S)
 
 
-def _obey(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any]:
+def _execute(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any]:
     match order["do"]:
         case "link":
             x, y = order["name"]
@@ -434,8 +451,8 @@ def _obey(relay: Relay, watch: Watch, order: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Obey standard input until it ends."""
-    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # they may be sent to all of us
+    """Execute commands from standard input until it ends, then clean up."""
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):  # the parent may get these too
         signal.signal(number, signal.SIG_IGN)
     relay, watch = Relay(), Watch()
     os.set_blocking(0, False)
@@ -450,7 +467,7 @@ def main() -> None:
         *lines, unread = (unread + data).split(b"\n")
         for line in lines:
             try:
-                answer = _obey(relay, watch, json.loads(line))
+                answer = _execute(relay, watch, json.loads(line))
             except (OSError, KeyError, ValueError) as error:
                 answer = {"error": f"{type(error).__name__}: {error}"}
             os.write(1, json.dumps(answer).encode() + b"\n")

@@ -1,14 +1,15 @@
-"""One run: a load on a cluster while a schedule of faults acts on it, and what it proves.
+"""Runs a load against a cluster under a schedule of faults, and checks the resulting history.
 
-    load and faults together --> all undone --> convergence --> every key read --> verdict
+    load and faults --> undo all faults --> convergence --> read every key --> verdict
 
-Changes of the cluster go on beside its faults; at the end no copy moves any more.
+Topology changes run concurrently with the faults, and rebalancing finishes before the final reads.
 
-Laws: the verdict is of the whole history, the last reads included; a cluster that does not converge
-in time is still read, but what it may yet bring is not called lost: its history has no final mark,
-and is not complete. An error of the kit (a node that does
-not come back, or has crashed) ends the run; what was recorded by then stays in the recorder.
-Tests: tests/cluster/test_kit.py.
+Invariants:
+- The verdict covers the whole history, including the final reads.
+- A cluster that does not converge in time is still read, but missing writes are not reported as
+  lost, since they may yet appear. Such a history has no final mark and is not complete.
+- A KitError, such as a node that crashed or did not restart, ends the run. The recorder keeps the
+  history up to that point.
 """
 
 from __future__ import annotations
@@ -33,20 +34,22 @@ from kvclient.testing.workloads import KEPT, STRICT, STRICT_KEPT, Load, Tally
 CONVERGE_S = 60.0
 
 Phase: TypeAlias = Literal["load", "undoing", "converging", "reading"]
-"""`undoing` comes only where the cluster was changed: that takes its time."""
+"""The phases of a run. `undoing` occurs only if topology changes are still in effect after the
+load.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What became of a run.
+    """The result of a run.
 
     Attributes:
-        verdict: what its history proves.
-        converge_s: from the end of the load, when all faults are undone, until nothing differed;
-            None if that never came.
-        faults: what was begun, in order.
-        missed: what was to happen and did not: put off past the load's end by what took long before
-            it, or passed over, since its node was in no state to suffer it.
+        verdict: The result of checking the history.
+        converge_s: The seconds from undoing the last fault until the cluster had converged; None if
+            it did not converge in time.
+        faults: The faults that were injected, in order.
+        missed: The scheduled faults that were not injected, because earlier steps delayed them past
+            the end of the load or because their node was not up.
     """
 
     verdict: Verdict
@@ -56,9 +59,9 @@ class Outcome:
 
     @property
     def is_sound(self) -> bool:
-        """Whether the cluster converged, and nothing was found in all that was written.
+        """Whether the cluster converged, every key was read, and no violation was found.
 
-        Whatever was missed: who wants each fault to happen asks for that too.
+        This ignores `missed`. Check that too if every fault has to happen.
         """
         return self.verdict.is_sound and self.verdict.is_complete
 
@@ -74,9 +77,23 @@ async def run(
     on_phase: Callable[[Phase], None] = lambda phase: None,
     converge_timeout_s: float = CONVERGE_S,
 ) -> Outcome:
-    """Run a load under faults on a cluster that is up; return what became of it.
+    """Run a load under faults, wait for convergence, read every key, and check the history.
 
-    Raises: KitError, if the kit could not do what it should, or a node ended by itself.
+    Args:
+        cluster: A running cluster. Its settings should include `workloads.KEYSPACES`.
+        load: The workloads and their parameters.
+        faults: The schedule of faults and topology changes.
+        recorder: Records the history.
+        tally: Receives running totals, for a progress display.
+        on_event: Called when a fault begins, ends or is skipped.
+        on_phase: Called at the start of each phase.
+        converge_timeout_s: The maximum time to wait for convergence.
+
+    Returns:
+        The verdict, the time to converge, and the faults that were and were not injected.
+
+    Raises:
+        KitError: A fault could not be injected or undone, or a node crashed.
     """
     tally = tally or Tally()
     begun: list[Fault] = []
@@ -97,7 +114,7 @@ async def run(
         if changer.is_busy:
             on_phase("undoing")
 
-    await _suffer(nemesis, changer, driving())
+    await _inject_faults(nemesis, changer, driving())
     cluster.refuse_crashed()
     on_phase("converging")
     keys = dict.fromkeys((op.keyspace, op.key) for op in recorder.history.ops)
@@ -113,7 +130,7 @@ async def run(
 
 
 async def _converged(client: AsyncClient, keys: Iterable[Key], timeout_s: float) -> float | None:
-    """Return after how many seconds nothing moved or differed any more; None if not in time."""
+    """Wait for rebalancing and convergence. Return the seconds taken, or None on timeout."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     if not await wait_settled(client, timeout_s):
@@ -122,26 +139,30 @@ async def _converged(client: AsyncClient, keys: Iterable[Key], timeout_s: float)
     return None if took_s is None else loop.time() - began
 
 
-async def _suffer(nemesis: Nemesis, changer: Changer, driving: Coroutine[None, None, None]) -> None:
-    """Let faults act until the load is over."""
+async def _inject_faults(
+    nemesis: Nemesis, changer: Changer, driving: Coroutine[None, None, None]
+) -> None:
+    """Run the faults and changes until the load has finished."""
     try:
         async with asyncio.TaskGroup() as tasks:
-            suffering = tasks.create_task(nemesis.run())
+            injecting = tasks.create_task(nemesis.run())
             tasks.create_task(changer.run())
             await driving
-            suffering.cancel()  # which undoes what is left
-            changer.finish()  # likewise
+            injecting.cancel()  # this undoes the active faults
+            changer.finish()  # this undoes the active changes
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from errors
 
 
 def judged(history: History) -> Verdict:
-    """Return the verdict of a history of the workloads."""
-    # A node that lost its disk counts for writes before it knows again what these must replace.
-    suffered = {mark.text.split()[0] for mark in history.faults}
+    """Check a history of the standard workloads, with the rules that apply to each of their
+    keyspaces.
+    """
+    # A wiped node counts towards w before it has recovered the versions that a write must replace.
+    kinds = {mark.text.split()[0] for mark in history.faults}
     return check(
         history,
         strict=(STRICT, STRICT_KEPT),
         siblings=(KEPT, STRICT_KEPT),
-        timed=() if suffered & {"wipe", "skew"} else (DEFAULT,),
+        timed=() if kinds & {"wipe", "skew"} else (DEFAULT,),
     )

@@ -1,24 +1,25 @@
-"""Schedules: which faults happen to which nodes, and when.
+"""Fault schedules, which say what faults happen to which nodes, and when.
 
-A schedule is made by chance from a seed, or read from a file: JSON lines, or TOML with [[fault]]:
+A schedule is generated from a seed, or read from a file of JSON Lines or of TOML:
 
     [[fault]]
-    at_s = 10          # after the load began
+    at_s = 10          # seconds after the start of the load
     kind = "kill"
-    nodes = ["n2"]     # a one-way cut: ["n1", "n2"], what n1 sends to n2
-    for_s = 5          # then it is undone
-    amount_ms = 200    # of slow, slow-disk and skew, which need it; of skew also below 0
+    nodes = ["n2"]     # for a one-way cut: the sender, then the receiver
+    for_s = 5          # the fault is then undone
+    amount_ms = 200    # required for slow, slow-disk and skew; may be negative for skew
 
-Changes of the cluster are written like faults, and undone like them: `add` and `replace` name a
-node that is none yet (newcomers_of), "n6" where there are five: nodes = ["n2", "n6"] replaces n2.
+Topology changes are written and undone like faults. `add` and `replace` name a spare node (see
+`newcomers_of`): with five nodes, nodes = ["n2", "n6"] replaces n2 with n6.
 
-Decides which schedules the quorums survive: at any moment the faults concern no more nodes than a
-key can miss owners, and a partition of the whole cluster comes alone. What makes a node slow or
-its clock wrong does not count: it still answers; nor does a change. Laws: the same seed makes the
-same schedule; a schedule of chance survives, unless it is to be hard, and ends before the load
-does; changes of chance come beside its faults, one or two at once.
-Tests: tests/unit/client/test_testing_schedule.py. Left out: carrying it out
-(kvclient/testing/nemesis.py, changing.py).
+The quorums survive a schedule if its faults never affect more nodes at once than a key can lose
+replicas, and a partition of the whole cluster overlaps no other such fault. Slowness, clock skew
+and topology changes do not count, because the node still responds.
+
+Invariants:
+- The same seed generates the same schedule.
+- The quorums survive a generated schedule unless it is hard, and it ends before the load does.
+- Generated topology changes run concurrently with the faults, at most two at once.
 """
 
 from __future__ import annotations
@@ -38,37 +39,39 @@ PARTITIONS = tuple(shape for shape in SHAPES if shape != "isolated")
 ON_A_NODE = ("kill", "pause", "isolate", "wipe", "slow", "slow-disk", "skew")
 ON_A_LINK = ("cut",)
 CHANGES = ("add", "remove", "replace", "weigh", "keyspace")
-"""Of the cluster itself, while it serves."""
+"""The kinds that change the topology of the running cluster."""
 KINDS = (*ON_A_NODE, *ON_A_LINK, *PARTITIONS, *CHANGES)
 NEWCOMERS = 2
-"""Nodes that changes may add to a cluster, at once."""
+"""The maximum number of spare nodes that changes add to a cluster at once."""
 _LEAST_TO_REMOVE = 4
-"""Nodes, of which one may leave: a key has three owners."""
+"""The smallest cluster from which a node can be removed, given three replicas per key."""
 HARMLESS = ("slow", "slow-disk", "skew")
-"""The node still answers, if late or with another time."""
+"""The kinds under which a node still responds, though late or with a wrong clock."""
 AMOUNTS_MS: Mapping[str, tuple[float, float]] = {
     "slow": (20.0, 300.0),
     "slow-disk": (50.0, 500.0),
     "skew": (-50_000.0, 50_000.0),
 }
-"""From which to which, where chance decides. Skew stays below max_skew (60 s)."""
+"""The ranges of generated amounts. Skew stays below max_skew (60 s)."""
 REST_OF_A_WIPE = 2
-"""A wiped node must be filled again: so many usual intervals until the next fault."""
+"""The number of intervals between a wipe and the next fault, so that the node can recover its
+data.
+"""
 FAULTS_MAX = 10_000
 _LATEST_S = 1e6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """One thing that happens, and is undone.
+    """One scheduled fault or topology change, which is later undone.
 
     Attributes:
-        at_s: after the load began.
-        kind: one of KINDS.
-        nodes: concerned; for a cut the sender, then the receiver; who is replaced, then by whom;
-            none for a partition, and a keyspace.
-        for_s: how long; what was killed or wiped is started then, what was changed is as before.
-        amount_ms: of slow, slow-disk and skew.
+        at_s: The start, in seconds after the start of the load.
+        kind: One of `KINDS`.
+        nodes: The affected nodes. For `cut`, the sender and the receiver. For `replace`, the old
+            node and the new one. Empty for a partition and for `keyspace`.
+        for_s: The duration. A killed or wiped node is then restarted, and a change is reverted.
+        amount_ms: The delay for `slow` and `slow-disk`, or the offset for `skew`.
     """
 
     at_s: float
@@ -79,12 +82,12 @@ class Fault:
 
     @property
     def end_s(self) -> float:
-        """When it is undone."""
+        """The time at which the fault is undone."""
         return self.at_s + self.for_s
 
     @property
     def concerns(self) -> tuple[str, ...]:
-        """The nodes that a key may have to do without meanwhile."""
+        """The nodes that this fault makes unavailable as replicas."""
         return () if self.kind in (*HARMLESS, *CHANGES) else self.nodes[:1]
 
     def __str__(self) -> str:
@@ -94,7 +97,9 @@ class Fault:
 
 
 def newcomers_of(ids: Sequence[str]) -> tuple[str, ...]:
-    """Return the nodes that changes may add to these, n1 and up."""
+    """Return the ids of the spare nodes for a cluster whose members are `ids` (n1, n2 and so
+    on).
+    """
     return tuple(f"n{len(ids) + number}" for number in range(1, NEWCOMERS + 1))
 
 
@@ -108,26 +113,31 @@ def by_chance(
     for_s: float,
     is_hard: bool = False,
 ) -> list[Fault]:
-    """Return a schedule for a load of so many seconds.
+    """Generate a random schedule.
 
     Args:
-        seed: of all that is left to chance.
-        ids: of the nodes.
-        kinds: of faults, those that may happen.
-        seconds: how long the load is.
-        every_s: from one fault to the next; a hard schedule has three in this time. Of changes too.
-        for_s: how long each lasts; unless it is hard, shorter than `every_s`. Some changes last
-            until after the next has begun.
-        is_hard: faults may come together, also more than the quorums survive.
+        seed: The random seed.
+        ids: The ids of the cluster's nodes.
+        kinds: The kinds of fault and change to choose from.
+        seconds: The duration of the load.
+        every_s: The interval between faults, and between changes. A hard schedule averages three
+            faults per interval.
+        for_s: The duration of each fault. It must be below `every_s` unless the schedule is hard.
+            Some changes last longer, and overlap the next change.
+        is_hard: Whether faults may overlap, even beyond what the quorums survive.
 
-    Raises: KitError for an unknown kind, or faults that would run into each other.
+    Returns:
+        The faults and changes, in order of time.
+
+    Raises:
+        KitError: A kind is unknown or needs more nodes, or the faults would overlap.
     """
     _refuse_unknown(kinds, KINDS, "kind of fault")
     _refuse_too_few(kinds, ids)
     if not is_hard and for_s >= every_s:
-        raise KitError(f"a fault of {for_s:g} s every {every_s:g} s: one would meet the next")
+        raise KitError(f"faults of {for_s:g} s every {every_s:g} s would overlap")
     chance = random.Random(seed)
-    wiped = chance.choice(ids)  # never another: two empty owners may be all that a key had
+    wiped = chance.choice(ids)  # always the same node: two wiped replicas could lose a write
     suffered = [kind for kind in kinds if kind not in CHANGES]
     stays = wiped if "wipe" in kinds else ""
     changes = _changes(seed, ids, kinds, stays, seconds=seconds, every_s=every_s, for_s=for_s)
@@ -155,9 +165,9 @@ def _changes(
     every_s: float,
     for_s: float,
 ) -> list[Fault]:
-    """Return changes of other nodes each, at most two at once, and these of different kinds.
+    """Generate topology changes: at most two at once, of different kinds and on different nodes.
 
-    `stays`: a node that is not changed.
+    The node `stays` is never changed.
     """
     chance = random.Random(f"{seed} changes")
     kinds = [kind for kind in kinds if kind in CHANGES]
@@ -180,7 +190,7 @@ def _changes(
 
 
 def _joined(changes: Iterable[Fault], at_s: float) -> Iterator[str]:
-    """Yield the newcomers that are there at a moment."""
+    """Yield the spare nodes that are members at the given time."""
     for each in changes:
         if each.kind in {"add", "replace"} and each.at_s < at_s < each.end_s:
             yield each.nodes[-1]
@@ -201,19 +211,27 @@ def _one(
         kind=kind,
         nodes=tuple(chance.sample(ids, count)),
         for_s=for_s,
-        amount_ms=round(chance.uniform(low, high)) or high,  # by 0 ms nothing would happen
+        amount_ms=round(chance.uniform(low, high)) or high,  # 0 ms would have no effect
     )
 
 
 def nodes_of(kind: str) -> int:
-    """Return how many nodes a kind of fault names."""
+    """Return the number of nodes that a fault of this kind names."""
     if kind in PARTITIONS or kind == "keyspace":
         return 0
     return 2 if kind in ON_A_LINK or kind == "replace" else 1
 
 
 def excess(faults: Iterable[Fault], missing: int) -> str | None:
-    """Return which fault is too much where a key can miss `missing` owners, or None."""
+    """Check whether the quorums survive a schedule.
+
+    Args:
+        faults: The schedule.
+        missing: The number of replicas that a key can lose and stay available.
+
+    Returns:
+        A message that names the first fault that exceeds this, or None.
+    """
     running: list[Fault] = []
     for fault in sorted(faults, key=lambda fault: fault.at_s):
         running = [each for each in running if each.end_s > fault.at_s]
@@ -221,12 +239,25 @@ def excess(faults: Iterable[Fault], missing: int) -> str | None:
         concerned = {name for each in running for name in each.concerns}
         shapes = sum(each.kind in PARTITIONS for each in running)
         if len(concerned) > missing or (shapes and (concerned or shapes > 1 or not missing)):
-            return f"{fault} at {fault.at_s:g} s is more than quorums survive; --hard allows that"
+            return (
+                f"{fault} at {fault.at_s:g} s is more than quorums survive; pass --hard to allow it"
+            )
     return None
 
 
 def parse(text: str, ids: Sequence[str]) -> list[Fault]:
-    """Return the schedule that a file's text holds, in order of time. Raises: KitError."""
+    """Parse a schedule.
+
+    Args:
+        text: The schedule, as JSON Lines or TOML.
+        ids: The ids of the cluster's nodes.
+
+    Returns:
+        The faults, in order of time.
+
+    Raises:
+        KitError: The text is not a valid schedule for these nodes.
+    """
     try:
         if text.lstrip().startswith("{"):
             tables = [json.loads(line) for line in text.splitlines() if line.strip()]
@@ -235,9 +266,9 @@ def parse(text: str, ids: Sequence[str]) -> list[Fault]:
         faults = [_read(table, ids) for table in tables]
         _refuse_absent(faults, ids)
     except (ValueError, TypeError, AttributeError) as error:
-        raise KitError(f"not a schedule: {error}") from error
+        raise KitError(f"invalid schedule: {error}") from error
     if not 1 <= len(faults) <= FAULTS_MAX:
-        raise KitError(f"a schedule has 1 to {FAULTS_MAX:,} faults, not {len(faults):,}")
+        raise KitError(f"a schedule must have 1 to {FAULTS_MAX:,} faults, not {len(faults):,}")
     return sorted(faults, key=lambda fault: fault.at_s)
 
 
@@ -255,7 +286,7 @@ def _read(table: dict[str, Any], ids: Sequence[str]) -> Fault:
     known = ("kind", "nodes", *_NUMBERS)
     _refuse_unknown(table, known, "key")
     if missing := [key for key in ("at_s", "kind") if key not in table]:
-        raise KitError(f"a fault lacks {missing[0]}: {table}")
+        raise KitError(f"a fault is missing the key {missing[0]}: {table}")
     kind, nodes = str(table["kind"]), tuple(table.get("nodes", ()))
     _refuse_unknown([kind], KINDS, "kind of fault")
     newcomers = newcomers_of(ids)
@@ -263,13 +294,16 @@ def _read(table: dict[str, Any], ids: Sequence[str]) -> Fault:
     _refuse_too_few([kind], ids)
     count = nodes_of(kind)
     if len(set(nodes)) != count or len(nodes) != count:
-        raise KitError(f"{kind} concerns {count} nodes, not {len(nodes)}: {table}")
+        raise KitError(f"{kind} takes {count} distinct nodes, got {len(nodes)}: {table}")
     fault = Fault(kind=kind, nodes=nodes, **{k: float(table[k]) for k in _NUMBERS if k in table})
     joins = nodes[-1:] if kind in {"add", "replace"} else ()
     if kind in CHANGES and {*nodes} & {*newcomers} != {*joins}:
-        raise KitError(f"{kind}: who joins is {' or '.join(newcomers)}, others are not: {table}")
+        raise KitError(
+            f"{kind}: a joining node must be {' or '.join(newcomers)}, and any other node must be "
+            f"a member: {table}"
+        )
     if not (0 <= fault.at_s < _LATEST_S and 0 < fault.for_s < _LATEST_S):
-        raise KitError(f"at_s is in seconds from 0, for_s above 0: {table}")
+        raise KitError(f"at_s must be 0 or more seconds, and for_s above 0: {table}")
     if kind in HARMLESS and not _is_felt(fault):
         raise KitError(f"{kind} needs amount_ms, {'not' if kind == 'skew' else 'above'} 0: {table}")
     return fault
@@ -283,7 +317,7 @@ def _is_felt(fault: Fault) -> bool:
 def _refuse_too_few(kinds: Iterable[str], ids: Sequence[str]) -> None:
     for kind in kinds:
         if kind == "remove" and len(ids) < _LEAST_TO_REMOVE:
-            raise KitError(f"to remove a node needs {_LEAST_TO_REMOVE} nodes or more")
+            raise KitError(f"removing a node requires at least {_LEAST_TO_REMOVE} nodes")
         if kind in PARTITIONS:
             try:
                 groups_of(kind, ids)
@@ -294,4 +328,4 @@ def _refuse_too_few(kinds: Iterable[str], ids: Sequence[str]) -> None:
 def _refuse_unknown(words: Iterable[str], known: Sequence[str], what: str) -> None:
     for word in words:
         if word not in known:
-            raise KitError(f"no {what} {word!r}; there are {', '.join(known)}")
+            raise KitError(f"unknown {what} {word!r}; expected one of: {', '.join(known)}")

@@ -1,10 +1,10 @@
-"""Which flows of bytes a partition cuts.
+"""Computes which flows of traffic a network partition cuts.
 
-A partition is a list of groups: two nodes reach each other exactly if some group holds both. A node
-may be in several groups (it is then a bridge between them) or in none (it is alone). Laws: a
-partition cuts both directions or neither; no flow from a node to itself.
-Tests: tests/unit/client/test_testing_shapes.py.
-Source: FAILURES of stores of this kind, as Jepsen names them: halves, bridge, ring.
+A partition is a list of groups: two nodes can reach each other exactly if some group contains both.
+A node in several groups is a bridge between them, and a node in none is isolated. A partition
+always cuts both directions between two nodes.
+
+The shapes `halves`, `bridge` and `ring` are named as in Jepsen.
 """
 
 from __future__ import annotations
@@ -13,23 +13,27 @@ from collections.abc import Iterable, Sequence
 from typing import TypeAlias
 
 Flow: TypeAlias = tuple[str, str]
-"""Whose bytes, and to whom."""
+"""One direction of traffic between two nodes, as (sender, receiver)."""
 Groups: TypeAlias = Sequence[Sequence[str]]
 
 SHAPES = ("halves", "bridge", "ring", "isolated")
 
 
 def groups_of(shape: str, ids: Sequence[str]) -> Groups:
-    """Return the groups of a named shape, the nodes taken in the order given.
+    """Return the groups of a named partition shape.
 
-    `halves`: the larger half last. `bridge`: two halves, and one node that reaches both. `ring`:
-    each node reaches the next and the one before. `isolated`: the first node alone.
+    Args:
+        shape: `halves` splits the nodes in two, with the larger half last. `bridge` does the same,
+            but one node reaches both halves. In `ring`, each node reaches only its two neighbours.
+            `isolated` cuts off the first node.
+        ids: The ids of the nodes, in order.
 
-    Raises: ValueError for another name, or too few nodes for the shape.
+    Raises:
+        ValueError: The shape is unknown, or needs more nodes.
     """
     least = {"halves": 2, "bridge": 3, "ring": 4, "isolated": 2}.get(shape)
     if least is None:
-        raise ValueError(f"no shape {shape!r}; there are {', '.join(SHAPES)}")
+        raise ValueError(f"unknown shape {shape!r}; expected one of: {', '.join(SHAPES)}")
     if len(ids) < least:
         raise ValueError(f"a {shape} partition needs {least} nodes or more")
     middle = len(ids) // 2
@@ -42,18 +46,23 @@ def groups_of(shape: str, ids: Sequence[str]) -> Groups:
 
 
 def flows_between(ids: Iterable[str]) -> list[Flow]:
-    """Return every flow among these nodes."""
+    """Return both flows between every two of the nodes `ids`."""
     listed = list(ids)
     return [(x, y) for x in listed for y in listed if x != y]
 
 
 def flows_cut(ids: Sequence[str], groups: Groups) -> list[Flow]:
-    """Return the flows between nodes that are in no group together.
+    """Return the flows that a partition cuts: those between nodes that share no group.
 
-    Raises: ValueError for a name in a group that is no node.
+    Args:
+        ids: The ids of all nodes.
+        groups: The groups of the partition.
+
+    Raises:
+        ValueError: A group contains an id that is not in `ids`.
     """
     known = set(ids)
     if strangers := [name for group in groups for name in group if name not in known]:
-        raise ValueError(f"no node {strangers[0]!r}; there are {', '.join(ids)}")
+        raise ValueError(f"unknown node {strangers[0]!r}; the nodes are: {', '.join(ids)}")
     together = [set(group) for group in groups]
     return [(x, y) for x, y in flows_between(ids) if not any(x in g and y in g for g in together)]

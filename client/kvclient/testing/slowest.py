@@ -1,9 +1,7 @@
-"""The slowest operations of a history, and what was going on: why was somebody kept waiting?
+"""Describes the slowest operations of a history, and the faults that may explain them.
 
-Decides what is told of them. Laws: the same history gives the same text; an operation is put beside
-the latest begin or end of a fault that it has lived to see, before or after its own beginning.
-Tests: tests/unit/client/test_testing_slowest.py.
-Left out: which node coordinated it. Of a write the history knows who holds it, of a read nobody.
+Each operation is shown with the last start or end of a fault before the operation finished. The
+history records which nodes acknowledged a write, but not which node coordinated an operation.
 """
 
 from __future__ import annotations
@@ -15,23 +13,23 @@ from typing import Final
 from kvclient.testing.history import History, Mark, Op
 
 SLOW_MS: Final = 1_000.0
-"""Whoever waits for longer notices."""
+"""The latency above which an operation counts as slow."""
 TOLD = 3
 
 
 def slow(history: History) -> int:
-    """Return how many operations took longer than a second, however they ended."""
+    """Return the number of operations that took longer than a second, successful or not."""
     return sum((op.latency_ms or 0.0) > SLOW_MS for op in history.ops)
 
 
 def slowest(history: History) -> tuple[str, ...]:
-    """Return a line for each of the slowest few, the slowest first."""
+    """Return one line for each of the slowest few operations, slowest first."""
     ended = [op for op in history.ops if op.latency_ms is not None]
     found = heapq.nlargest(TOLD, ended, key=lambda op: op.latency_ms or 0.0)
-    return tuple(_told(op, history.faults) for op in found)
+    return tuple(_describe(op, history.faults) for op in found)
 
 
-def _told(op: Op, faults: Sequence[Mark]) -> str:
+def _describe(op: Op, faults: Sequence[Mark]) -> str:
     how = op.error or "ok"
     parts = [f"{op.latency_ms:,.0f} ms: {op.f}, {how}"]
     if op.nodes:

@@ -1,18 +1,16 @@
-"""Workloads: what clients do while faults happen, each made so that its history proves something.
+"""The workloads that clients run during faults. Each is designed to reveal a kind of violation.
 
-| name | what its workers do | what its history shows |
-|---|---|---|
-| `set` | put new keys, each once | a lost write |
-| `register` | rewrite a key of their own, read it and others' | a read below what was seen |
-| `context` | put shared keys with what they read; siblings are kept | a successor that lost |
-| `rewrite` | put, delete and rewrite keys of their own | a zombie |
-| `mixed` | read, put shared keys, delete some, rewrite one of their own | what a user's load does |
+    set        puts new keys, each once                     reveals lost writes
+    register   rewrites its own key, reads others' too      reveals stale reads
+    context    puts shared keys with the context of a read  reveals lost siblings
+    rewrite    puts, deletes and rewrites its own keys      reveals resurrected values
+    mixed      reads, puts and deletes shared and own keys  resembles an application
 
-Laws: every value is a token that no other write has; a worker does one thing at a time; what it
-does is up to its own chance, so that a seed repeats it (not its timing); nothing begins before its
-turn at the rate. An error of the store is recorded and never raised.
-Tests: tests/unit/client/test_testing_workloads.py.
-Left out: what a history must show (kvclient/testing/checks.py).
+Invariants:
+- Every value is a token that no other write has.
+- A worker runs one operation at a time, and waits for its turn under the rate limit.
+- Each worker has its own random generator, so a seed reproduces its choices, though not its timing.
+- Errors from the store are recorded and never raised.
 """
 
 from __future__ import annotations
@@ -41,30 +39,31 @@ resolve = "siblings"
 resolve = "siblings"
 sloppy = false
 """
-"""For cluster.toml: what the workloads need besides `default`."""
+"""The cluster.toml text for the keyspaces that the workloads need in addition to `default`."""
 
 SHARED_KEYS = 1_000
 DELETED_KEYS = 200
-"""So many of those are deleted at times. Where a delete may have won nobody can tell a loss, so the
-others never are: one that is absent is lost."""
+"""The number of shared keys that are sometimes deleted. A possible delete hides a lost write, so
+the other shared keys are never deleted.
+"""
 KEPT_KEYS = 16
 WRITES_OF_A_KEY = 2_000
-"""A worker's own key is followed by a new one after so many: checking is quadratic in them."""
+"""A worker switches to a new key after this many writes, because checking is quadratic in them."""
 _TRIES = 10
 
 
 @dataclass(slots=True)
 class Tally:
-    """What has happened so far, for whoever watches."""
+    """Running totals of a load, for a progress display."""
 
     done: int = 0
     failed: int = 0
     worst_ms: float = 0.0
     latest_worst_ms: float = 0.0
-    """Since it was last set to 0."""
+    """The highest latency since the caller last reset this to 0."""
 
     def add(self, op: Op) -> None:
-        """Count an operation that has ended."""
+        """Count the finished operation `op`."""
         took_ms = op.latency_ms or 0.0
         self.done += 1
         self.failed += op.end != "ok"
@@ -73,13 +72,13 @@ class Tally:
 
 
 class Pace:
-    """Gives turns at an even rate, to all workers together."""
+    """A rate limiter that spaces the operations of all workers evenly."""
 
     BACKLOG_S = 0.1
-    """Turns that nobody took are kept for so long; older ones are gone."""
+    """How long unused turns are saved up."""
 
     def __init__(self, rate: float) -> None:
-        """Give `rate` turns a second."""
+        """Allow `rate` operations per second."""
         self._gap_s = 1.0 / rate
         self._next_s = 0.0
 
@@ -92,7 +91,19 @@ class Pace:
 
 
 class Worker:
-    """One worker's operations, each recorded. It is one session: one user."""
+    """Runs and records the operations of one session.
+
+    Args:
+        number: The worker's number, which is unique in the run.
+        session: The session that it uses.
+        recorder: Records its operations.
+        chance: Its random generator.
+        pace: The shared rate limiter.
+        tally: Receives running totals.
+        keyspace: The keyspace that it uses.
+        place: Its index among the workers of the same workload.
+        peers: The number of workers of that workload, including this one.
+    """
 
     def __init__(
         self,
@@ -108,22 +119,25 @@ class Worker:
         peers: int = 1,
     ) -> None:
         self.number = number
-        """In the history, and in every token."""
         self.place = place
-        """Among those that do the same, from 0."""
         self.peers = peers
-        """How many do the same, this one included."""
         self.chance = chance
         self.keyspace = keyspace
         self.count = 0
-        """Writes so far."""
+        """The number of puts so far."""
         self._space = session.keyspace(keyspace)
         self._recorder = recorder
         self._pace = pace
         self._tally = tally
 
     async def put(self, key: str, *, context: Record | None = None, read: Op | None = None) -> Op:
-        """Put a new token; with a context, name the get that gave it."""
+        """Put a new unique value, and return the recorded operation.
+
+        Args:
+            key: The key.
+            context: A record whose context the put uses.
+            read: The recorded get that returned that record.
+        """
         self.count += 1
         token = f"{self.number}.{self.count}"
         given = None if context is None else context.context
@@ -131,12 +145,14 @@ class Worker:
         return await self._written(op, self._space.put(key, token.encode(), context=given))
 
     async def delete(self, key: str) -> Op:
-        """Delete a key."""
+        """Delete `key`, and return the recorded operation."""
         op = await self._begun("delete", key)
         return await self._written(op, self._space.delete(key))
 
     async def get(self, key: str) -> tuple[Op, Record | None]:
-        """Read a key; return also its record, which is None when absent or after a failure."""
+        """Read `key`. Return the recorded operation and the record (None if absent or on
+        failure).
+        """
         op = await self._begun("get", key)
         try:
             record = await self._space.get_record(key)
@@ -168,7 +184,7 @@ class Worker:
 
 
 def values_of(record: Record | None, *, is_kept: bool) -> list[str]:
-    """Return the tokens that a read returned: the winner, or all siblings where they are kept."""
+    """Return the values in `record`: all live siblings if `is_kept`, otherwise only the winner."""
     if record is None:
         return []
     if is_kept and record.siblings:
@@ -176,24 +192,24 @@ def values_of(record: Record | None, *, is_kept: bool) -> list[str]:
     return [] if record.value is None else [record.value.decode()]
 
 
-# ---- what workers do ---------------------------------------------------------------------------
+# ---- workloads ----
 
 
 async def _step_set(worker: Worker) -> None:
-    """Put a new key; now and then look at an old one."""
+    """Put a new key, and sometimes read an earlier one."""
     await worker.put(f"s{worker.place}.{worker.count}")
     if worker.chance.random() < 0.2:
         await worker.get(f"s{worker.place}.{worker.chance.randrange(worker.count)}")
 
 
 def _own_key(worker: Worker, letter: str, place: int | None = None) -> str:
-    """Return the key that a worker rewrites now; that of another, if it is as far."""
+    """Return the worker's current key, or the corresponding key of the worker at `place`."""
     place = worker.place if place is None else place
     return f"{letter}{place}.{worker.count // WRITES_OF_A_KEY}"
 
 
 async def _step_register(worker: Worker) -> None:
-    """Count one up and look; now and then look at the key of somebody else."""
+    """Write and read the worker's own key, and sometimes read another worker's key."""
     key = _own_key(worker, "r")
     await worker.put(key)
     await worker.get(key)
@@ -202,7 +218,7 @@ async def _step_register(worker: Worker) -> None:
 
 
 async def _prepare_context(worker: Worker) -> None:
-    """Give every shared key a first value: later puts have a context each."""
+    """Give every shared key an initial value, so that all later puts have a context."""
     for number in range(worker.place, KEPT_KEYS, worker.peers):
         for _ in range(_TRIES):
             if (await worker.put(f"c{number}")).end == "ok":
@@ -210,7 +226,7 @@ async def _prepare_context(worker: Worker) -> None:
 
 
 async def _step_context(worker: Worker) -> None:
-    """Replace exactly what is there, as far as this worker knows."""
+    """Read a shared key, and replace exactly the versions that were read."""
     key = f"c{worker.chance.randrange(KEPT_KEYS)}"
     read, record = await worker.get(key)
     if record is not None:
@@ -218,7 +234,7 @@ async def _step_context(worker: Worker) -> None:
 
 
 async def _step_rewrite(worker: Worker) -> None:
-    """Put, look, delete, look: each kind of look left out now and then."""
+    """Put and then delete a key, and sometimes read it after each step."""
     key = f"{_own_key(worker, 'd')}.{worker.chance.randrange(4)}"
     await worker.put(key)
     if worker.chance.random() < 0.5:
@@ -229,7 +245,9 @@ async def _step_rewrite(worker: Worker) -> None:
 
 
 async def _step_mixed(worker: Worker) -> None:
-    """Read, put or delete a shared key; one time in ten rewrite and read the worker's own."""
+    """Read, put or delete a shared key. One time in ten, write and read the worker's own key
+    instead.
+    """
     what = worker.chance.random()
     number = worker.chance.randrange(SHARED_KEYS)
     key = f"m{number}"
@@ -246,7 +264,9 @@ async def _step_mixed(worker: Worker) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """What one kind of worker does: `prepare` once, before all, then `step` until the end."""
+    """The behaviour of one kind of worker: `prepare` runs once before the load, and `step`
+    repeatedly.
+    """
 
     name: str
     step: Callable[[Worker], Awaitable[None]]
@@ -268,18 +288,18 @@ WORKLOADS: Mapping[str, Workload] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """How much of what.
+    """The parameters of a load.
 
     Attributes:
-        workloads: names; the workers are dealt out to them in turn.
-        seconds: for how long new operations begin.
-        rate: operations a second, all workers together.
-        workers: how many operations may be under way at once; each is a user's, with a session.
-        clients: connections that they share. Fewer make larger frames: what users of one connection
-            ask for travels together, and frames cost more than operations, here and at the nodes.
-        seed: of all that is left to chance.
-        timeout_s: of each operation.
-        is_strict: use keyspaces without stand-ins, where real time counts.
+        workloads: The names of the workloads. Workers are assigned to them round-robin.
+        seconds: How long new operations are started.
+        rate: The total operations per second.
+        workers: The number of concurrent workers, each with its own session.
+        clients: The number of clients that the workers share. Fewer clients send larger frames,
+            which is cheaper for both the clients and the nodes.
+        seed: The random seed.
+        timeout_s: The timeout of each operation.
+        is_strict: Whether to use keyspaces without sloppy quorums, and check real-time order.
     """
 
     workloads: tuple[str, ...] = ("mixed",)
@@ -292,7 +312,7 @@ class Load:
     is_strict: bool = False
 
     def keyspace_of(self, workload: Workload) -> str:
-        """Return where a workload works."""
+        """Return the keyspace that `workload` uses under this load."""
         if workload.keeps_siblings:
             return STRICT_KEPT if self.is_strict else KEPT
         return STRICT if self.is_strict else DEFAULT
