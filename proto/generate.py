@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Generates the code for proto/kvproto/*.proto beside them; `--check` says whether it is fresh.
+"""Generates the Python code for proto/kvproto/*.proto. With `--check`, only verifies that it is
+current.
 
-What it decides: which generators run (messages, their types, gRPC stubs and their types).
-Laws: the same .proto files and the same locked tools give the same bytes; a generated file whose
-.proto is gone counts as stale and is removed. Its test file is tests/unit/test_generate.py.
-It leaves out kvproto's hand-written modules (token.py), which it never touches.
+It generates the messages, the gRPC stubs and the type stubs for both. The output is reproducible
+with the locked tool versions. A generated file whose .proto file is gone is removed, and
+hand-written modules are never touched.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def generate(source: Path, out: Path) -> None:
     protos = sorted(str(path) for path in (source / "kvproto").glob("*.proto"))
     if not protos:
         return
-    # mypy-protobuf's generator is looked up beside the interpreter, whatever PATH says.
+    # Use the mypy-protobuf plugins next to the interpreter, regardless of PATH.
     plugins = Path(sys.executable).parent
     command = [
         *(sys.executable, "-m", "grpc_tools.protoc", f"--proto_path={source}"),
@@ -44,7 +44,7 @@ def contents(package: Path) -> dict[str, bytes]:
 
 
 def fresh_contents(source: Path) -> dict[str, bytes]:
-    """Return what the generated files of `source` should be."""
+    """Generate into a temporary directory, and return the files by name."""
     with tempfile.TemporaryDirectory() as scratch:
         generate(source, Path(scratch))
         return contents(Path(scratch) / "kvproto")
@@ -59,7 +59,7 @@ def stale(source: Path) -> list[str]:
 
 
 def renew(source: Path) -> None:
-    """Make the generated files of `source` fresh."""
+    """Update the generated files of `source`."""
     fresh = fresh_contents(source)
     for name in stale(source):
         path = source / "kvproto" / name
@@ -70,7 +70,7 @@ def renew(source: Path) -> None:
 
 
 def main(argv: list[str]) -> None:
-    """Generate, or check."""
+    """Generate the code, or check it with `--check`."""
     if argv not in ([], ["--check"]):
         sys.exit("usage: proto/generate.py [--check]")
     if not argv:
@@ -78,7 +78,7 @@ def main(argv: list[str]) -> None:
         return
     names = stale(HERE)
     if names:
-        sys.exit(f"not fresh: {', '.join(names)}; run: python3 dev.py proto")
+        sys.exit(f"generated code is out of date: {', '.join(names)}; run: python3 dev.py proto")
 
 
 if __name__ == "__main__":

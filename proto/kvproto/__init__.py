@@ -1,4 +1,5 @@
-"""The wire of kvnode: .proto files, the code generated from them, and the token function.
+"""The wire protocol and formats that nodes and clients share: .proto files, generated code and
+helpers.
 
-Importing this package imports nothing else, so that a client pays only for what it uses.
+Importing this package imports no submodule, so a client pays only for what it uses.
 """

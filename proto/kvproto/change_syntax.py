@@ -1,10 +1,9 @@
-"""Changes that move copies as people write them: the one reader for the command and clients.
+"""Parses the text form of topology changes, for both the CLI and the client.
 
     remove n2 --lost and add n6 10.0.0.6:7001 --rack b
 
-Laws: what changes nothing is no fault (a verb's case, `--rack=b` for `--rack b`); what cannot be
-meant is refused, and the reason says what would be right.
-Tests: tests/unit/test_change_syntax.py. Left out: whether a cluster can be changed so.
+Verbs are case-insensitive, and `--rack=b` equals `--rack b`. An error shows the correct form. Only
+the syntax is checked here: the nodes decide whether a change is possible.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ FORMS = {
     "recover": "[--lost ID,ID,…]",
     "transfers": "--pause | --resume | --cancel",
 }
-"""What may be changed, and what each change is told. A flag has a value if one stands after it."""
+"""The usage of each verb. A flag takes a value if an upper-case placeholder follows it."""
 AND = "and"
 _COUNT_MAX = 255
-"""More copies than any cluster takes; nodes say how many this one does."""
+"""An upper bound on n, r and w for parsing. The nodes enforce the cluster's actual limit."""
 _ORDERS = {
     "--pause": pb.TRANSFERS_PAUSE,
     "--resume": pb.TRANSFERS_GO_ON,
@@ -38,12 +37,12 @@ _ORDERS = {
 
 
 def read_changes(words: Sequence[str]) -> list[pb.Change]:
-    """Return the changes that stand here, with `and` between them. Raises: ValueError."""
+    """Parse changes that are separated by `and`, or raise ValueError."""
     return [_Words(part).change() for part in parted(words)]
 
 
 def parted(words: Sequence[str]) -> list[list[str]]:
-    """Return the words of each change."""
+    """Split the words at each `and`."""
     parts: list[list[str]] = [[]]
     for word in words:
         if word == AND:
@@ -54,14 +53,16 @@ def parted(words: Sequence[str]) -> list[list[str]]:
 
 
 class _Words:
-    """One change."""
+    """Parses the words of one change."""
 
     def __init__(self, words: Sequence[str]) -> None:
         verb = words[0].lower() if words else ""
         if verb not in FORMS:
             near = get_close_matches(verb, FORMS, n=1)
-            hint = f"did you mean {near[0]!r}?" if near else f"known are {', '.join(FORMS)}"
-            raise ValueError(f"{verb!r} is no change: {hint}" if verb else f"no change: {hint}")
+            hint = f"did you mean {near[0]!r}?" if near else f"expected one of: {', '.join(FORMS)}"
+            raise ValueError(
+                f"unknown change {verb!r}: {hint}" if verb else f"no change given: {hint}"
+            )
         self.verb = verb
         self.names: list[str] = []
         self.flags: dict[str, str] = {}
@@ -83,10 +84,10 @@ class _Words:
                     raise self._fault(f"{flag} needs a value")
 
     def change(self) -> pb.Change:
-        """Return the change. Raises: ValueError."""
+        """Return the parsed change, or raise ValueError."""
         is_lost, accepts_loss = "--lost" in self.flags, "--accept-loss" in self.flags
         if accepts_loss and not is_lost:
-            raise self._fault("--accept-loss goes with --lost")
+            raise self._fault("--accept-loss requires --lost")
         match self.verb, self.names:
             case "add", [node, address]:
                 member = self._member(node, address)
@@ -113,12 +114,12 @@ class _Words:
             case "recover", []:
                 nodes = self.flags.get("--lost", "").replace(",", " ").split()
                 if self.flags and not nodes:
-                    raise self._fault("--lost names nobody")
+                    raise self._fault("--lost needs at least one node id")
                 return pb.Change(recover=pb.NodesLost(node=nodes))
             case "transfers", [] if len(self.flags) == 1:
                 return pb.Change(transfers=_ORDERS[next(iter(self.flags))])
             case _:
-                raise self._fault("that is too little, or too much")
+                raise self._fault("missing or extra arguments")
 
     def _member(self, node: str, address: str | None) -> pb.Member:
         return pb.Member(
@@ -131,7 +132,7 @@ class _Words:
     def _count(self, flag: str) -> int:
         text = self.flags[flag].strip()
         if not (text.isascii() and text.isdigit() and 0 < int(text) <= _COUNT_MAX):
-            raise self._fault(f"{flag} must be a whole number from 1 on, not {text!r}")
+            raise self._fault(f"{flag} must be a whole number from 1 to {_COUNT_MAX}, not {text!r}")
         return int(text)
 
     def _weight(self) -> float:
@@ -141,7 +142,7 @@ class _Words:
         except ValueError:
             weight = math.nan
         if not 0 <= weight < math.inf:
-            raise self._fault(f"--weight must be a number from 0 on, not {text!r}")
+            raise self._fault(f"--weight must be a number of 0 or more, not {text!r}")
         return weight
 
     def _fault(self, what: str) -> ValueError:

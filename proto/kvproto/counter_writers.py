@@ -1,15 +1,18 @@
-"""A writer of counters: what it has added to each, and what it is about to add.
+"""The state of a counter writer: the total that it has added, and the increments waiting to be
+sent.
 
-Both sides are writers: a client, and a node for whoever calls it by plain gRPC. A writer sends its
-new total, never "+1", so that any attempt may arrive anywhere, any number of times. Of one counter
-it has one write under way; what is added meanwhile leaves together, as the next.
+A client is a writer, and so is a node on behalf of callers of the unary Increment. A writer sends
+its new total, never "+1", so an attempt can safely arrive at any node any number of times. It has
+one write in flight per counter, and sends the increments that arrive in the meantime together as
+the next write. A *rider* is the caller's handle for one of those increments.
 
-Laws: a total is sent under a number that no other total of its writer has; what may have been
-applied stays in the total, so that the next write makes it certain; a writer's name is used for a
-few hours and for one counter (nodes fold those that are long gone).
-Tests: tests/unit/test_counter_writers.py, tests/property/test_counter_histories.py.
-Left out: how a write is sent, and what becomes of it (kvclient._routing.increments,
-kvnode.runtime.clients.increments).
+Invariants:
+- Each total is sent under a sequence number that its writer never reuses.
+- An increment that may have been applied stays in the total, so the next write makes it certain.
+- A writer id is used for one counter and for a few hours only. Nodes fold the totals of expired
+  writers into the counter's base.
+
+The writes are sent by kvclient._routing.increments and kvnode.runtime.clients.increments.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ from collections.abc import Callable, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
 TOTAL_MAX = (1 << 62) - 1
-"""Of one increment and of one writer, either way: with it a writer begins anew."""
+"""The maximum magnitude of an increment and of a writer's total. A writer that would exceed it
+switches to a new id.
+"""
 LIFE_MS = 8 * 3_600_000
-"""For how long a writer takes its name for new increments: nodes know it for a day."""
+"""How long a writer uses one id for new increments. Nodes accept the id for a day."""
 _MINUTE_MS = 60_000
 _CHANCE_BITS = 37
 _CHANCE_BYTES = 8
@@ -30,24 +35,24 @@ Rider = TypeVar("Rider")
 
 
 def is_total(value: bytes) -> bool:
-    """Say whether this is what a writer may send."""
+    """Return whether `value` is a valid total: a decimal integer within `TOTAL_MAX`."""
     digits = value.removeprefix(b"-")
     return digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
 
 
 class PendingIncrement(NamedTuple, Generic[Rider]):
-    """One write: what its riders add, in a writer's new total."""
+    """One write of a counter: the writer's new total, and the increments that it adds."""
 
     write_id: bytes
-    """The writer, then the number of the write: 8 bytes each, big-endian."""
+    """The writer id and the write's sequence number, 8 bytes each, big-endian."""
     value: bytes
-    """The total, in digits."""
+    """The total, in decimal digits."""
     added: int
     riders: tuple[Rider, ...]
 
 
 class CounterWriter(Generic[Rider]):
-    """One writer of one counter."""
+    """The writer state for one counter."""
 
     __slots__ = ("_born_ms", "_name", "_number", "_total", "under_way", "waiting")
 
@@ -56,18 +61,20 @@ class CounterWriter(Generic[Rider]):
         self._born_ms = 0
         self._number = self._total = 0
         self.waiting: list[tuple[int, Rider]] = []
-        """What is to be added, by whom."""
+        """The increments that have not been sent yet, as (amount, rider)."""
         self.under_way: PendingIncrement[Rider] | None = None
 
     @property
     def is_idle(self) -> bool:
-        """Whether nobody waits for it."""
+        """Whether no increment is in flight or waiting."""
         return self.under_way is None and not self.waiting
 
     def leave(
         self, now_ms: int, random_bytes: Callable[[int], bytes]
     ) -> PendingIncrement[Rider] | None:
-        """Return the next write, of all that waits; None: one is under way, or nothing waits."""
+        """Combine the waiting increments into the next write. Return None if one is in flight or
+        none wait.
+        """
         if self.under_way is not None or not self.waiting:
             return None
         added = sum(by for by, _ in self.waiting)
@@ -81,17 +88,19 @@ class CounterWriter(Generic[Rider]):
     def leave_anew(
         self, now_ms: int, random_bytes: Callable[[int], bytes]
     ) -> PendingIncrement[Rider]:
-        """Return the write that is under way as one of another writer.
+        """Return the write in flight again, under a new writer id.
 
-        Nodes know a later one by this name: the process was put back to an earlier state, or is a
-        copy of one. What it holds to be its total is not.
+        This is needed when nodes know a later write under the current id. The process was then
+        rolled back or copied, and its total is wrong.
         """
         assert self.under_way is not None
         self._begin(now_ms, random_bytes)
         return self._send(self.under_way.added, self.under_way.riders)
 
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
-        """The write under way is over; return its riders. `may_count`: it did, or perhaps will."""
+        """Finish the write in flight, and return its riders. `may_count` means it may have been
+        applied.
+        """
         assert self.under_way is not None
         over, self.under_way = self.under_way, None
         if not may_count:
@@ -113,7 +122,9 @@ class CounterWriter(Generic[Rider]):
 
 
 class CounterWriters(Generic[Rider]):
-    """The writers of one process, by counter. Forgets those that were idle for longest."""
+    """The counter writers of one process. Above `most`, the least recently used idle one is
+    dropped.
+    """
 
     __slots__ = ("_most", "_of")
 
@@ -122,11 +133,11 @@ class CounterWriters(Generic[Rider]):
         self._of: dict[Hashable, CounterWriter[Rider]] = {}
 
     def of(self, counter: Hashable) -> CounterWriter[Rider]:
-        """Return the writer of a counter."""
-        tally = self._of.pop(counter, None) or CounterWriter()
-        self._of[counter] = tally
+        """Return the writer of a counter, creating it if necessary."""
+        writer = self._of.pop(counter, None) or CounterWriter()
+        self._of[counter] = writer
         if len(self._of) > self._most:
             idle = next((name for name, each in self._of.items() if each.is_idle), None)
             if idle is not None:
                 del self._of[idle]
-        return tally
+        return writer

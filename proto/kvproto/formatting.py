@@ -1,7 +1,4 @@
-"""How numbers read in texts for people.
-
-Tests: tests/unit/test_formatting.py.
-"""
+"""Formats numbers and lists for messages."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from collections.abc import Sequence
 
 
 def count(number: int, noun: str = "", plural: str = "") -> str:
-    """Return "1,234 files": the number grouped, and the noun in the right number."""
+    """Return a number with thousands separators and its noun, such as "1 file" or "1,234 files"."""
     if not noun:
         return f"{number:,}"
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
@@ -25,5 +22,5 @@ def size(number: float) -> str:
 
 
 def listed(names: Sequence[str]) -> str:
-    """Return "n1, n2 and n3"."""
+    """Join names as in "n1, n2 and n3"."""
     return " and ".join([", ".join(names[:-1]), names[-1]] if len(names) > 1 else names)

@@ -1,6 +1,5 @@
-"""HTTP/2's frames: their heads, and what the smallest of them say.
-
-Tests: tests/unit/test_http2.py. Source: RFC 9113, sections 3.4, 4.1 and 6.
+"""Encodes and decodes HTTP/2 frame headers and control frames (RFC 9113, sections 3.4, 4.1 and
+6).
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ HEAD_BYTES: Final = 9
 
 
 class Kind(IntEnum):
-    """Frames, by RFC 9113, section 6."""
+    """The frame types of RFC 9113, section 6."""
 
     DATA = 0
     HEADERS = 1
@@ -28,28 +27,30 @@ class Kind(IntEnum):
 
 ACK = END_STREAM = 0x1
 END_HEADERS, PADDED, PRIORITY = 0x4, 0x8, 0x20
-"""Flags."""
+"""Frame flags."""
 HEADER_TABLE, ENABLE_PUSH, INITIAL_WINDOW, MAX_FRAME = 1, 2, 4, 5
-"""Settings."""
+"""The ids of settings."""
 SINGLE: Final = 0x6B76
-"""A setting of ours, which others pass over: this connection carries one stream, of this form."""
+"""A kvnode-specific setting that announces a connection with only one stream. Other implementations
+ignore it.
+"""
 
 _SETTINGS_BYTES_MAX = 1 << 10
-"""Of the first, while nothing is known of who says them."""
+"""The size limit for the first SETTINGS frame, while the peer is still unknown."""
 
 HEAD: Final = Struct(">IBI")
-"""Length and kind in one word, flags, stream."""
+"""A frame header: the length and type in one word, the flags, and the stream id."""
 _setting = Struct(">HI")
 _NUMBER_MOST = (1 << 31) - 1
 STREAM_ID_MAX: Final = _NUMBER_MOST
 
 
 class ProtocolError(Exception):
-    """The other side does not speak HTTP/2, or not gRPC, or says too much."""
+    """The peer violated HTTP/2 or gRPC, or exceeded a size limit."""
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """Return a frame."""
+    """Encode a frame."""
     return HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
@@ -58,20 +59,22 @@ def goaway(last_stream: int) -> bytes:
     return frame(Kind.GOAWAY, 0, 0, last_stream.to_bytes(4, "big") + bytes(4))
 
 
-def say_settings(said: dict[int, int]) -> bytes:
-    """Return a SETTINGS frame."""
-    return frame(Kind.SETTINGS, 0, 0, b"".join(_setting.pack(*each) for each in said.items()))
+def settings_frame(values: dict[int, int]) -> bytes:
+    """Encode a SETTINGS frame."""
+    return frame(Kind.SETTINGS, 0, 0, b"".join(_setting.pack(*each) for each in values.items()))
 
 
 def settings(payload: bytes) -> dict[int, int]:
-    """Return what a SETTINGS frame says. Raises: ProtocolError."""
+    """Decode the payload of a SETTINGS frame, or raise ProtocolError."""
     if len(payload) % _setting.size:
-        raise ProtocolError("settings are cut off")
+        raise ProtocolError("truncated SETTINGS frame")
     return dict(_setting.iter_unpack(payload))
 
 
 def is_single(first: bytes) -> bool | None:
-    """Return whether a client's first bytes announce a single stream; None: more must come."""
+    """Return whether a client's first bytes announce a single stream, or None if more bytes are
+    needed.
+    """
     begin = len(PREFACE) + HEAD_BYTES
     if first[: len(PREFACE)] != PREFACE[: len(first)]:
         return False
@@ -85,19 +88,19 @@ def is_single(first: bytes) -> bool | None:
         return None
     try:
         return SINGLE in settings(first[begin : begin + size])
-    except ProtocolError:  # which is for others to answer
+    except ProtocolError:  # leave the error to the general gRPC server
         return False
 
 
 def number(payload: bytes) -> int:
-    """Return the number that is all of a payload. Raises: ProtocolError."""
+    """Decode a payload that is one 31-bit number, or raise ProtocolError."""
     if len(payload) != 4:
-        raise ProtocolError("a frame that has not four bytes")
+        raise ProtocolError("the frame's payload must be four bytes")
     return int.from_bytes(payload, "big") & _NUMBER_MOST
 
 
 def unpadded(payload: bytes) -> bytes:
-    """Return a payload without its padding. Raises: ProtocolError."""
+    """Return a payload without its padding, or raise ProtocolError."""
     if not payload or payload[0] >= len(payload):
-        raise ProtocolError("more padding than frame")
+        raise ProtocolError("the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

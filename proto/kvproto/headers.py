@@ -1,6 +1,5 @@
-"""HTTP/2 header blocks, encoded and decoded by the `hpack` package within a size limit.
-
-Tests: tests/unit/test_http2.py. Source: RFC 7541 (HPACK).
+"""Encodes and decodes HTTP/2 header blocks (RFC 7541) with the `hpack` package, within a size
+limit.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
-"""Large values in a message without the copies that protobuf makes of them.
+"""Serializes messages with large values while avoiding protobuf's copies.
 
-Serializing copies a value some four times, each time into memory that is new: of a megabyte that is
-most of what sending it costs. But a message may follow another, and then adds to it: so values can
-be written behind what protobuf has serialized, with one copy.
-
-Laws: what comes out parses to the same message. Tests: tests/unit/test_large.py.
-Source: protobuf's encoding ("Last One Wins": embedded messages merge, repeated fields add up).
+Protobuf copies a value about four times, each time into new memory. For a megabyte, that is most of
+the cost of sending it. But concatenated messages are merged when parsed, and their repeated fields
+are appended. The values can therefore be written after the serialized message with a single copy,
+and the result parses to the same message.
 """
 
 from __future__ import annotations
@@ -16,13 +14,13 @@ from typing import Final
 from google.protobuf.message import Message
 
 LARGE_BYTES: Final = 64 << 10
-"""From this size on it is worth it."""
+"""The value size from which `with_values` is worthwhile."""
 _BYTES = 2
-"""The wire type of bytes, and of messages."""
+"""The protobuf wire type of bytes and embedded messages."""
 
 
 def with_values(message: Message, field: str, column: str, values: Sequence[bytes]) -> bytes:
-    """Return a serialized message with more `values` in a repeated field of a field's message."""
+    """Serialize `message`, with `values` appended to the repeated field `column` of its `field`."""
     outer = message.DESCRIPTOR.fields_by_name[field]
     assert outer.message_type is not None
     mark = _varint(outer.message_type.fields_by_name[column].number << 3 | _BYTES)

@@ -1,9 +1,10 @@
-"""gRPC's messages, put together from whatever pieces a stream brings.
+"""Reassembles gRPC messages from the fragments in which a stream delivers them.
 
-Laws: messages keep their order and come whole, however their bytes are cut; what is kept of one
-stays in proportion to its length, however small its pieces are.
-Tests: tests/unit/test_messages.py. Source: gRPC over HTTP/2 (PROTOCOL-HTTP2.md).
-Left out: compressed messages, which are refused.
+Compressed messages are refused. See gRPC's PROTOCOL-HTTP2.md.
+
+Invariants:
+- Messages are delivered whole and in order, however their bytes are split.
+- The memory for a message is proportional to its length, however small its fragments are.
 """
 
 from __future__ import annotations
@@ -14,14 +15,15 @@ from typing import Final
 from kvproto.frames import ProtocolError
 
 MESSAGE_BYTES_MAX: Final = 50 << 20
-"""Above the largest answer: all that a record holds (32 MiB), of which the newest value comes twice
-(16 MiB), with contexts, and a topology beside it."""
+"""The message size limit. It allows for the largest response: a full record (32 MiB), its newest
+value a second time (16 MiB), contexts and a topology.
+"""
 MESSAGE_HEAD: Final = Struct(">BI")
-"""Whether it is compressed, and its length."""
+"""A message header: the compressed flag and the length."""
 
 _IN_ITS_HEAD = -1
 _SMALL_BYTES = 1 << 14
-"""Smaller pieces are put together at once: each object that is kept has a cost of its own."""
+"""Fragments below this size are concatenated at once, to avoid the overhead of many objects."""
 
 
 def check_message_size(length: int) -> None:
@@ -30,25 +32,27 @@ def check_message_size(length: int) -> None:
 
 
 class Messages:
-    """The messages of one stream, as they come. Cost: a copy of each byte; of small pieces, two."""
+    """Reassembles the messages of one stream. Each byte is copied once, or twice in small
+    fragments.
+    """
 
     __slots__ = ("_head", "_missing", "_parts", "kept")
 
     def __init__(self) -> None:
         self._head = b""
         self._missing = _IN_ITS_HEAD
-        """Bytes that the message still lacks."""
+        """The number of bytes that the current message still needs."""
         self._parts: list[bytearray | memoryview] = []
         self.kept = 0
         """Bytes that have arrived of the incomplete message."""
 
     @property
     def is_between(self) -> bool:
-        """Whether no message has come in part."""
+        """Whether no message is partially received."""
         return self._missing == _IN_ITS_HEAD and not self._head
 
     def take(self, piece: bytes) -> list[bytes]:
-        """Return the messages that a piece completes. Raises: ProtocolError."""
+        """Return the messages that a fragment completes, or raise ProtocolError."""
         whole: list[bytes] = []
         view, at = memoryview(piece), 0
         while True:
@@ -69,17 +73,17 @@ class Messages:
             self._missing = _IN_ITS_HEAD
 
     def _take_head(self, piece: bytes, at: int) -> int:
-        """Read on in a message's head; return where that ends, or the piece."""
+        """Consume bytes of a message header, and return the offset after them."""
         begun = len(self._head)
         self._head += piece[at : at + MESSAGE_HEAD.size - begun]
         at += len(self._head) - begun
         if len(self._head) == MESSAGE_HEAD.size:
             zipped, size = MESSAGE_HEAD.unpack(self._head)
             if zipped:
-                raise ProtocolError("compressed messages are not taken")
+                raise ProtocolError("compressed messages are not supported")
             if size > MESSAGE_BYTES_MAX:
                 raise ProtocolError(
-                    f"a message of {size:,} bytes; at most {MESSAGE_BYTES_MAX:,} go"
+                    f"a message of {size:,} bytes exceeds the limit of {MESSAGE_BYTES_MAX:,}"
                 )
             self._head, self._missing = b"", size
         return at

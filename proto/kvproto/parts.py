@@ -1,27 +1,29 @@
-"""How values larger than a record are stored: the format that `kvnode load` writes.
+"""The storage format of values that are larger than a record, as written by `kvnode load`.
 
-    a key                             -> its value                     up to PART_BYTES, no mark
-    a key                             -> MARK "plain" NUL, its value   if that begins with MARK
-    a key                             -> MARK "parts" NUL, manifest    if it is larger
-    NUL "kvnode.part" NUL id, index   -> PART_BYTES of it, the last one fewer
-    NUL "kvnode.part" NUL id, ffffffff -> MARK "card" NUL, card: whose parts these are
+    key                                -> the value                   up to PART_BYTES, no MARK
+    key                                -> MARK "plain" NUL, the value if the value starts with MARK
+    key                                -> MARK "parts" NUL, manifest  if the value is larger
+    NUL "kvnode.part" NUL id, index    -> PART_BYTES of the value; the last part may be shorter
+    NUL "kvnode.part" NUL id, ffffffff -> MARK "card" NUL, card       names the parts' key
 
     MARK      NUL "kvnode."
     manifest  u8 format 1 | u64 size | u32 part bytes | u32 parts | 32 bytes: name
-    name      the first 16 bytes of the value's BLAKE2b-256, then 16 random ones (older versions:
-              the last 16 of the BLAKE2b)
+    name      the first 16 bytes of the value's BLAKE2b-256, then 16 random bytes
+              (in older versions, the last 16 bytes of the BLAKE2b)
     id        32 bytes: BLAKE2b-256 of (u32 length of the key, key, name)
-    index     u32; all numbers big-endian
-    card      u8 format 1 | u64 ms since 1970 from which on nothing names the parts, 0: something
-              does | u32 parts | the value's key
+    index     u32; all numbers are big-endian
+    card      u8 format 1 | u64 time since which the parts are unreferenced, in ms
+              since 1970 (0 while referenced) | u32 parts | the value's key
 
-Laws: `split` of what is stored inverts `whole`; parts of two keys, and of two values of one key,
-never share a key. So an old manifest keeps its parts while a new value is stored, what was replaced
-can be removed whatever else is going on, and a manifest that is written last never points at parts
-that are not there. Parts and cards never expire: only the manifest has a TTL, and nodes remove the
-parts some time after it is gone. So no change of the manifest's TTL can make it outlive its parts.
-Tests: tests/unit/test_parts.py; docs/client.md tells it to other languages.
-Left out: reading and removing them (kvclient._calls.large_values).
+Invariants:
+- `split` is the inverse of `whole`.
+- Parts of different keys, or of different values of one key, never share a key. An old manifest
+  therefore keeps its parts while a new value is stored, replaced parts can be removed at any time,
+  and a manifest that is written last never refers to missing parts.
+- Parts and cards never expire. Only the manifest has a TTL, and nodes remove the parts some time
+  after it is gone. No change of its TTL can therefore make a manifest outlive its parts.
+
+kvclient._calls.large_values reads and writes this format.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 PART_BYTES = 512 * 1024
-"""Half of what a value may be by default: room for marks and for smaller limits. Where a cluster's
-`value_bytes` is less than this, parts have that size instead."""
+"""Half of the default value size limit, which leaves room for marks and for lower limits. If a
+cluster's `value_bytes` is below this, parts have that size instead.
+"""
 
 MARK = b"\0kvnode."
 _PLAIN = MARK + b"plain\0"
@@ -53,31 +56,31 @@ _CARD_HEAD = struct.Struct(">BQI")
 
 
 class BadManifest(Exception):
-    """A value bears the mark of a manifest and is none that this version understands."""
+    """A value starts with the reserved mark, but is not a manifest that this version can read."""
 
 
 class Digest(Protocol):
-    """A running hash."""
+    """An incremental hash."""
 
     def update(self, data: bytes, /) -> None:
-        """Take in more."""
+        """Add data to the hash."""
 
     def digest(self) -> bytes:
-        """Return the hash of all so far."""
+        """Return the hash of the data so far."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """What stands at the key of a value that is stored in parts."""
+    """Describes a value that is stored in parts. It is stored under the value's key."""
 
     size: int
     part_bytes: int
     name: bytes
-    """32 bytes, of which the first 16 tell what the value is."""
+    """32 bytes, of which the first 16 are the value's checksum."""
 
     @property
     def count(self) -> int:
-        """How many parts there are."""
+        """The number of parts."""
         return -(-self.size // self.part_bytes)
 
     @property
@@ -92,7 +95,7 @@ class Manifest:
         )
 
     def keys(self, key: bytes) -> Iterator[bytes]:
-        """Yield the keys of the parts in order; `key` is the value's."""
+        """Yield the keys of the parts in order. `key` is the value's key."""
         id_ = self._id(key)
         for index in range(self.count):
             yield _PART_KEY + id_ + _INDEX.pack(index)
@@ -105,31 +108,35 @@ class Manifest:
         return hashlib.blake2b(_INDEX.pack(len(key)) + key + self.name, digest_size=32).digest()
 
     def is_of(self, digest: Digest) -> bool:
-        """Say whether a value with this digest is the one that was stored."""
+        """Return whether `digest` matches the checksum of the stored value."""
         return self.name[:_SUM_BYTES] == digest.digest()[:_SUM_BYTES]
 
     def encoded(self) -> bytes:
-        """Return what stands at the value's key."""
+        """Return the bytes to store under the value's key."""
         fields = (_FORMAT, self.size, self.part_bytes, self.count, self.name)
         return MANIFEST_MARK + _MANIFEST.pack(*fields)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """What stands beside parts, so that they are found once nothing names them any more."""
+    """A record stored with a value's parts, by which they are found once no manifest refers to
+    them.
+    """
 
     count: int
     key: bytes
-    """Of the value."""
+    """The value's key."""
     lost_ms: int = 0
-    """Since when nothing names them, ms since 1970; 0: something does, or soon will."""
+    """Since when the parts are unreferenced, in ms since 1970; 0 if they are, or will soon be, in
+    use.
+    """
 
     def encoded(self) -> bytes:
-        """Return what is stored."""
+        """Return the bytes to store for this card."""
         return _CARD + _CARD_HEAD.pack(_FORMAT, self.lost_ms, self.count) + self.key
 
     def parts(self, name: bytes) -> Iterator[bytes]:
-        """Yield the keys of the parts; `name` is the card's own."""
+        """Yield the keys of the parts. `name` is the card's own key."""
         for index in range(self.count):
             yield name[: -_INDEX.size] + _INDEX.pack(index)
 
@@ -140,7 +147,7 @@ def is_part_key(key: bytes) -> bool:
 
 
 def is_card_key(key: bytes) -> bool:
-    """Say whether a card stands under this key, if anything of ours does."""
+    """Return whether a key is reserved for a card."""
     return is_part_key(key) and key.endswith(CARD_KEY_END)
 
 
@@ -155,7 +162,7 @@ def first_part_of(key: bytes) -> bytes:
 
 
 def card_of(stored: bytes) -> Card | None:
-    """Return the card that is stored, if it is one."""
+    """Decode a stored card, or return None if the bytes are not a card."""
     head = len(_CARD) + _CARD_HEAD.size
     if not stored.startswith(_CARD) or len(stored) <= head:
         return None
@@ -164,30 +171,32 @@ def card_of(stored: bytes) -> Card | None:
 
 
 def digest(data: bytes = b"") -> Digest:
-    """Return the running hash of which manifests carry a half."""
+    """Return the incremental hash whose first half is a manifest's checksum."""
     return hashlib.blake2b(data, digest_size=32)
 
 
 def manifest_of(size: int, digest: Digest, part_bytes: int = PART_BYTES) -> Manifest:
-    """Return a manifest, unlike any other, of a value that is about to be stored."""
+    """Return a new manifest, with a unique name, for a value that is about to be stored."""
     name = digest.digest()[:_SUM_BYTES] + secrets.token_bytes(_SUM_BYTES)
     return Manifest(size=size, part_bytes=part_bytes, name=name)
 
 
 def whole(data: bytes) -> bytes:
-    """Return what is stored for a value in one piece."""
+    """Return the bytes to store for a value that needs no parts, escaped if it starts with MARK."""
     return _PLAIN + data if data.startswith(MARK) else data
 
 
 def is_plain(stored: bytes) -> bool:
-    """Say whether this is what `whole` makes of values that bear the mark."""
+    """Return whether the stored bytes are a value that `whole` has escaped."""
     return stored.startswith(_PLAIN + MARK)
 
 
 def split(value: bytes) -> bytes | Manifest:
-    """Return what is meant by what is stored: a value, or the manifest of its parts.
+    """Decode stored bytes into the value itself, or the manifest of its parts.
 
-    Raises: BadManifest.
+    Raises:
+        BadManifest: The bytes start with MARK, but are neither an escaped value nor a valid
+            manifest.
     """
     if not value.startswith(MARK):
         return value
@@ -199,13 +208,15 @@ def split(value: bytes) -> bytes | Manifest:
 def _manifest(value: bytes) -> Manifest:
     body = value[len(MANIFEST_MARK) :]
     if not value.startswith(MANIFEST_MARK) or len(body) != _MANIFEST.size:
-        raise BadManifest("a mark of this program's, but no manifest")
+        raise BadManifest("the value starts with kvnode's reserved prefix, but is not a manifest")
     form, size, part_bytes, count, name = _MANIFEST.unpack(body)
     if form != _FORMAT:
-        raise BadManifest(f"a manifest of format {form}; this version reads {_FORMAT}")
+        raise BadManifest(
+            f"the manifest has format {form}, but this version reads only format {_FORMAT}"
+        )
     if part_bytes < 1:
-        raise BadManifest("a manifest with parts of no bytes")
+        raise BadManifest("the manifest has a part size of 0")
     manifest = Manifest(size=size, part_bytes=part_bytes, name=name)
     if manifest.count != count:
-        raise BadManifest(f"a manifest of {count} parts for {size} bytes")
+        raise BadManifest(f"the manifest is inconsistent: {count} parts for {size} bytes")
     return manifest

@@ -1,7 +1,4 @@
-"""How calls end: gRPC's status codes, and the exceptions that tell of them.
-
-Source: gRPC (doc/statuscodes.md). Tests: tests/unit/test_stream.py.
-"""
+"""gRPC status codes (gRPC's doc/statuscodes.md), and the exceptions that carry them."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from typing import NamedTuple
 
 
 class Code(IntEnum):
-    """Of gRPC, by its numbers."""
+    """The gRPC status codes."""
 
     OK = 0
     CANCELLED = 1
@@ -32,7 +29,7 @@ class Code(IntEnum):
 
 
 class Status(NamedTuple):
-    """How a call ended, and why."""
+    """The code and message with which a call ended."""
 
     code: Code
     details: str
@@ -47,16 +44,16 @@ def is_denial(status: Status) -> bool:
 
 
 class StreamEnded(Exception):
-    """The stream has ended, and not because all was said."""
+    """A stream or call has failed. `status` holds its code and message."""
 
     def __init__(self, code: Code, details: str) -> None:
-        """Raise how it ended."""
+        """Create the exception from a status code and message."""
         super().__init__(details)
         self.status = Status(code, details)
 
 
 class Unanswered(StreamEnded):
-    """A question was put, and whoever it was put to has not said what became of it."""
+    """A request was sent but no response arrived, so it may or may not have been executed."""
 
 
 def login_failure(address: str, details: str) -> str:

@@ -1,10 +1,13 @@
-"""One end of one gRPC stream, on a connection of its own, in an asyncio event loop.
+"""One end of a gRPC stream on a dedicated connection, in an asyncio event loop.
 
-Moves what `kvproto.http2` decides. Laws: what was sent before a stream ended is read before its
-end; a reader that is slow holds its sender up, and is not taken for silent; who falls silent is
-asked, and then given up; what is kept for either side is bounded by a message and a little.
-Tests: tests/unit/test_stream.py.
-Left out: dialling again, which is its owner's; several readers or writers at a time.
+This module performs the I/O for `kvproto.http2`. A stream supports one reader and one writer at a
+time. Reconnecting is left to the caller.
+
+Invariants:
+- Messages that were sent before the stream ended are read before its end.
+- A slow reader applies backpressure to the sender, and is not mistaken for a dead peer.
+- A silent peer is pinged, and is disconnected if it does not respond.
+- The buffers in each direction are bounded by about one message.
 """
 
 from __future__ import annotations
@@ -29,26 +32,26 @@ from kvproto.tls import TLS
 from kvproto.tls_transport import TlsTransport
 
 _UNREAD_BYTES_MAX = 1 << 20
-"""Of messages that wait to be read; then nothing more is taken from the socket."""
+"""Reading from the socket pauses while more than this many bytes of messages are unread."""
 _MESSAGE_BYTES = 64
-"""What keeping one costs beside its own bytes."""
+"""The memory overhead of one buffered message."""
 _UNSENT_BYTES_MAX = 2 * MESSAGE_BYTES_MAX
-"""More waits to be sent only to a side that asks and asks, and does not read what is answered."""
+"""The limit on unsent bytes. Only a peer that keeps sending but never reads can exceed it."""
 _NEXT_S = 0.25
-"""So long an address of a name has to itself before the next is tried beside it."""
+"""How long to wait for one IP address of a host before also trying the next."""
 
 
 class Stream(asyncio.Protocol):
-    """Reads and writes messages."""
+    """Reads and writes the messages of one gRPC stream."""
 
     def __init__(self, *, quiet_s: float, is_single: bool = True) -> None:
-        """Begin either end.
+        """Create either end.
 
         Args:
-            quiet_s: after so long without a byte the other side is asked whether it is there, and
-                given up after half as long again, in which the largest message must have passed.
-                Also how long a server that has ended the stream waits for its client to hang up.
-            is_single: whether to announce that the connection carries one stream.
+            quiet_s: After this long without data, the peer is pinged. It is disconnected after half
+                as long again, which must be enough to transfer the largest message. This is also
+                how long a server that has ended the stream waits for the client to disconnect.
+            is_single: Whether to announce that the connection carries only one stream.
         """
         self._connection = Connection(is_single=is_single)
         self._loop = asyncio.get_running_loop()
@@ -56,7 +59,7 @@ class Stream(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._unread: deque[bytes] = deque()
         self._unread_bytes = 0
-        self._is_held_up = False
+        self._is_paused = False
         self._is_full = False
         self._status: Status | None = None
         self._waiters: dict[asyncio.Future[None], None] = {}
@@ -68,7 +71,9 @@ class Stream(asyncio.Protocol):
         self._partial_bytes = 0
 
     async def read(self) -> bytes | None:
-        """Return the next message; None if the other side has said all. Raises: StreamEnded."""
+        """Return the next message, or None at the normal end. Raise StreamEnded if the stream
+        failed.
+        """
         while not self._unread:
             if self._status is not None and self._status.code != Code.OK:
                 raise StreamEnded(*self._status)
@@ -77,33 +82,36 @@ class Stream(asyncio.Protocol):
             await self._change()
         message = self._unread.popleft()
         self._unread_bytes -= len(message) + _MESSAGE_BYTES
-        if self._is_held_up and self._unread_bytes < _UNREAD_BYTES_MAX // 2:
-            self._read_on()
+        if self._is_paused and self._unread_bytes < _UNREAD_BYTES_MAX // 2:
+            self._resume_reading()
         return message
 
     async def write(self, message: bytes) -> None:
-        """Send a message; waits while the other side reads too slowly. Raises: StreamEnded.
+        """Send a message, and wait while the peer applies backpressure.
 
-        If it is cancelled, the message may have been sent; it is never sent in part.
+        If this is cancelled, the message may have been sent, but never in part.
+
+        Raises:
+            StreamEnded: The stream has ended.
         """
         if not self.is_free:
-            await self._room()  # after a write that was cancelled
+            await self._wait_writable()  # an earlier write was cancelled
         self.say(message)
         if self._is_full or self._connection.unsent:
-            await self._room()
+            await self._wait_writable()
 
     @property
     def is_free(self) -> bool:
-        """Whether a message would be sent at once, with nothing in its way."""
+        """Whether a message can be sent now without waiting."""
         return not (self._is_full or self._connection.unsent or self._status is not None)
 
     def say(self, message: bytes) -> None:
-        """Send a message without waiting for anything, where the stream `is_free`."""
+        """Send a message without waiting. Call this only if the stream `is_free`."""
         self._connection.send(message)
         self._flush()
 
     async def ping(self) -> None:
-        """Return once the other side has said that it is there. Raises: StreamEnded."""
+        """Ping the peer and wait for its acknowledgement, or raise StreamEnded."""
         number = self._connection.ping()
         if self._status is None:
             self._flush()
@@ -111,37 +119,37 @@ class Stream(asyncio.Protocol):
             await self._news()
 
     def nudge(self) -> None:
-        """Have the other side say that it is there, and do not wait for it: `heard_at` tells."""
+        """Ping the peer without waiting. The acknowledgement updates `heard_at`."""
         if self._status is None:
             self._connection.ping()
             self._flush()
 
     @property
     def heard_at(self) -> float:
-        """When something last came, by the loop's clock, be it a part of a message."""
+        """The loop time at which data was last received, even part of a message."""
         return self._heard_at
 
     def untaken(self) -> int:
-        """Return how many of the bytes written the other side's machine has not taken yet."""
+        """Return the number of written bytes that the peer's kernel has not acknowledged yet."""
         if self._status is not None:
             return 0
         kept = sum(map(len, self._connection.unsent)) + self._transport.get_write_buffer_size()
         return kept + _untaken(self._transport.get_extra_info("socket"))
 
     def cancel(self) -> None:
-        """End the stream at once, whatever is under way on it."""
-        self._lose(Status(Code.CANCELLED, "given up on this side"))
+        """Abort the stream at once."""
+        self._lose(Status(Code.CANCELLED, "cancelled locally"))
 
-    # ---- asyncio's side ------------------------------------------------------------------
+    # ---- asyncio.Protocol ----
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin to speak."""
+        """Store the transport, and start the keepalive timer."""
         self._transport = cast("asyncio.Transport", transport)
         self._heard_at = self._loop.time()
-        self._watch = self._loop.call_later(self._quiet_s, self._look)
+        self._watch = self._loop.call_later(self._quiet_s, self._check_keepalive)
 
     def data_received(self, data: bytes) -> None:
-        """Take what came."""
+        """Process incoming bytes."""
         self._heard_at = self._loop.time()
         if self._status is not None:
             return
@@ -154,8 +162,8 @@ class Stream(asyncio.Protocol):
         if messages:
             self._unread.extend(messages)
             self._unread_bytes += sum(map(len, messages)) + _MESSAGE_BYTES * len(messages)
-            if self._unread_bytes > _UNREAD_BYTES_MAX and not self._is_held_up:
-                self._is_held_up = True
+            if self._unread_bytes > _UNREAD_BYTES_MAX and not self._is_paused:
+                self._is_paused = True
                 self._transport.pause_reading()
         if connection.status is not None:
             self._lose(connection.status)
@@ -163,28 +171,28 @@ class Stream(asyncio.Protocol):
         if connection.out:
             self._flush()
             if self._is_full and self._transport.get_write_buffer_size() > _UNSENT_BYTES_MAX:
-                self._lose(Status(Code.INTERNAL, "the other side does not read its answers"))
+                self._lose(Status(Code.INTERNAL, "the peer does not read its responses"))
         if connection.partial_bytes != self._partial_bytes:
             self._report_partial(is_new=bool(messages))
-        self._tell()
+        self._wake_waiters()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
-        self._watch_no_more()
+        """End the stream, because the connection has closed."""
+        self._cancel_timer()
         why = f": {exc}" if exc else ""
         lost = Status(Code.UNAVAILABLE, f"the connection was lost{why}")
         self._end(exc.status if isinstance(exc, StreamEnded) else lost)
 
     def pause_writing(self) -> None:
-        """Too much is unsent."""
+        """Block writers, because the transport's buffer is full."""
         self._is_full = True
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Unblock writers, because the transport's buffer has drained."""
         self._is_full = False
-        self._tell()
+        self._wake_waiters()
 
-    # ---- inside --------------------------------------------------------------------------
+    # ---- internals ----
 
     def _flush(self) -> None:
         out = self._connection.out
@@ -195,21 +203,21 @@ class Stream(asyncio.Protocol):
                 self._transport.writelines(out)
             out.clear()
 
-    async def _room(self) -> None:
-        """Return once more may be sent. Raises: StreamEnded."""
+    async def _wait_writable(self) -> None:
+        """Wait until more can be sent, or raise StreamEnded."""
         while self._status is None and (self._is_full or self._connection.unsent):
             await self._change()
         if self._status is not None:
             raise StreamEnded(*self._status)
 
     async def _news(self) -> None:
-        """Wait until something has happened. Raises: StreamEnded, if nothing will."""
+        """Wait for the next change of state. Raise StreamEnded if the stream has already ended."""
         if self._status is not None:
             raise StreamEnded(*self._status)
         await self._change()
 
     async def _change(self) -> None:
-        """Wait until something has happened."""
+        """Wait for the next change of state."""
         waiter = self._loop.create_future()
         self._waiters[waiter] = None
         try:
@@ -217,59 +225,60 @@ class Stream(asyncio.Protocol):
         finally:
             del self._waiters[waiter]
 
-    def _tell(self) -> None:
+    def _wake_waiters(self) -> None:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _read_on(self) -> None:
-        """Take from the socket again."""
-        self._is_held_up = False
+    def _resume_reading(self) -> None:
+        """Resume reading from the socket."""
+        self._is_paused = False
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
     def _end(self, status: Status) -> None:
         if self._status is None:
             self._status = status
-            self._watch_no_more()
+            self._cancel_timer()
             self._connection.discard_input()
             self._report_partial(is_new=False)
-            self._tell()
+            self._wake_waiters()
 
     def _report_partial(self, *, is_new: bool) -> None:
         self._partial_bytes = self._connection.partial_bytes
         if self.on_partial is not None:
             self.on_partial(self._partial_bytes, is_new)
 
-    def _watch_no_more(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._watch is not None:
             self._watch.cancel()
 
     def _lose(self, status: Status) -> None:
         self._end(status)
-        # A forked child may let go of its copy; the connection is its parent's.
+        # A forked child must not close the connection, which belongs to its parent.
         if os.getpid() == self._process and not self._transport.is_closing():
             _shut(self._transport.get_extra_info("socket"))
             self._transport.abort()
 
-    def _look(self) -> None:
-        """Ask a side that is silent; give up one that has been asked."""
+    def _check_keepalive(self) -> None:
+        """Ping a silent peer, and disconnect one that did not answer the last ping."""
         now = self._loop.time()
         wait_s = self._heard_at + self._quiet_s - now
         if wait_s <= 0:
-            if self._asked_at > self._heard_at and not self._is_held_up:
-                self._lose(Status(Code.UNAVAILABLE, "the other side does not answer"))
+            if self._asked_at > self._heard_at and not self._is_paused:
+                self._lose(Status(Code.UNAVAILABLE, "the peer does not answer pings"))
                 return
-            # While held up we hear no answer, but the other side hears that we are there.
+            # While reading is paused no reply can be seen, but the ping shows the peer we are
+            # alive.
             self._asked_at = now
             self._connection.ping()
             self._flush()
             wait_s = self._quiet_s / 2
-        self._watch = self._loop.call_later(wait_s, self._look)
+        self._watch = self._loop.call_later(wait_s, self._check_keepalive)
 
 
 class ClientEnd(Stream):
-    """A client's end."""
+    """The client's end of a stream."""
 
     def __init__(
         self,
@@ -282,13 +291,13 @@ class ClientEnd(Stream):
         tls: TLS | None = None,
         cluster_id: bytes = b"",
     ) -> None:
-        """Begin a call; `dial` does the rest."""
+        """Prepare a call. `dial` makes the connection."""
         super().__init__(quiet_s=quiet_s, is_single=is_single)
         self._path, self._authority, self._within_ms = path, authority, within_ms
         self._tls, self._cluster_id = tls, cluster_id
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Ask for the stream."""
+        """Send the request headers."""
         super().connection_made(transport)
         self._connection.ask(
             self._path,
@@ -301,40 +310,40 @@ class ClientEnd(Stream):
         self._flush()
 
     async def met(self) -> None:
-        """Return once the other side has spoken HTTP/2. Raises: StreamEnded."""
+        """Wait for the server's HTTP/2 settings, or raise StreamEnded."""
         while not self._connection.is_met:
             await self._news()
 
     @property
     def is_told(self) -> bool:
-        """Whether the other side has said how the stream ends."""
+        """Whether the server has reported the stream's final status."""
         return self._connection.status is not None
 
     def finish(self) -> None:
-        """Say that no more messages will come."""
+        """End the request stream."""
         if self._status is None:
             self._connection.finish()
             self._flush()
 
 
 class ServerEnd(Stream):
-    """A server's end."""
+    """The server's end of a stream."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet."""
+        """Send the initial settings."""
         super().connection_made(transport)
         self._connection.greet()
         self._flush()
 
     async def path(self) -> str:
-        """Return what the client asked for. Raises: StreamEnded."""
+        """Wait for the request headers and return the method's path, or raise StreamEnded."""
         while self._connection.headers is None:
             await self._news()
         return self._connection.headers.get(":path", "")
 
     @property
     def authorization(self) -> str:
-        """What the client has said of who it is, once its path is known; empty: nothing."""
+        """The request's Authorization header, once `path` has returned; empty if there is none."""
         return (self._connection.headers or {}).get("authorization", "")
 
     @property
@@ -349,27 +358,27 @@ class ServerEnd(Stream):
             self._flush()
 
     def end(self, status: Status) -> None:
-        """End the stream, and say how; the client hangs up."""
+        """End the stream with a status. The client then closes the connection."""
         if self._status is None:
             self._connection.end(status)
             self._flush()
             self._end(status)
-            # Closing at once, with something unread, would take the status from the client.
-            if self._is_held_up:
-                self._read_on()
+            # Closing with unread data would reset the connection, and could lose the status.
+            if self._is_paused:
+                self._resume_reading()
             self._watch = self._loop.call_later(self._quiet_s, self._transport.abort)
 
 
 def _shut(own: socket.socket) -> None:
-    """End a connection for whoever else holds it, too: children that were forked meanwhile."""
-    # By a copy: the sockets that event loops hand out need not know how.
+    """Shut a connection down, even if forked children still hold its descriptor."""
+    # Use a duplicate, because the socket objects of some event loops do not support shutdown.
     with suppress(OSError), socket.fromfd(own.fileno(), own.family, own.type) as same:
         same.shutdown(socket.SHUT_RDWR)
 
 
 def _untaken(own: socket.socket) -> int:
-    """Return how much this machine still keeps to send it, or to send it again."""
-    with suppress(OSError):  # not every system tells
+    """Return the bytes in the kernel's send queue: unsent or unacknowledged."""
+    with suppress(OSError):  # not supported on every system
         return int.from_bytes(ioctl(own.fileno(), TIOCOUTQ, bytes(4)), sys.byteorder)
     return 0
 
@@ -385,19 +394,20 @@ async def dial(
     tls: TLS | None = None,
     cluster_id: bytes = b"",
 ) -> ClientEnd:
-    """Return a stream to a method at `host:port`.
+    """Connect to a server, and open a stream to one of its methods.
 
     Args:
-        address: `host:port`.
-        path: the method's.
-        timeout_s: for connecting.
-        quiet_s: as `Stream` has it.
-        is_single: likewise.
-        within_ms: what the server has to say all; 0: it lasts as long as both sides want.
-        tls: what is shown there, and who is believed; None: all is said in clear.
-        cluster_id: the cluster that a unary call is meant for; empty: any.
+        address: The server, as `host:port`.
+        path: The path of the gRPC method.
+        timeout_s: The timeout for connecting.
+        quiet_s: As for `Stream`.
+        is_single: As for `Stream`.
+        within_ms: The call's timeout, which is sent to the server; 0 for none.
+        tls: The credentials and trusted authority; None for plaintext.
+        cluster_id: The cluster that a unary call is meant for; empty for any.
 
-    Raises: StreamEnded if nobody there speaks HTTP/2 within `timeout_s`, or proves to be meant.
+    Raises:
+        StreamEnded: No HTTP/2 server responded within `timeout_s`, or the TLS handshake failed.
     """
     name, _, port = address.rpartition(":")
     name = name.strip("[]")
@@ -418,7 +428,7 @@ async def dial(
         try:
             await asyncio.get_running_loop().create_connection(lambda: speaks, host, int(port))
         except BaseException:
-            # Given up just as it is made, uvloop closes a connection and tells nobody.
+            # If cancelled just as it connects, uvloop closes the socket without a callback.
             stream.connection_lost(None)
             raise
         try:
@@ -431,25 +441,25 @@ async def dial(
     try:
         async with asyncio.timeout(timeout_s):
             return await _first(await _hosts(name), reach)
-    except (OSError, ValueError, TimeoutError) as error:  # ValueError: no name is spelled so
+    except (OSError, ValueError, TimeoutError) as error:  # ValueError: a malformed host name
         raise StreamEnded(*_unreached(error)) from error
 
 
 async def _hosts(name: str) -> list[str]:
-    """Return the addresses of a name, or the one that it is. Raises: OSError, UnicodeError."""
+    """Resolve a host name or IP address to its addresses. May raise OSError or UnicodeError."""
     with suppress(ValueError):
         ip_address(name)
         return [name]
     loop = asyncio.get_running_loop()
     try:
         found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except RuntimeError:  # the program is ending, and no other thread begins anything any more
+    except RuntimeError:  # the interpreter is shutting down, so no resolver thread can be used
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     return list(dict.fromkeys(str(place[0]) for *_, place in found))
 
 
 async def _first(hosts: list[str], reach: Callable[[str], Awaitable[ClientEnd]]) -> ClientEnd:
-    """Return the stream to the first host that answers; raise what the last one met."""
+    """Return a stream to the first address that responds, or raise the last address's error."""
     if len(hosts) == 1:
         return await reach(hosts[0])
     left, tried = deque(hosts), list[asyncio.Future[ClientEnd]]()
@@ -458,11 +468,11 @@ async def _first(hosts: list[str], reach: Callable[[str], Awaitable[ClientEnd]])
         while found is None:
             if left:
                 tried.append(asyncio.ensure_future(reach(left.popleft())))
-            under_way = [task for task in tried if not task.done()]
-            if not under_way:
+            running = [task for task in tried if not task.done()]
+            if not running:
                 return tried[-1].result()
             done, _ = await asyncio.wait(
-                under_way, timeout=_NEXT_S if left else None, return_when=asyncio.FIRST_COMPLETED
+                running, timeout=_NEXT_S if left else None, return_when=asyncio.FIRST_COMPLETED
             )
             found = next((task.result() for task in done if task.exception() is None), None)
         return found
@@ -476,7 +486,7 @@ async def _first(hosts: list[str], reach: Callable[[str], Awaitable[ClientEnd]])
 
 def _unreached(error: Exception) -> Status:
     if isinstance(error, TimeoutError):
-        return Status(Code.DEADLINE_EXCEEDED, "cannot connect: no answer in time")
+        return Status(Code.DEADLINE_EXCEEDED, "cannot connect: timed out")
     return Status(Code.UNAVAILABLE, f"cannot connect: {error}")
 
 
@@ -489,15 +499,16 @@ async def ask(
     tls: TLS | None = None,
     cluster_id: bytes = b"",
 ) -> bytes:
-    """Return the answer of a method that takes one message and gives one.
+    """Make a unary call, and return the response.
 
-    Raises: StreamEnded, also if there is none within `timeout_s`; Unanswered where the other side
-    may have heard the question, and has not said how it ended.
+    Raises:
+        Unanswered: The server may have received the request, but returned no status.
+        StreamEnded: The call failed in any other way, including a timeout while connecting.
     """
     stream = None
     try:
         async with asyncio.timeout(timeout_s):
-            # Not announced as single: such methods are served by gRPC's own implementation.
+            # Not announced as a single stream, because gRPC's own server handles the unary methods.
             stream = await dial(
                 address,
                 path,
@@ -516,11 +527,11 @@ async def ask(
                 stream.cancel()
     except TimeoutError as error:
         kind = StreamEnded if stream is None else Unanswered
-        raise kind(Code.DEADLINE_EXCEEDED, "no answer in time") from error
+        raise kind(Code.DEADLINE_EXCEEDED, "timed out waiting for a response") from error
     except StreamEnded as ended:
         if stream is None or stream.is_told:
             raise
         raise Unanswered(*ended.status) from ended
     if answer is None:
-        raise Unanswered(Code.INTERNAL, "ended without an answer")
+        raise Unanswered(Code.INTERNAL, "the call ended without a response")
     return answer

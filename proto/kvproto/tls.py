@@ -1,14 +1,17 @@
-"""What a side of a connection shows of itself by TLS, and whom it believes.
+"""TLS credentials: the certificate that a client or node presents, and the authority that it
+trusts.
 
-    ca.crt                    the cluster's own authority, which both sides believe
-    <name>.crt, <name>.key    who somebody is: a node, or a user
+    ca.crt                    the cluster's certificate authority, which both sides trust
+    <name>.crt, <name>.key    the identity of a node or a user
     tls.crt, tls.key          the same in a Kubernetes TLS secret, which holds a single identity
 
-Laws: files are looked at for each new connection, and read again once they have changed; files that
-do not fit together, as while they are being copied, change nothing; nothing older than TLS 1.2 is
-spoken; every connection proves itself anew.
-Tests: tests/unit/test_tls.py. Source: docs/security.md.
-Left out: the bytes (kvproto.tls_transport), making certificates (kvnode.cli.access).
+Invariants:
+- The files are checked for each new connection, and reloaded if they have changed.
+- Files that do not match, as while they are being copied, leave the previous credentials in use.
+- TLS 1.2 is the minimum version.
+- Every connection authenticates with a full handshake.
+
+See docs/security.md.
 """
 
 from __future__ import annotations
@@ -31,18 +34,18 @@ AUTHORITY_KEY: Final = "ca.key"
 """The key that signs certificates. It lies next to cluster.toml, not with the certificates."""
 AUTHORITY: Final = "ca.crt"
 ADMIN: Final = "admin"
-"""A user who is there from the start."""
+"""The built-in administrator."""
 NODE_URI, USER_URI = "kvnode://node/", "kvnode://user/"
-"""Whose a certificate is."""
+"""The prefixes of the URIs that identify a certificate's node or user."""
 PLAIN_USER: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
-"""What a user may be called: it stands in a URI, in files' names and in `name:password`."""
+"""Valid user names. A name must be usable in a URI, in a file name and in `name:password`."""
 NODE_DOMAIN: Final = ".node.kvnode"
 _SECRET_NAME = "tls"
 _LABEL = re.compile(r"(?!x-)[a-z0-9_-]{1,63}")
 
 
 class Reloadable(Generic[T]):
-    """Something made of files, made anew once one of them has changed."""
+    """Caches an object that is built from files, and rebuilds it when one of them changes."""
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class Reloadable(Generic[T]):
         files: Sequence[Path],
         on_fault: Callable[[Exception], None] = lambda _: None,
     ) -> None:
-        """Args: `on_fault` hears why what is there now cannot be used, once for each change."""
+        """`on_fault` is called with the error, once per change, if the new files cannot be used."""
         self._make = make
         self._files = files
         self._on_fault = on_fault
@@ -58,7 +61,9 @@ class Reloadable(Generic[T]):
         self._made: T | None = None
 
     def __call__(self) -> T:
-        """Return the latest that could be made. Raises: OSError, ValueError, if none ever could."""
+        """Return the latest object that could be built. Raise OSError or ValueError if none ever
+        was.
+        """
         current = stamps(self._files)
         if self._made is not None and current == self._stamps:
             return self._made
@@ -90,16 +95,19 @@ def _stamp(file: Path) -> object:
 
 
 class TLS:
-    """What a client shows, and whom it believes.
+    """A client's TLS configuration: the authority that it trusts, and its own credentials.
+
+    The files are read on first use.
 
     Args:
-        ca: the authority's certificate, by which nodes prove themselves.
-        cert: the client's own certificate, if it has one.
-        key: that of `cert`.
-        user: who is calling, where a password says so.
-        password: theirs.
+        ca: The certificate of the authority that signed the nodes' certificates.
+        cert: The client's certificate, if it has one.
+        key: The private key for `cert`.
+        user: The user name, for password authentication.
+        password: The user's password.
 
-    Raises: ValueError, if these do not make sense together. Files are read with the first call.
+    Raises:
+        ValueError: Only one of `cert` and `key`, or of `user` and `password`, is given.
     """
 
     def __init__(
@@ -112,20 +120,22 @@ class TLS:
         password: str | None = None,
     ) -> None:
         if (cert is None) != (key is None):
-            raise ValueError("a certificate goes with its key: name both, or neither")
+            raise ValueError("cert and key must be given together")
         if (user is None) != (password is None):
-            raise ValueError("a user's name goes with a password: name both, or neither")
+            raise ValueError("user and password must be given together")
         self.files = [Path(file) for file in (ca, cert, key) if file is not None]
         self.user = user
         """The user who logs in with a password; None if the certificate identifies the caller."""
         self.authorization = "" if user is None else basic(user, password or "")
-        """As HTTP has it; empty: the certificate alone says who is calling."""
+        """The Authorization header; empty if the certificate alone identifies the caller."""
         self.host = ""
-        """What the other side's certificate must name; empty: the host that is dialled."""
+        """The name that the server's certificate must have; empty for the host being connected
+        to.
+        """
         self.context: Callable[[], ssl.SSLContext] = Reloadable(self._made, self.files)
-        """Returns what the next connection begins with."""
+        """Returns the SSL context for the next connection."""
         self._missing = ""
-        """What it means if the certificate does not exist, where `of` has chosen the file."""
+        """The explanation to give if the certificate that `of` chose does not exist."""
 
     @classmethod
     def of(cls, folder: str | Path, user: str | None = None, password: str | None = None) -> Self:
@@ -147,7 +157,7 @@ class TLS:
         return found
 
     def of_node(self, node: str) -> Self:
-        """Return the same for a connection at whose other end this node must be."""
+        """Return a copy that accepts only the certificate of the given node."""
         meant = copy.copy(self)
         meant.host = node_name(node)
         return meant
@@ -236,21 +246,21 @@ def read_file(file: Path) -> bytes:
 
 
 def basic(user: str, password: str) -> str:
-    """Return what HTTP's `Authorization` says of a name and a password."""
+    """Return the Authorization header for HTTP Basic authentication."""
     return "Basic " + b64encode(f"{user}:{password}".encode()).decode()
 
 
 def node_name(node: str) -> str:
-    """Return what a certificate calls a node, whatever its address is.
+    """Return the DNS name that identifies a node in its certificate, regardless of its address.
 
-    No host has such a name, and no two nodes share one.
+    No real host has such a name, and no two nodes share one.
     """
     plain = _LABEL.fullmatch(node)
     return (node if plain else "x-" + hashlib.sha256(node.encode()).hexdigest()[:32]) + NODE_DOMAIN
 
 
 def usual() -> TLS | None:
-    """Return what the environment says that a client shows; None: all is said in clear."""
+    """Return the client credentials from the KVNODE_* environment variables; None for plaintext."""
     folder = os.environ.get("KVNODE_CERTS")
     if not folder:
         return None

@@ -1,14 +1,15 @@
-"""TLS between a connection and who speaks on it: a protocol to what is below, a transport to what
-is above.
+"""A TLS layer for asyncio: a protocol to the socket below it, and a transport to the protocol
+above.
 
-Not asyncio's own, which drops a connection that fails without the alert that tells the other side
-why, and tells this side nothing; nor can it begin with bytes that have come already.
+asyncio's own TLS layer is not used because it drops a failed connection without sending the alert,
+and without reporting the reason locally. It also cannot start with bytes that were already read.
 
-Laws: what is written before both sides have met leaves once they have; what was refused is told on
-both sides, by name; nothing is kept here: how fast may be written is for what is below to say.
-Tests: tests/unit/test_tls_transport.py. Source: RFC 8446 (TLS 1.3); Python's ssl, "Memory BIO
-Support".
-Left out: whose certificates are believed (kvproto.tls).
+Invariants:
+- Data that is written during the handshake is sent when the handshake completes.
+- Both sides learn the reason for a failed handshake.
+- No data is buffered here after the handshake: flow control is left to the transport below.
+
+See RFC 8446 (TLS 1.3), and "Memory BIO Support" in the documentation of Python's ssl module.
 """
 
 from __future__ import annotations
@@ -22,42 +23,42 @@ from typing import Any, Final, cast
 from kvproto.status import Code, StreamEnded
 
 HANDSHAKE: Final = 0x16
-"""The first byte of whoever speaks TLS."""
+"""The first byte of a TLS connection."""
 NO_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port speaks no TLS\n"
-"""What one who speaks TLS is told where nobody does: their library takes it for what it is."""
+"""The reply to a TLS client on a plaintext port. TLS libraries recognize it as not being TLS."""
 _READ_BYTES = 1 << 14
-"""The most that one TLS record holds."""
+"""The maximum payload of one TLS record."""
 _FEED_BYTES = 1 << 16
 """Input is given to OpenSSL in pieces of this size, because its buffer never shrinks again."""
 
-_OURS = "the other side refuses our certificate"
+_OURS = "the peer rejected our certificate"
 _REASONS = {
-    "HTTP_REQUEST": "the other side speaks no TLS",
-    "WRONG_VERSION_NUMBER": "the other side speaks no TLS",
-    "PACKET_LENGTH_TOO_LONG": "the other side speaks no TLS",
-    "RECORD_LAYER_FAILURE": "the other side speaks no TLS",
-    "UNSUPPORTED_PROTOCOL": "the other side speaks TLS older than 1.2",
-    "TLSV1_ALERT_PROTOCOL_VERSION": "the other side does not speak our versions of TLS",
+    "HTTP_REQUEST": "the peer does not use TLS",
+    "WRONG_VERSION_NUMBER": "the peer does not use TLS",
+    "PACKET_LENGTH_TOO_LONG": "the peer does not use TLS",
+    "RECORD_LAYER_FAILURE": "the peer does not use TLS",
+    "UNSUPPORTED_PROTOCOL": "the peer uses a TLS version older than 1.2",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "the peer supports none of our TLS versions",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": f"{_OURS}: it has expired",
-    "TLSV1_ALERT_UNKNOWN_CA": f"{_OURS}: it is of an authority that is not known there",
-    "TLSV1_ALERT_DECRYPT_ERROR": f"{_OURS}: it is of another authority of the same name",
-    "SSLV3_ALERT_BAD_CERTIFICATE": f"{_OURS}: it names somebody else",
+    "TLSV1_ALERT_UNKNOWN_CA": f"{_OURS}: it does not trust the issuing authority",
+    "TLSV1_ALERT_DECRYPT_ERROR": f"{_OURS}: its issuer is another authority of the same name",
+    "SSLV3_ALERT_BAD_CERTIFICATE": f"{_OURS}: it was issued for a different name",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": _OURS,
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": f"{_OURS}: it is for something else",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": f"{_OURS}: it was issued for a different purpose",
 }
 
 
 class HandshakeFailed(StreamEnded):
-    """Two sides have not met by TLS."""
+    """The TLS handshake failed."""
 
 
 class TlsTransport(asyncio.Transport, asyncio.Protocol):
-    """One end of a connection.
+    """One end of a TLS connection.
 
     Args:
-        above: who speaks on it.
-        context: what is shown, and who is believed.
-        host: whom the other side's certificate must name; None: this is the server.
+        above: The application protocol.
+        context: The certificate to present, and the authorities to trust.
+        host: The name that the server's certificate must have; None if this end is the server.
     """
 
     def __init__(
@@ -71,40 +72,40 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._in, self._out, server_side=host is None, server_hostname=host
         )
         self._is_server = host is None
-        self._unsaid: list[bytes] | None = []
-        """Written before both have met; None: they have."""
+        self._early_data: list[bytes] | None = []
+        """The data written during the handshake; None once the handshake has completed."""
         self._why: HandshakeFailed | None = None
         self._is_lost = False
         self._is_over = False
         """Whether TLS has failed or the connection is lost, so that `_tls` is of no use."""
 
-    # ---- what is below says --------------------------------------------------------------
+    # ---- asyncio.Protocol, called by the transport below ----
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """There is a connection: begin to meet."""
+        """Start the handshake."""
         self._below = cast("asyncio.Transport", transport)
         self._above.connection_made(self)
-        self._meet(b"")
+        self._handshake(b"")
 
     def data_received(self, data: bytes) -> None:
-        """Take what came."""
+        """Process incoming encrypted bytes."""
         if self._is_over:
             return  # Nothing after a failure can be decrypted, so none of it is kept.
-        if self._unsaid is None:
+        if self._early_data is None:
             self._read(data)
         else:
-            self._meet(data)
+            self._handshake(data)
 
     def pause_writing(self) -> None:
-        """Too much is unsent."""
+        """Tell the protocol above that the send buffer is full."""
         self._above.pause_writing()
 
     def resume_writing(self) -> None:
-        """There is room again."""
+        """Tell the protocol above that the send buffer has drained."""
         self._above.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The connection is gone."""
+        """Free the TLS state, and report the closed connection to the protocol above."""
         why = self._why or exc
         if not self._is_lost:
             # The garbage collector does not see OpenSSL's buffers, and would free them too late.
@@ -112,12 +113,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._is_lost = self._is_over = True
         self._above.connection_lost(why)
 
-    # ---- who is above asks ---------------------------------------------------------------
+    # ---- asyncio.Transport, called by the protocol above ----
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send."""
-        if self._unsaid is not None:
-            self._unsaid.append(bytes(data))
+        """Encrypt and send data, or buffer it until the handshake completes."""
+        if self._early_data is not None:
+            self._early_data.append(bytes(data))
             return
         if self._is_over or self._below.is_closing():
             return
@@ -127,59 +128,59 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._below.write(self._out.read())
 
     def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Send what belongs together: small pieces share a record."""
+        """Send several buffers together, so that small ones share a TLS record."""
         self.write(b"".join(list_of_data))
 
     def close(self) -> None:
-        """Hang up once all is sent; the other side can tell that from a cut."""
-        if self._unsaid is None and not self._is_over and not self._below.is_closing():
-            with suppress(ssl.SSLError):  # whose answer is not waited for
+        """Send close_notify, and close the connection once all data is sent."""
+        if self._early_data is None and not self._is_over and not self._below.is_closing():
+            with suppress(ssl.SSLError):  # do not wait for the peer's close_notify
                 self._tls.unwrap()
             self._flush()
         self._below.close()
 
     def abort(self) -> None:
-        """Hang up at once."""
+        """Close the connection at once."""
         self._below.abort()
 
     def is_closing(self) -> bool:
-        """Say whether it ends."""
+        """Return whether the connection is closing or closed."""
         return self._below.is_closing()
 
     def pause_reading(self) -> None:
-        """Take nothing more for now. All that has come was handed on."""
+        """Pause reading. All data received so far has already been delivered."""
         self._below.pause_reading()
 
     def resume_reading(self) -> None:
-        """Take from the connection again."""
+        """Resume reading."""
         self._below.resume_reading()
 
     def is_reading(self) -> bool:
-        """Say whether it is taken from."""
+        """Return whether the transport is reading."""
         return self._below.is_reading()
 
     def get_write_buffer_size(self) -> int:
         """Return how many bytes are unsent."""
-        return self._below.get_write_buffer_size() + sum(map(len, self._unsaid or ()))
+        return self._below.get_write_buffer_size() + sum(map(len, self._early_data or ()))
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
-        """Have somebody else speak on it."""
+        """Replace the application protocol."""
         self._above = cast("asyncio.Protocol", protocol)
 
     def get_protocol(self) -> asyncio.BaseProtocol:
-        """Return who speaks on it."""
+        """Return the application protocol."""
         return self._above
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return the other side's certificate as `peercert`; the rest is what is below's."""
+        """Return the peer's certificate for `peercert`, and delegate all other names."""
         if name == "peercert":
-            has_met = self._unsaid is None and not self._is_lost
-            return (self._tls.getpeercert() if has_met else None) or default
+            is_established = self._early_data is None and not self._is_lost
+            return (self._tls.getpeercert() if is_established else None) or default
         return self._below.get_extra_info(name, default)
 
-    # ---- inside --------------------------------------------------------------------------
+    # ---- internals ----
 
-    def _meet(self, data: bytes) -> None:
+    def _handshake(self, data: bytes) -> None:
         while True:
             self._in.write(data[:_FEED_BYTES])
             data = data[_FEED_BYTES:]
@@ -191,25 +192,25 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 if not data:
                     return
             except ssl.SSLError as error:
-                self._part(error)
+                self._fail(error)
                 return
-        unsaid, self._unsaid = self._unsaid, None
+        early_data, self._early_data = self._early_data, None
         self._flush()
-        if unsaid:
-            self.writelines(unsaid)
+        if early_data:
+            self.writelines(early_data)
         self._read(data)
 
     def _read(self, data: bytes) -> None:
-        """Hand on all that has come whole."""
-        told: list[bytes] = []
+        """Decrypt and deliver all complete records."""
+        chunks: list[bytes] = []
         try:
             while True:
                 self._in.write(data[:_FEED_BYTES])
                 data = data[_FEED_BYTES:]
                 try:
                     while self._in.pending or self._tls.pending():
-                        told.append(self._tls.read(_READ_BYTES))
-                        if not told[-1]:
+                        chunks.append(self._tls.read(_READ_BYTES))
+                        if not chunks[-1]:
                             data = b""
                             break
                 except ssl.SSLWantReadError:
@@ -217,21 +218,21 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 if not data:
                     break
         except ssl.SSLError as error:
-            self._part(error)
+            self._fail(error)
             return
-        self._flush()  # keys may have been renewed
-        is_over = bool(told) and not told[-1]
-        if data := told[0] if len(told) == 1 else b"".join(told):
+        self._flush()  # a key update may need a reply
+        is_over = bool(chunks) and not chunks[-1]
+        if data := chunks[0] if len(chunks) == 1 else b"".join(chunks):
             self._above.data_received(data)
         if is_over and not self._below.is_closing():
             self.close()
 
-    def _part(self, error: ssl.SSLError) -> None:
-        """Tell the other side why, and hang up."""
-        self._why, self._is_over = HandshakeFailed(*_told(error)), True
+    def _fail(self, error: ssl.SSLError) -> None:
+        """Send the TLS alert for an error, and close the connection."""
+        self._why, self._is_over = HandshakeFailed(*_status_of(error)), True
         self._flush()
         if self._is_server and self._below.can_write_eof():
-            self._below.write_eof()  # to close with something unread would take it back
+            self._below.write_eof()  # closing with unread data could discard the alert
         else:
             self._below.close()
 
@@ -240,11 +241,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._below.write(self._out.read())
 
 
-def _told(error: ssl.SSLError) -> tuple[Code, str]:
-    """Return what a failure means. UNAUTHENTICATED: nobody there would take us."""
+def _status_of(error: ssl.SSLError) -> tuple[Code, str]:
+    """Return the status for a TLS error. UNAUTHENTICATED means the peer rejected our
+    certificate.
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         why = error.verify_message.rstrip(".")
-        return Code.FAILED_PRECONDITION, f"the other side's certificate is refused: {why}"
+        return Code.FAILED_PRECONDITION, f"the peer's certificate was rejected: {why}"
     reason = error.reason or str(error)
-    text = _REASONS.get(reason, f"TLS fails: {reason.replace('_', ' ').lower()}")
+    text = _REASONS.get(reason, f"TLS error: {reason.replace('_', ' ').lower()}")
     return (Code.UNAUTHENTICATED if text.startswith(_OURS) else Code.FAILED_PRECONDITION), text

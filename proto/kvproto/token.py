@@ -1,18 +1,16 @@
-"""Where a key lies on the ring: the one function that nodes and clients of every language share.
+"""Computes a key's token, its position on the ring. Nodes and clients in every language must agree
+on it.
 
-Laws: a token depends on the keyspace's name and the key's partition part alone; the vectors in
-token_vectors.json never change (a cluster's data lies where they say).
-Tests: tests/unit/test_token.py.
-Source: MurmurHash3_x64_128 (Appleby), by mmh3; Dynamo (SOSP 2007), section 6.2, strategy 3.
-Left out: who owns a partition (kvnode.core.ring.assignment.ownership).
+A token depends only on the keyspace's name and the key's partition part. The test vectors in
+token_vectors.json must never change, because tokens determine where existing data is stored.
 
-The hash is taken, with seed `SEED`, over
+The hash is MurmurHash3_x64_128 (Appleby) with the seed `SEED`, over
 
     length of the keyspace's name in UTF-8 (2 bytes, big-endian) | the name | the partition part
 
-MurmurHash3 yields two 64-bit words h1, h2, written little-endian, h1 first: 16 bytes, the same on
-every machine. The token is the first 8 of these bytes read as a big-endian number (so it is h1 with
-its bytes reversed). A partition is the token's top bits.
+MurmurHash3 yields two 64-bit words h1 and h2, written little-endian with h1 first. The token is the
+first 8 of these 16 bytes read as a big-endian number, which is h1 with its bytes reversed. The
+partition is the token's top bits, as in Dynamo (SOSP 2007), section 6.2, strategy 3.
 """
 
 from __future__ import annotations
@@ -24,7 +22,9 @@ from typing import Final
 import mmh3
 
 SEED: Final = 0x6B76_6E64
-"""Fixed for ever ("kvnd" in ASCII), so that tokens differ from those of an unseeded MurmurHash3."""
+"""The hash seed ("kvnd" in ASCII), which makes tokens differ from unseeded MurmurHash3. Never
+change it.
+"""
 TOKEN_BITS: Final = 64
 
 _first_word = Struct(">Q").unpack_from
@@ -40,15 +40,17 @@ def _prefix(keyspace: str) -> bytes:
 def token(keyspace: str, partition_part: bytes) -> int:
     """Return the token of a key, 0 to 2**64 - 1.
 
-    Raises: OverflowError if the keyspace's name is longer than 65,535 bytes.
-    Cost: about 0.4 us for a short key; it is computed once for every operation.
+    This takes about 0.4 us for a short key, and runs once per operation.
+
+    Raises:
+        OverflowError: The keyspace's name is longer than 65,535 bytes.
     """
     word: int = _first_word(_digest(_prefix(keyspace) + partition_part, SEED))[0]
     return word
 
 
 def token_bytes(keyspace: str, partition_part: bytes) -> bytes:
-    """Return the same in eight bytes, big-endian: what a record's place in a store begins with."""
+    """Return a key's token as eight big-endian bytes, the prefix of its storage key."""
     digest: bytes = _digest(_prefix(keyspace) + partition_part, SEED)
     return digest[:8]
 

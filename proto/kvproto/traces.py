@@ -1,13 +1,13 @@
-"""Trace context as it travels: W3C's, for each operation of a frame that somebody traces.
+"""Encodes W3C trace context for the traced operations of a frame.
 
-    frame   id u64 | trace id 16 bytes | parent id 8 bytes | flags u8, little-endian; then the next
+    frame   for each operation: id u64 | trace id 16 bytes | parent id 8 bytes | flags u8
     header  00-<32 hex digits>-<16 hex digits>-<2 hex digits>
 
-The `tracestate` of an operation travels in a field of its own, `trace_state`, because nodes of
-0.2.0 accept only entries of exactly this size in `trace`.
+Numbers are little-endian. The `tracestate` of an operation travels in a field of its own,
+`trace_state`, because nodes of 0.2.0 accept only entries of exactly this size in `trace`.
 
-Law: what is no trace context is none, and never an error: nothing that is traced depends on it.
-Tests: tests/unit/test_traces.py. Source: https://www.w3.org/TR/trace-context/
+Malformed trace context is ignored, and never fails a request. See
+https://www.w3.org/TR/trace-context/
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _LONG_MEMBER_CHARS: Final = 128
 
 
 class Trace(NamedTuple):
-    """Under which step of which trace something is done."""
+    """The trace and the parent span that an operation belongs to."""
 
     trace_id: bytes
     parent_id: bytes
@@ -85,7 +85,7 @@ def valid_state(header: str) -> str:
 
 
 def pack(traced: Iterable[tuple[int, Trace]]) -> bytes:
-    """Return what a frame says of these operations; empty: none is traced."""
+    """Encode (operation id, trace) pairs for a frame's `trace` field."""
     return b"".join([_ENTRY.pack(number, *trace[:3]) for number, trace in traced])
 
 
@@ -107,5 +107,5 @@ def of_header(text: str, state: str = "") -> Trace | None:
 
 
 def _is_one(trace: Trace) -> bool:
-    """Say whether its ids are some: all zeros stand for none."""
+    """Return whether a trace's ids are valid. An id of all zeros is not."""
     return any(trace.trace_id) and any(trace.parent_id)

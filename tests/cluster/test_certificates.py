@@ -139,7 +139,7 @@ def test_renewal_rotation_and_a_move_to_an_own_authority_lose_no_write(tmp_path)
         run_certs("--rotate", "finish")
         roll_out("n1", "ca.crt")
         stale = TLS(certs / "ca.crt", old / "admin.crt", old / "admin.key")
-        with pytest.raises(kvclient.Unauthenticated, match="authority that is not known"):
+        with pytest.raises(kvclient.Unauthenticated, match="does not trust the issuing authority"):
             kvclient.Client(cluster.seeds, tls=stale, timeout=PATIENT_S)
         with pytest.raises(ssl.SSLCertVerificationError), socket.socket() as plain:
             plain.connect(("127.0.0.1", cluster.node("n1").port))

@@ -159,4 +159,4 @@ def test_a_folder_that_holds_a_cluster_is_refused(tmp_path: Path) -> None:
     command = chaos("--data", tmp_path)
     said, complaints = command.communicate(timeout=30)
     assert command.returncode == 1, said
-    assert complaints == f"kvnode: there is a cluster in {tmp_path} already\n"
+    assert complaints == f"kvnode: {tmp_path} already contains a cluster\n"

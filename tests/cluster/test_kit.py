@@ -224,13 +224,13 @@ def test_a_run_in_which_a_node_crashes_ends_with_its_last_words(kit: Cluster) ->
 
 
 def test_wrong_names_are_refused_before_anything_happens(kit: Cluster) -> None:
-    with pytest.raises(KitError, match="no node 'n9'; there are n1, n2, n3"):
+    with pytest.raises(KitError, match="unknown node 'n9'; the nodes are: n1, n2, n3"):
         kit.kill("n9")
-    with pytest.raises(KitError, match="no node 'n9'"):
+    with pytest.raises(KitError, match="unknown node 'n9'"):
         kit.cut("n1", "n9")
     with pytest.raises(ValueError, match="ring"):
         kit.partition("circle")
-    with pytest.raises(KitError, match="runs already"):
+    with pytest.raises(KitError, match="is already running"):
         kit.start("n1")
     assert kit.running == kit.ids
 

@@ -109,11 +109,11 @@ def test_a_foreign_certificate_is_nobodys_and_costs_nobody_else(secured, tmp_pat
     files = (certs(secured) / "ca.crt", *stranger.user("admin"))
     with (
         secured.client() as db,
-        pytest.raises(kvclient.Unauthenticated, match="authority that is not known there"),
+        pytest.raises(kvclient.Unauthenticated, match="does not trust the issuing authority"),
     ):
         db.put("a", b"1")
         kvclient.Client(secured.seeds, tls=kvclient.TLS(*files))
-    with pytest.raises(kvclient.Unavailable, match="certificate is refused"):
+    with pytest.raises(kvclient.Unavailable, match="certificate was rejected"):
         kvclient.Client(secured.seeds, tls=kvclient.TLS(stranger.ca))
     until(lambda: "connection_refused from=127.0.0.1" in secured.log("n1"))
     assert secured.metric("n1", "connections_refused") > 0

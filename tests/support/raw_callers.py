@@ -93,7 +93,7 @@ class RawCaller(asyncio.Protocol):
     async def greet(self, *, is_single: bool = False) -> None:
         """Begin HTTP/2, and wait for the node's settings."""
         self._speaks_http2 = True
-        self.write(frames.PREFACE + frames.say_settings({frames.SINGLE: 1} if is_single else {}))
+        self.write(frames.PREFACE + frames.settings_frame({frames.SINGLE: 1} if is_single else {}))
         await self.wait(lambda: self.is_met, 30.0)
 
     def write(self, data: bytes) -> None:

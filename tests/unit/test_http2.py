@@ -471,23 +471,23 @@ CONTINUED = frame(Kind.CONTINUATION, 0, 1, bytes(1 << 14))
         ("a frame of 262,145 bytes", TOO_LARGE),
         ("a message of", frame(Kind.DATA, 0, 1, pack(">BI", 0, MESSAGE_BYTES_MAX + 1))),
         ("compressed", frame(Kind.DATA, 0, 1, message(b"zip", zipped=1))),
-        ("the last message is cut off", PART + frame(Kind.HEADERS, 5, 1, literal(*WELL))),
-        ("settings are cut off", frame(Kind.SETTINGS, 0, 0, bytes(7))),
-        ("frames of at most 16,383 bytes", setting(MAX_FRAME, 16_383)),
-        ("a window without end", setting(INITIAL_WINDOW, MOST + 1)),
-        ("a window without end", opening(1, 1) + opening(1, MOST)),
-        ("a window without end", opening(0, 1) + opening(0, MOST)),
-        ("more padding than frame", frame(Kind.DATA, PADDED, 1, b"\4" + bytes(3))),
-        ("more padding than frame", frame(Kind.DATA, PADDED, 1)),
-        ("more padding than frame", frame(Kind.HEADERS, PADDED, 1, b"\1")),
-        ("not eight bytes", frame(Kind.PING, 0, 0, bytes(9))),
-        ("not four bytes", frame(Kind.WINDOW_UPDATE, 0, 0, bytes(3))),
-        ("not four bytes", frame(Kind.RST_STREAM, 0, 1, bytes(5))),
-        ("more streams than one", frame(Kind.HEADERS, END_HEADERS, 3)),
-        ("more streams than one", frame(Kind.DATA, 0, 3, message(b""))),
-        ("more streams than one", frame(Kind.RST_STREAM, 0, 3, bytes(4))),
-        ("headers without a beginning", frame(Kind.CONTINUATION, END_HEADERS, 1)),
-        ("headers without end", frame(Kind.HEADERS, 0, 1) + 5 * CONTINUED),
+        ("the last message is truncated", PART + frame(Kind.HEADERS, 5, 1, literal(*WELL))),
+        ("truncated SETTINGS frame", frame(Kind.SETTINGS, 0, 0, bytes(7))),
+        ("frame size of 16,383 bytes is too small", setting(MAX_FRAME, 16_383)),
+        ("window overflow", setting(INITIAL_WINDOW, MOST + 1)),
+        ("window overflow", opening(1, 1) + opening(1, MOST)),
+        ("window overflow", opening(0, 1) + opening(0, MOST)),
+        ("padding is longer than the frame", frame(Kind.DATA, PADDED, 1, b"\4" + bytes(3))),
+        ("padding is longer than the frame", frame(Kind.DATA, PADDED, 1)),
+        ("padding is longer than the frame", frame(Kind.HEADERS, PADDED, 1, b"\1")),
+        ("must be eight bytes", frame(Kind.PING, 0, 0, bytes(9))),
+        ("must be four bytes", frame(Kind.WINDOW_UPDATE, 0, 0, bytes(3))),
+        ("must be four bytes", frame(Kind.RST_STREAM, 0, 1, bytes(5))),
+        ("more than one stream", frame(Kind.HEADERS, END_HEADERS, 3)),
+        ("more than one stream", frame(Kind.DATA, 0, 3, message(b""))),
+        ("more than one stream", frame(Kind.RST_STREAM, 0, 3, bytes(4))),
+        ("without a HEADERS frame", frame(Kind.CONTINUATION, END_HEADERS, 1)),
+        ("header block is too large", frame(Kind.HEADERS, 0, 1) + 5 * CONTINUED),
         ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\xff" * 9)),
         ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\xbe")),
         ("not valid HPACK", frame(Kind.HEADERS, END_HEADERS, 1, b"\0\1a\x81\xff")),
@@ -517,7 +517,7 @@ def test_a_frame_that_is_too_large_is_refused_by_its_head() -> None:
 @pytest.mark.parametrize("last", [frame(Kind.DATA, END_STREAM, 1), frame(Kind.HEADERS, 5, 1)])
 def test_a_client_that_stops_within_a_message_is_refused(last: bytes) -> None:
     _, server = met()
-    with pytest.raises(ProtocolError, match="the last message is cut off"):
+    with pytest.raises(ProtocolError, match="the last message is truncated"):
         server.receive(PART + last)
 
 

@@ -24,7 +24,7 @@ os.geteuid = lambda: {user}
 TESTS = """
 import pytest
 
-def test_within(): pytest.skip("needs leave to mount a tmpfs")
+def test_within(): pytest.skip("needs permission to mount a tmpfs")
 
 @pytest.mark.skipif(True, reason="needs root")
 def test_marked(): ...
@@ -55,7 +55,7 @@ def run(folder: Path, *, user: int, variable: str) -> tuple[str, dict[str, int]]
 def test_what_root_lacks_in_ci_fails_by_name_and_other_skips_stay(tmp_path: Path) -> None:
     said, ends = run(tmp_path, user=0, variable="1")
     assert ends == {"failed": 1, "error": 1, "skipped": 1, "xfailed": 1}, said
-    assert "this machine lacks what .ci/run promises: needs leave to mount a tmpfs" in said
+    assert "this machine lacks what .ci/run promises: needs permission to mount a tmpfs" in said
     assert "this machine lacks what .ci/run promises: needs root" in said
 
 

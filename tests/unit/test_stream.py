@@ -318,7 +318,7 @@ def test_a_question_that_is_not_answered_is_given_up(run: Callable[[Act], None])
                 await ask(address, "/test/Answer", b"ab", timeout_s=1)
             assert caught.value.status.code == Code.DEADLINE_EXCEEDED
         async with served(take) as (address, _):
-            with pytest.raises(StreamEnded, match="without an answer"):
+            with pytest.raises(StreamEnded, match="without a response"):
                 await ask(address, "/test/Answer", b"ab", timeout_s=10)
 
     run(act)
@@ -535,7 +535,7 @@ def test_a_slow_reader_holds_its_writer_up(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with served(write) as (address, ends):
             client = await call(address)
-            await until(lambda: client._is_held_up and ends[0]._is_full)
+            await until(lambda: client._is_paused and ends[0]._is_full)
             assert written < count
             assert client._unread_bytes < 2 * stream._UNREAD_BYTES_MAX
             for _ in range(count):
@@ -562,7 +562,7 @@ def test_a_writer_can_tell_how_much_was_taken(run: Callable[[Act], None]) -> Non
         async with served(read) as (address, ends):
             client = await call(address)
             writing = asyncio.create_task(write(client))
-            await until(lambda: ends[0]._is_held_up and client._is_full)
+            await until(lambda: ends[0]._is_paused and client._is_full)
             # More than the loop keeps: this machine has taken some, and cannot pass it on.
             assert client.untaken() > client._transport.get_write_buffer_size() > 0
             may_read.set()
@@ -580,10 +580,10 @@ def test_messages_of_nothing_hold_up_too(run: Callable[[Act], None]) -> None:
             client = await call(address)
             held_up = []
             client.data_received(frame(Kind.DATA, 0, 1, bytes(5 * 20_000)))
-            held_up.append(client._is_held_up)
+            held_up.append(client._is_paused)
             for _ in range(20_000):
                 assert await client.read() == b""
-            held_up.append(client._is_held_up)
+            held_up.append(client._is_paused)
             assert held_up == [True, False]
             client.cancel()
 
@@ -607,7 +607,7 @@ def test_who_asks_and_asks_and_does_not_read_is_given_up(
                 for _ in range(1_000):
                     writer.write(questions)
                     await writer.drain()
-            assert (await ended(ends[0])).details == "the other side does not read its answers"
+            assert (await ended(ends[0])).details == "the peer does not read its responses"
             writer.close()
 
     run(act)
@@ -664,7 +664,7 @@ def test_who_does_not_read_is_not_taken_for_silent(monkeypatch: pytest.MonkeyPat
         async with served(write) as (address, ends):
             clock = Clock(monkeypatch)
             client = await call(address)
-            await until(lambda: client._is_held_up and ends[0]._is_full)
+            await until(lambda: client._is_paused and ends[0]._is_full)
             for step_s in (QUIET_S, QUIET_S / 2, QUIET_S / 2, QUIET_S / 2):
                 clock.now += step_s
                 await until(lambda: ends[0]._heard_at == clock.now)
@@ -688,7 +688,7 @@ def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatc
         async with served(refuse) as (address, ends):
             clock = Clock(monkeypatch)
             client = await call(address)
-            await until(lambda: client._is_held_up and ends[0].task.done())
+            await until(lambda: client._is_paused and ends[0].task.done())
             clock.now += QUIET_S - 0.5
             await turns()
             for _ in range(count):
@@ -700,7 +700,7 @@ def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatc
 
 def test_who_writes_on_hears_a_refusal_all_the_same(run: Callable[[Act], None]) -> None:
     async def refuse(end: ServerEnd) -> None:
-        await until(lambda: end._is_held_up)
+        await until(lambda: end._is_paused)
         raise StreamEnded(Code.UNKNOWN, TEXT)
 
     async def act() -> None:
@@ -894,7 +894,7 @@ def test_what_came_before_the_end_is_read_after_it(run: Callable[[Act], None]) -
     async def act() -> None:
         async with served(write) as (address, _):
             client = await call(address)
-            await until(lambda: client._is_held_up)
+            await until(lambda: client._is_paused)
             client.cancel()
             await turns()
             assert await client.read() == PATTERN[:MIB]

@@ -152,7 +152,7 @@ def test_a_certificate_for_somebody_else_is_named_on_both_sides(authority):
     assert "not valid for 'other.example.org'" in told(near)[1]
     assert told(far) == (
         Code.UNAUTHENTICATED,
-        "the other side refuses our certificate: it names somebody else",
+        "the peer rejected our certificate: it was issued for a different name",
     )
     assert near.wire.is_over
 
@@ -175,17 +175,17 @@ def test_a_client_with_a_foreign_or_expired_certificate_learns_why(authority, tm
     stranger = Authority(tmp_path)
     near, far = pair(served(authority), TLS(authority.ca, *stranger.user("ada")))
     assert told(near)[0] is Code.UNAUTHENTICATED
-    assert "an authority that is not known there" in told(near)[1]
-    assert "certificate is refused" in told(far)[1]
+    assert "does not trust the issuing authority" in told(near)[1]
+    assert "certificate was rejected" in told(far)[1]
     near, far = pair(served(authority), TLS(authority.ca, *authority.user("late", days=-1)))
-    assert "refuses our certificate: it has expired" in told(near)[1]
+    assert "rejected our certificate: it has expired" in told(near)[1]
     assert "certificate has expired" in told(far)[1]
 
 
 def test_a_foreign_node_is_refused(authority, tmp_path):
     near, far = pair(served(Authority(tmp_path)), TLS(authority.ca))
-    assert "certificate is refused" in told(near)[1]
-    assert "refuses our certificate" in told(far)[1]
+    assert "certificate was rejected" in told(near)[1]
+    assert "rejected our certificate" in told(far)[1]
 
 
 def test_old_versions_are_refused_on_both_sides(authority):
@@ -197,13 +197,13 @@ def test_old_versions_are_refused_on_both_sides(authority):
     near, far = End(old, HOST), End(served(authority), None)
     carry(near, far)
     assert "older than 1.2" in told(far)[1]
-    assert "versions of TLS" in told(near)[1]
+    assert "none of our TLS versions" in told(near)[1]
 
 
 def test_who_speaks_no_tls_is_known_as_such(authority):
     near = End(TLS(authority.ca).context(), HOST)
     near.tls.data_received(NO_TLS)
-    assert told(near) == (Code.FAILED_PRECONDITION, "the other side speaks no TLS")
+    assert told(near) == (Code.FAILED_PRECONDITION, "the peer does not use TLS")
 
 
 def test_a_connection_that_is_lost_is_told_as_it_was(authority):

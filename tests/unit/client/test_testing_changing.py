@@ -100,5 +100,5 @@ def test_nodes_that_do_not_answer_are_asked_until_the_time_of_a_change_is_over(
         deaf.bind(("127.0.0.1", 0))
         files = SimpleNamespace(id="n1", address=f"127.0.0.1:{deaf.getsockname()[1]}")
         nodes: Any = {"n1": SimpleNamespace(pid=1, files=files)}
-        with pytest.raises(KitError, match="not done after"):
+        with pytest.raises(KitError, match="did not finish within"):
             asyncio.run(changing.change(nodes, lambda _: None, "set n1 --weight 2", 0.5))

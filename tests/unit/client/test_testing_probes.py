@@ -34,7 +34,7 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_is_forbidden_though_installed_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: f"/usr/bin/{name}")
     monkeypatch.setenv("PATH", "/nowhere")
-    assert lacks("strace").startswith("needs leave to trace")
+    assert lacks("strace").startswith("needs permission to trace")
 
 
 def test_an_unknown_need_is_refused() -> None:

@@ -35,14 +35,14 @@ def test_a_node_that_never_ran_has_neither_pid_nor_end(
 ) -> None:
     one = node(made, tmp_path)
     assert (one.pid, one.exit_status, one.wait()) == (None, None, True)
-    with pytest.raises(KitError, match="n1 does not run"):
+    with pytest.raises(KitError, match="n1 is not running"):
         one.signal(signal.SIGTERM)
 
 
 def test_it_runs_once_and_ends_as_it_was_told(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path)
     assert one.start() == one.pid
-    with pytest.raises(KitError, match="runs already"):
+    with pytest.raises(KitError, match="is already running"):
         one.start()
     one.signal(signal.SIGTERM)
     assert one.wait()
@@ -111,7 +111,7 @@ def test_one_that_dies_while_it_is_paused_is_told_and_its_end_is_known(
 ) -> None:
     one = node(made, tmp_path, "import sys; sys.exit(3)")
     os.waitid(os.P_PID, one.start(), os.WEXITED | os.WNOWAIT)
-    with pytest.raises(KitError, match="n1 died instead of halting"):
+    with pytest.raises(KitError, match="n1 died while being paused"):
         one._has_stopped()
     assert one.exit_status == 3
 

@@ -142,25 +142,25 @@ def test_a_file_may_be_toml_and_is_taken_in_order_of_time() -> None:
     ("text", "told"),
     [
         ("", "1 to"),
-        ("[[fault]", "not a schedule"),
-        ("{nonsense", "not a schedule"),
-        ("fault = 3", "not a schedule"),
+        ("[[fault]", "invalid schedule"),
+        ("{nonsense", "invalid schedule"),
+        ("fault = 3", "invalid schedule"),
         (json.dumps({"kind": "kill", "nodes": ["n1"]}), "lacks at_s"),
         (json.dumps({"at_s": 1}), "lacks kind"),
-        (json.dumps({"at_s": 1, "kind": "flood"}), "no kind of fault 'flood'"),
-        (json.dumps({"at_s": 1, "kind": "kill", "nodes": ["n9"]}), "no node 'n9'"),
-        (json.dumps({"at_s": 1, "kind": "kill"}), "concerns 1 nodes, not 0"),
-        (json.dumps({"at_s": 1, "kind": "cut", "nodes": ["n1", "n1"]}), "concerns 2"),
+        (json.dumps({"at_s": 1, "kind": "flood"}), "unknown kind of fault 'flood'"),
+        (json.dumps({"at_s": 1, "kind": "kill", "nodes": ["n9"]}), "unknown node 'n9'"),
+        (json.dumps({"at_s": 1, "kind": "kill"}), "takes 1 distinct nodes, got 0"),
+        (json.dumps({"at_s": 1, "kind": "cut", "nodes": ["n1", "n1"]}), "takes 2"),
         (json.dumps({"at_s": -1, "kind": "halves"}), "seconds from 0"),
         (json.dumps({"at_s": 1, "kind": "halves", "for_s": 0}), "for_s above 0"),
         (json.dumps({"at_s": 1, "kind": "slow", "nodes": ["n1"]}), "slow needs amount_ms, above 0"),
         (json.dumps({"at_s": 1, "kind": "slow-disk", "nodes": ["n1"], "amount_ms": -5}), "above 0"),
         (json.dumps({"at_s": 1, "kind": "skew", "nodes": ["n1"], "amount_ms": 0}), "not 0"),
-        (json.dumps({"at_s": "soon", "kind": "halves"}), "not a schedule"),
-        (json.dumps({"at_s": 1, "kind": "halves", "until": 3}), "no key 'until'"),
-        (json.dumps({"at_s": 1, "kind": "add", "nodes": ["n2"]}), "who joins is n6 or n7"),
-        (json.dumps({"at_s": 1, "kind": "remove", "nodes": ["n6"]}), "who joins is"),
-        (json.dumps({"at_s": 1, "kind": "replace", "nodes": ["n6", "n2"]}), "who joins is"),
+        (json.dumps({"at_s": "soon", "kind": "halves"}), "invalid schedule"),
+        (json.dumps({"at_s": 1, "kind": "halves", "until": 3}), "unknown key 'until'"),
+        (json.dumps({"at_s": 1, "kind": "add", "nodes": ["n2"]}), "joining node must be n6 or n7"),
+        (json.dumps({"at_s": 1, "kind": "remove", "nodes": ["n6"]}), "joining node must be"),
+        (json.dumps({"at_s": 1, "kind": "replace", "nodes": ["n6", "n2"]}), "joining node must be"),
     ],
 )
 def test_what_is_no_schedule_is_refused(text: str, told: str) -> None:
@@ -169,7 +169,7 @@ def test_what_is_no_schedule_is_refused(text: str, told: str) -> None:
 
 
 def test_faults_that_would_run_into_each_other_are_refused() -> None:
-    with pytest.raises(KitError, match="meet the next"):
+    with pytest.raises(KitError, match="would overlap"):
         by_chance(1, IDS, kinds=["kill"], seconds=60, every_s=5, for_s=5)
     with pytest.raises(KitError, match="needs 4 nodes"):
         by_chance(1, IDS[:3], kinds=["ring"], seconds=60, every_s=9, for_s=5)

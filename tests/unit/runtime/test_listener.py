@@ -249,7 +249,7 @@ def test_a_burst_of_grpcs_connections_takes_no_more_files_than_it_may(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Each was let through while there was room, and took two more files once all had been."""
-    hello = frames.PREFACE + frames.say_settings({})
+    hello = frames.PREFACE + frames.settings_frame({})
 
     async def test() -> None:
         async with House() as house:

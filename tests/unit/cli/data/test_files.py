@@ -129,7 +129,7 @@ def test_every_kind_of_difference_is_found(folder: Path) -> None:
             (b"small3", "2 bytes stored, 1 in the file"),
         ],
         "failed": [
-            (b"small4", "a mark of this program's, but no manifest"),
+            (b"small4", "the value starts with kvnode's reserved prefix, but is not a manifest"),
             (b"small5", "nobody is there"),
         ],
         "missing": [(b"small1", "no such key")],

@@ -116,7 +116,7 @@ def test_killing_one_of_one_or_two_nodes_requires_the_hard_option(nodes: str) ->
         (["--faults", "zzz"], "choose from kill, pause"),
         (["--workload", "registr"], "did you mean 'register'?"),
         (["--faults", "kill", "--seconds", "2"], "no fault fits into 2 s"),
-        (["--lasting", "9"], "would meet the next"),
+        (["--lasting", "9"], "would overlap"),
         (["--nodes", "2", "--faults", "ring"], "needs 4 nodes"),
         (["--nodes", "0"], "expected a whole number of nodes from 1 to 50, got '0'"),
         (["--rate", "fast"], "expected a whole number"),
@@ -140,7 +140,9 @@ def test_a_missing_or_invalid_schedule_is_reported_in_one_line(
     assert capsys.readouterr().err == f"kvnode: file not found: {path}\n"
     path.write_text("[[fault]]\nat_s = 1\nkind = 'flood'\n")
     assert main(["chaos", "--schedule", str(path)]) == 1
-    assert capsys.readouterr().err.startswith("kvnode: no kind of fault 'flood'; there are kill")
+    assert capsys.readouterr().err.startswith(
+        "kvnode: unknown kind of fault 'flood'; expected one of: kill"
+    )
 
 
 def test_a_test_kit_failure_is_reported_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -254,7 +254,7 @@ def test_seeds_are_one_address_a_comma_list_or_an_iterable(
         ("", "no seed given"),
         ("a", "'a': write it as host:port"),
         ("a:0", "'a:0': the port must be a whole number from 1 to 65535"),
-        ("https://a:1", "'https://a:1': nodes do not speak https: write host:port"),
+        ("https://a:1", "'https://a:1': the scheme https is not supported: write host:port"),
     ],
 )
 def test_a_seed_that_is_no_address_is_named(seeds: str, message: str) -> None:

@@ -48,7 +48,7 @@ def test_what_contradicts_itself_is_refused():
         make_tls(tls, "ada", None)
     with pytest.raises(kvclient.InvalidRequest, match="authentication requires TLS"):
         make_tls(None, "ada", None)
-    with pytest.raises(ValueError, match="goes with its key"):
+    with pytest.raises(ValueError, match="cert and key must be given together"):
         kvclient.TLS("ca.crt", "ada.crt")
 
 

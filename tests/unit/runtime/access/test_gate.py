@@ -188,9 +188,9 @@ def test_a_foreign_certificate_is_refused_and_named(authority, tmp_path, caplog)
             tls = TLS(authority.ca, tmp_path / "admin.crt", tmp_path / "admin.key")
             code, why = await refused(house.ask("Who", tls))
             assert code is Code.UNAUTHENTICATED
-            assert "authority that is not known there" in why
+            assert "does not trust the issuing authority" in why
             await until(lambda: house.gate.refused)
-        assert "connection_refused from=127.0.0.1 why=the other side's certificate" in caplog.text
+        assert "connection_refused from=127.0.0.1 why=the peer's certificate" in caplog.text
 
     run(scenario)
 
@@ -278,7 +278,7 @@ def test_tls_client_of_a_plaintext_node_gets_a_clear_error(authority, caplog):
         await listener.open(address)
         tls = TLS(authority.ca)
         status = await refused(ask(address, "/test.T/Who", b"", timeout_s=PATIENT_S, tls=tls))
-        assert status == (Code.FAILED_PRECONDITION, "the other side speaks no TLS")
+        assert status == (Code.FAILED_PRECONDITION, "the peer does not use TLS")
         await listener.close()
         assert "the client uses TLS, but this cluster does not" in caplog.text
         assert NO_TLS.startswith(b"HTTP/1.1 400")
