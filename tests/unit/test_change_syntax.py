@@ -61,11 +61,11 @@ def test_several_are_made_together() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("", "known are add, remove"),
+        ("", "expected one of: add, remove"),
         ("keyspace alter carts", "write it as keyspace alter NAME [--n N]"),
         ("keyspace alter carts --n 0", "--n must be a whole number from 1 to 255, not '0'"),
         ("remvoe n2", "did you mean 'remove'?"),
-        ("remove n2 and", "known are"),
+        ("remove n2 and", "expected one of:"),
         ("remove", "write it as remove ID"),
         ("remove n2 n3", "write it as remove ID"),
         ("remove n2 --rack b", "unexpected --rack"),

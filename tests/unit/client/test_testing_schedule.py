@@ -145,13 +145,13 @@ def test_a_file_may_be_toml_and_is_taken_in_order_of_time() -> None:
         ("[[fault]", "invalid schedule"),
         ("{nonsense", "invalid schedule"),
         ("fault = 3", "invalid schedule"),
-        (json.dumps({"kind": "kill", "nodes": ["n1"]}), "lacks at_s"),
-        (json.dumps({"at_s": 1}), "lacks kind"),
+        (json.dumps({"kind": "kill", "nodes": ["n1"]}), "missing the key at_s"),
+        (json.dumps({"at_s": 1}), "missing the key kind"),
         (json.dumps({"at_s": 1, "kind": "flood"}), "unknown kind of fault 'flood'"),
         (json.dumps({"at_s": 1, "kind": "kill", "nodes": ["n9"]}), "unknown node 'n9'"),
         (json.dumps({"at_s": 1, "kind": "kill"}), "takes 1 distinct nodes, got 0"),
         (json.dumps({"at_s": 1, "kind": "cut", "nodes": ["n1", "n1"]}), "takes 2"),
-        (json.dumps({"at_s": -1, "kind": "halves"}), "seconds from 0"),
+        (json.dumps({"at_s": -1, "kind": "halves"}), "0 or more seconds"),
         (json.dumps({"at_s": 1, "kind": "halves", "for_s": 0}), "for_s above 0"),
         (json.dumps({"at_s": 1, "kind": "slow", "nodes": ["n1"]}), "slow needs amount_ms, above 0"),
         (json.dumps({"at_s": 1, "kind": "slow-disk", "nodes": ["n1"], "amount_ms": -5}), "above 0"),
@@ -173,7 +173,7 @@ def test_faults_that_would_run_into_each_other_are_refused() -> None:
         by_chance(1, IDS, kinds=["kill"], seconds=60, every_s=5, for_s=5)
     with pytest.raises(KitError, match="needs 4 nodes"):
         by_chance(1, IDS[:3], kinds=["ring"], seconds=60, every_s=9, for_s=5)
-    with pytest.raises(KitError, match="needs 4 nodes"):
+    with pytest.raises(KitError, match="requires at least 4 nodes"):
         by_chance(1, IDS[:3], kinds=["remove"], seconds=60, every_s=9, for_s=5)
     with pytest.raises(KitError, match="no kind"):
         by_chance(1, IDS, kinds=["flood"], seconds=60, every_s=9, for_s=5)
