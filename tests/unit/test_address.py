@@ -1,4 +1,4 @@
-"""An address is read as it was meant, or refused with what is wrong."""
+"""Tests of parsing node addresses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_an_address_is_a_host_and_a_port(address: str) -> None:
         ("grpc://LocalHost:07001", "LocalHost:7001"),
     ],
 )
-def test_what_changes_nothing_is_no_fault(written: str, meant: str) -> None:
+def test_whitespace_and_url_schemes_are_accepted(written: str, meant: str) -> None:
     assert read_address(written) == meant
 
 
@@ -55,6 +55,6 @@ def test_what_changes_nothing_is_no_fault(written: str, meant: str) -> None:
         ("host:٣", "the port must be a whole number from 1 to 64535"),
     ],
 )
-def test_a_wrong_address_is_told_how_to_write_it(address: str, fault: str) -> None:
+def test_invalid_address_error_shows_the_correct_form(address: str, fault: str) -> None:
     with pytest.raises(ValueError, match=f"^{re.escape(fault)}$"):
         read_address(address, port_max=64_535)

@@ -1,4 +1,4 @@
-"""Changes of members are read as they were meant, or refused with what would be right."""
+"""Tests of parsing the text form of topology changes."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def read(text: str) -> list[pb.Change]:
         ("transfers --resume", pb.Change(transfers=pb.TRANSFERS_GO_ON)),
     ],
 )
-def test_a_change_is_what_its_words_say(text: str, change: pb.Change) -> None:
+def test_each_verb_parses_to_its_change(text: str, change: pb.Change) -> None:
     assert read(text) == [change]
 
 
-def test_several_are_made_together() -> None:
+def test_several_changes_are_joined_by_and() -> None:
     assert read("remove n2 and add n6 h:1") == [*read("remove n2"), *read("add n6 h:1")]
 
 
@@ -85,6 +85,6 @@ def test_several_are_made_together() -> None:
         ("transfers --pause --cancel", "write it as transfers"),
     ],
 )
-def test_what_cannot_be_meant_is_told_with_what_would_be_right(text: str, words: str) -> None:
+def test_invalid_change_error_shows_the_correct_form(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=re.escape(words)):
         read(text)

@@ -1,4 +1,4 @@
-"""What a writer of counters sends: kvproto.counter_writers."""
+"""Tests of the totals and ids that a counter writer sends."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def added(tally: CounterWriter[str], by: int, who: str = "a") -> CounterWriter[s
     return tally
 
 
-def test_a_writer_sends_its_total_under_a_number_that_grows() -> None:
+def test_writer_sends_its_total_with_an_increasing_sequence_number() -> None:
     tally: CounterWriter[str] = CounterWriter()
     first = added(tally, 5).leave(NOW_MS, chance)
     assert first is not None
@@ -28,7 +28,7 @@ def test_a_writer_sends_its_total_under_a_number_that_grows() -> None:
     assert first.write_id < second.write_id
 
 
-def test_what_is_added_while_a_write_is_under_way_leaves_as_one() -> None:
+def test_increments_queued_behind_a_write_are_combined() -> None:
     tally: CounterWriter[str] = CounterWriter()
     assert added(tally, 1).leave(NOW_MS, chance) is not None
     added(added(tally, 2, "b"), 3, "c")
@@ -39,7 +39,7 @@ def test_what_is_added_while_a_write_is_under_way_leaves_as_one() -> None:
     assert (leaving.value, leaving.riders) == (b"6", ("b", "c"))
 
 
-def test_what_had_no_effect_is_taken_off_and_what_may_have_had_one_stays() -> None:
+def test_total_drops_unapplied_increments_and_keeps_uncertain_ones() -> None:
     tally: CounterWriter[str] = CounterWriter()
     added(tally, 1).leave(NOW_MS, chance)
     tally.end(may_count=False)
@@ -50,7 +50,7 @@ def test_what_had_no_effect_is_taken_off_and_what_may_have_had_one_stays() -> No
     assert leaving.value == b"110"
 
 
-def test_a_writer_takes_another_name_after_some_hours_and_before_its_total_is_too_large() -> None:
+def test_writer_changes_its_id_when_old_or_before_its_total_overflows() -> None:
     tally: CounterWriter[str] = CounterWriter()
     first = added(tally, TOTAL_MAX).leave(NOW_MS, chance)
     tally.end(may_count=True)
@@ -64,7 +64,7 @@ def test_a_writer_takes_another_name_after_some_hours_and_before_its_total_is_to
     assert (second.value, third.value) == (b"1", b"1")
 
 
-def test_a_copy_of_a_process_counts_on_as_another_writer() -> None:
+def test_copied_process_continues_under_a_new_writer_id() -> None:
     tally: CounterWriter[str] = CounterWriter()
     added(tally, 50).leave(NOW_MS, chance)
     tally.end(may_count=True)
@@ -75,7 +75,7 @@ def test_a_copy_of_a_process_counts_on_as_another_writer() -> None:
     assert (again.value, again.riders) == (b"3", ("a",))
 
 
-def test_writers_that_are_idle_are_forgotten_and_others_are_not() -> None:
+def test_only_idle_writers_are_evicted() -> None:
     tallies: CounterWriters[str] = CounterWriters(most=2)
     busy = added(tallies.of("a"), 1)
     idle = tallies.of("b")

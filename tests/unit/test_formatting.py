@@ -1,4 +1,4 @@
-"""Numbers and names, as people read them."""
+"""Tests of formatting numbers and lists for messages."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ from kvproto.formatting import count, listed, size
         (listed(["n1", "n2", "n3"]), "n1, n2 and n3"),
     ],
 )
-def test_texts_for_people(text: str, words: str) -> None:
+def test_counts_sizes_and_lists_are_formatted(text: str, words: str) -> None:
     assert text == words

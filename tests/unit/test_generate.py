@@ -1,4 +1,4 @@
-"""Claims about proto/generate.py: when generated code counts as fresh."""
+"""Tests of how proto/generate.py detects outdated generated code."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def source(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_what_was_just_generated_is_fresh(generate: ModuleType, source: Path) -> None:
+def test_newly_generated_code_is_current(generate: ModuleType, source: Path) -> None:
     names = ["probe_pb2.py", "probe_pb2.pyi", "probe_pb2_grpc.py", "probe_pb2_grpc.pyi"]
     assert generate.stale(source) == names
     generate.renew(source)
@@ -59,7 +59,7 @@ def test_code_of_a_proto_that_is_gone_is_stale_and_removed(
     assert [path.name for path in (source / "kvproto").iterdir()] == ["token.py"]
 
 
-def test_a_broken_proto_stops_it(generate: ModuleType, source: Path) -> None:
+def test_invalid_proto_file_fails_the_generation(generate: ModuleType, source: Path) -> None:
     (source / "kvproto" / "probe.proto").write_text("message {")
     with pytest.raises(SystemExit, match="protoc failed"):
         generate.stale(source)

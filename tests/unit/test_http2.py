@@ -1,7 +1,7 @@
-"""One gRPC stream over HTTP/2, without a socket: what two ends say, and what neither puts up with.
+"""Tests of the HTTP/2 state machine, without sockets.
 
-The other side is a second Connection where both are right, and bare frames where one is not.
-Against gRPC's own implementation both ends are held by tests/unit/test_stream.py.
+The peer is a second Connection for valid traffic, and hand-built frames for invalid traffic.
+tests/unit/test_stream.py tests both ends against gRPC's own implementation.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PATH = "/kvnode.v1.KV/Pipeline"
 WELL = ("grpc-status", "0")
 PATTERN = bytes(range(251)) * 2_000
 EDGES = (16_379, 16_380, 65_530, 65_531, http2.FRAME_BYTES_MAX - 5, http2.FRAME_BYTES_MAX)
-"""Sizes of messages that just fill a frame or a window, and one more."""
+"""Message sizes that exactly fill a frame or a window, and those one byte larger."""
 
 spoken = st.lists(
     st.binary(max_size=40) | st.sampled_from(EDGES).map(lambda size: PATTERN[:size]), max_size=8
@@ -37,7 +37,7 @@ spoken = st.lists(
 
 
 class Frame(NamedTuple):
-    """What was sent, taken apart by hand."""
+    """A sent frame, parsed independently of the code under test."""
 
     kind: int
     flags: int
@@ -54,14 +54,14 @@ def frames(data: bytes) -> Iterator[Frame]:
 
 
 def said(connection: Connection) -> bytes:
-    """Take what is to be sent."""
+    """Remove and return the bytes that a connection wants to send."""
     data = b"".join(connection.out)
     connection.out.clear()
     return data
 
 
 def met() -> tuple[Connection, Connection]:
-    """A client that has asked for a stream and its server, who know each other's settings."""
+    """Return a client with an open stream and its server, after they have exchanged settings."""
     client, server = Connection(), Connection()
     client.ask(PATH, "n1:7400")
     server.greet()
@@ -91,7 +91,7 @@ def literal(name: str, value: str) -> bytes:
 
 
 @given(spoken, st.lists(st.integers(0, 1 << 20), max_size=20), st.booleans())
-def test_messages_come_whole_and_in_order_however_their_bytes_are_cut(
+def test_messages_arrive_whole_and_in_order_however_the_bytes_are_split(
     wanted: list[bytes], cuts: list[int], from_client: bool
 ) -> None:
     speaker, hearer = met() if from_client else reversed(met())
@@ -105,7 +105,7 @@ def test_messages_come_whole_and_in_order_however_their_bytes_are_cut(
 
 
 @given(st.lists(st.binary(max_size=40), max_size=8))
-def test_a_byte_at_a_time_is_enough(wanted: list[bytes]) -> None:
+def test_messages_can_be_received_one_byte_at_a_time(wanted: list[bytes]) -> None:
     client, server = met()
     for each in wanted:
         server.send(each)
@@ -117,7 +117,7 @@ def test_a_byte_at_a_time_is_enough(wanted: list[bytes]) -> None:
 
 
 @given(spoken, st.lists(st.integers(1, 1 << 18), max_size=20))
-def test_how_messages_lie_in_frames_is_the_sender_s_affair(
+def test_message_boundaries_need_not_match_frame_boundaries(
     wanted: list[bytes], cuts: list[int]
 ) -> None:
     _, server = met()
@@ -129,14 +129,14 @@ def test_how_messages_lie_in_frames_is_the_sender_s_affair(
     assert server.receive(b"".join(frame(Kind.DATA, 0, 1, part) for part in small)) == wanted
 
 
-def test_a_message_as_large_as_they_come_arrives() -> None:
+def test_message_of_the_maximum_size_arrives() -> None:
     client, server = met()
     wanted = bytes(MESSAGE_BYTES_MAX)
     client.send(wanted)
     assert server.receive(said(client)) == [wanted]
 
 
-def test_who_takes_much_lets_as_much_in_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_receive_window_is_replenished(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http2, "_WINDOW_AGAIN", 200)
     client, server = met()
     before = client._window, client._window_all
@@ -159,7 +159,7 @@ openings = st.lists(
 
 
 @given(spoken, st.integers(0, 70_000), openings)
-def test_all_that_the_windows_let_through_is_sent_and_nothing_beyond(
+def test_sending_fills_but_never_exceeds_the_windows(
     wanted: list[bytes], first: int, steps: list[tuple[str, int]]
 ) -> None:
     client = Connection()
@@ -177,7 +177,7 @@ def test_all_that_the_windows_let_through_is_sent_and_nothing_beyond(
         elif kind == "all":
             everything += count
             client.receive(opening(0, count))
-        else:  # also to less than is used already
+        else:  # possibly below the amount already used
             stream, first = stream + count - first, count
             client.receive(setting(INITIAL_WINDOW, count))
         found = [each for each in frames(said(client)) if each.kind == Kind.DATA]
@@ -189,7 +189,7 @@ def test_all_that_the_windows_let_through_is_sent_and_nothing_beyond(
     assert not client.unsent
 
 
-def test_an_empty_message_does_not_open_a_window_that_is_overdrawn() -> None:
+def test_empty_message_is_not_sent_while_the_window_is_negative() -> None:
     client, _ = met()
     client.receive(setting(INITIAL_WINDOW, 100))
     client.send(bytes(95))
@@ -202,7 +202,7 @@ def test_an_empty_message_does_not_open_a_window_that_is_overdrawn() -> None:
     assert said(client)[9:] == message(b"")
 
 
-def test_frames_are_no_larger_than_either_side_likes() -> None:
+def test_frames_respect_both_sides_maximum_size() -> None:
     client, _ = met()
     for most, expected in ((16_384, 16_384), ((1 << 24) - 1, http2.FRAME_BYTES_MAX)):
         client.receive(setting(MAX_FRAME, most))
@@ -217,7 +217,7 @@ plain = st.text(st.characters(min_codepoint=32, max_codepoint=126), max_size=300
 
 
 @given(st.dictionaries(plain, plain, max_size=8))
-def test_headers_are_read_as_they_were_written(headers: dict[str, str]) -> None:
+def test_headers_round_trip(headers: dict[str, str]) -> None:
     assert HeaderDecoder().decode(encode_headers(headers)) == headers
 
 
@@ -232,7 +232,7 @@ def test_a_password_is_not_logged_at_debug_level(caplog: pytest.LogCaptureFixtur
 
 
 @given(st.sampled_from(Code), st.text(max_size=http2._DETAILS_CHARS_MAX), st.booleans())
-def test_a_status_is_heard_as_it_was_said(code: Code, details: str, has_spoken: bool) -> None:
+def test_status_round_trips(code: Code, details: str, has_spoken: bool) -> None:
     client, server = met()
     if has_spoken:
         server.send(b"before")
@@ -246,7 +246,7 @@ def test_a_status_is_heard_as_it_was_said(code: Code, details: str, has_spoken: 
     assert HeaderDecoder().decode(last.payload).get("grpc-message", "").isascii()
 
 
-def test_details_that_no_header_holds_are_cut_and_those_that_are_no_text_mended() -> None:
+def test_status_details_are_truncated_and_invalid_characters_replaced() -> None:
     client, server = met()
     server.end(Status(Code.INTERNAL, "\udc80" + "\U0001f600" * 10_000))
     data = said(server)
@@ -255,7 +255,7 @@ def test_details_that_no_header_holds_are_cut_and_those_that_are_no_text_mended(
     assert client.status == Status(Code.INTERNAL, "?" + "\U0001f600" * 511)
 
 
-def test_a_server_hears_what_is_asked_for_and_answers_with_headers_first() -> None:
+def test_server_receives_the_path_and_sends_headers_before_data() -> None:
     client, server = met()
     assert server.headers is not None
     assert server.headers[":path"] == PATH
@@ -275,7 +275,7 @@ def test_a_server_hears_what_is_asked_for_and_answers_with_headers_first() -> No
         frame(Kind.HEADERS, END_STREAM | END_HEADERS, 1),
     ],
 )
-def test_a_client_that_has_said_all_may_still_hear(last: bytes) -> None:
+def test_client_can_receive_after_ending_its_side(last: bytes) -> None:
     client, server = met()
     assert server.receive(last) == [b"last"] * (b"last" in last)
     assert server.is_heard_out
@@ -284,7 +284,7 @@ def test_a_client_that_has_said_all_may_still_hear(last: bytes) -> None:
     assert client.receive(said(server)) == [b"answer"]
 
 
-def test_finishing_is_heard() -> None:
+def test_server_sees_the_end_of_the_request_stream() -> None:
     client, server = met()
     client.finish()
     assert server.receive(said(client)) == []
@@ -306,7 +306,7 @@ def test_finishing_is_heard() -> None:
         ),
     ],
 )
-def test_a_server_that_ends_without_a_word_has_ended_badly(last: bytes, code: int) -> None:
+def test_stream_ended_without_a_status_is_an_error(last: bytes, code: int) -> None:
     client, _ = met()
     client.receive(last)
     assert client.is_heard_out
@@ -324,9 +324,7 @@ def test_a_server_that_ends_without_a_word_has_ended_badly(last: bytes, code: in
     ],
 )
 @pytest.mark.parametrize("page", [b"", b"<html>whatever people are to read</html>"])
-def test_an_answer_of_http_alone_ends_a_stream_by_what_it_means(
-    answer: bytes, code: Code, page: bytes
-) -> None:
+def test_plain_http_status_is_mapped_to_a_grpc_code(answer: bytes, code: Code, page: bytes) -> None:
     client, _ = met()
     data = frame(Kind.HEADERS, END_HEADERS | (0 if page else END_STREAM), 1, answer)
     assert client.receive(data + frame(Kind.DATA, END_STREAM, 1, page)) == []
@@ -335,7 +333,7 @@ def test_an_answer_of_http_alone_ends_a_stream_by_what_it_means(
     assert "no gRPC status" in client.status.details
 
 
-def test_an_interim_answer_is_passed_over() -> None:
+def test_interim_response_is_skipped() -> None:
     client, server = met()
     early = frame(Kind.HEADERS, END_HEADERS, 1, literal(":status", "103") + literal("link", "x"))
     server.end(Status(Code.NOT_FOUND, "gone"))
@@ -344,8 +342,8 @@ def test_an_interim_answer_is_passed_over() -> None:
 
 
 @pytest.mark.parametrize("table", [b"", b"\x20", b"\x3f\xe1\x1f"])
-def test_a_refusal_through_a_proxy_is_heard_as_the_node_said_it(table: bytes) -> None:
-    """As nginx and Envoy pack it: names and text in Huffman's code, after a table's new size."""
+def test_status_reencoded_by_a_proxy_is_decoded(table: bytes) -> None:
+    """Proxies (nginx, Envoy) send a table size update, then Huffman-coded names and values."""
     client, _ = met()
     status = bytes.fromhex("00 88 9acac8b21234da8f 82 08bf")  # grpc-status: 12
     text = bytes.fromhex("00 89 9acac8b5254207317f 8b a8e95105b3b9645272d85f")
@@ -355,7 +353,7 @@ def test_a_refusal_through_a_proxy_is_heard_as_the_node_said_it(table: bytes) ->
     assert client.status == Status(Code.UNIMPLEMENTED, "not served here")
 
 
-def test_both_ends_say_that_they_keep_no_table_of_headers() -> None:
+def test_both_ends_announce_a_header_table_size_of_0() -> None:
     client, server = Connection(), Connection()
     client.ask(PATH, "n1:7400")
     server.greet()
@@ -364,7 +362,7 @@ def test_both_ends_say_that_they_keep_no_table_of_headers() -> None:
         assert http2.settings(first.payload)[1] == 0
 
 
-def test_what_follows_the_status_does_not_change_it() -> None:
+def test_frames_after_the_status_do_not_change_it() -> None:
     client, server = met()
     client.send(bytes(4))
     server.end(Status(Code.OK, ""))
@@ -372,20 +370,21 @@ def test_what_follows_the_status_does_not_change_it() -> None:
     assert client.status == Status(Code.OK, "")
 
 
-def test_a_stream_that_was_taken_outlives_a_farewell() -> None:
+def test_accepted_stream_continues_after_goaway() -> None:
     client, server = met()
     farewell = frame(Kind.GOAWAY, 0, 0, pack(">II", 1, 0) + b"bye")
     server.send(b"after")
     assert client.receive(farewell + said(server)) == [b"after"]
     assert client.status is None
-    server.receive(frame(Kind.GOAWAY, 0, 0, bytes(8)))  # a client's counts a server's streams
+    # a client's GOAWAY refers to server-initiated streams
+    server.receive(frame(Kind.GOAWAY, 0, 0, bytes(8)))
     assert server.status is None
 
 
-# --- being there ----------------------------------------------------------------------------------
+# ---- pings ----
 
 
-def test_a_ping_is_answered_by_its_number() -> None:
+def test_ping_is_acknowledged_with_its_number() -> None:
     client, server = met()
     first, second = client.ping(), client.ping()
     one, other = frames(said(client))
@@ -397,7 +396,7 @@ def test_a_ping_is_answered_by_its_number() -> None:
     assert client.pong == second
 
 
-# --- what is read over ----------------------------------------------------------------------------
+# ---- ignored input ----
 
 
 @pytest.mark.parametrize(
@@ -412,7 +411,7 @@ def test_a_ping_is_answered_by_its_number() -> None:
         opening(1, 0),
     ],
 )
-def test_what_is_not_known_or_says_nothing_is_passed_over(odd: bytes) -> None:
+def test_unknown_and_empty_frames_are_ignored(odd: bytes) -> None:
     client, server = met()
     client.send(b"message")
     assert server.receive(odd + said(client) + odd) == [b"message"]
@@ -420,7 +419,7 @@ def test_what_is_not_known_or_says_nothing_is_passed_over(odd: bytes) -> None:
     assert not server.is_heard_out
 
 
-def test_padding_is_read_over() -> None:
+def test_padding_is_skipped() -> None:
     _, server = met()
     padded = b"\7" + message(b"padded") + bytes(7)
     assert server.receive(frame(Kind.DATA, PADDED, 1, padded)) == [b"padded"]
@@ -439,7 +438,7 @@ def test_headers_may_be_padded_prioritised_and_continued(is_cut: bool) -> None:
     assert server.headers == {":path": PATH}
 
 
-def test_headers_are_read_however_they_are_packed() -> None:
+def test_every_hpack_representation_is_decoded() -> None:
     indexed, resized, coded = b"\x83", b"\x3f\xe1\x1f", b"\x42\x82\x64\x02"
     block = resized + indexed + b"\x40\x01a\x01b" + b"\x10\x01c\x01d" + b"\x04\x02/x"
     assert HeaderDecoder().decode(block) == {":method": "POST", ":path": "/x", "a": "b", "c": "d"}
@@ -456,7 +455,7 @@ def test_a_server_refuses_data_before_the_headers_of_the_request() -> None:
         Connection().receive(frame(Kind.DATA, 0, 1, pack(">BI", 0, MESSAGE_BYTES_MAX)))
 
 
-# --- what is refused ------------------------------------------------------------------------------
+# ---- invalid input ----
 
 PART = frame(Kind.DATA, 0, 1, message(b"part")[:-1])
 TOO_LARGE = frame(0xBE, 0, 0, bytes(http2.FRAME_BYTES_MAX + 1))
@@ -502,13 +501,13 @@ def test_bad_bytes_are_refused_with_the_reason(why: str, data: bytes) -> None:
         client.receive(data)
 
 
-def test_who_speaks_something_else_is_told_from_who_says_too_much() -> None:
+def test_other_protocol_is_distinguished_from_an_oversized_frame() -> None:
     for greeting in (b"HTTP/1.1 400 Bad Request\r\n", b"SSH-2.0-OpenSSH_9.2\r\n"):
         with pytest.raises(ProtocolError, match="does not speak HTTP/2"):
             Connection().receive(greeting)
 
 
-def test_a_frame_that_is_too_large_is_refused_by_its_head() -> None:
+def test_oversized_frame_is_refused_from_its_header() -> None:
     client, _ = met()
     with pytest.raises(ProtocolError, match="a frame of"):
         client.receive(TOO_LARGE[:9])
@@ -540,27 +539,27 @@ def hears_or_refuses(connection: Connection, data: bytes) -> None:
     except ProtocolError:
         return
     assert sum(map(len, messages)) <= len(data)
-    assert len(said(connection)) <= 2 * len(data)  # a ping's answer; an empty setting's
+    assert len(said(connection)) <= 2 * len(data)  # only acknowledgements of pings and settings
 
 
 @given(st.binary(max_size=200), st.booleans())
-def test_rubbish_is_refused_or_waited_out(data: bytes, is_client: bool) -> None:
+def test_random_bytes_are_refused_or_buffered(data: bytes, is_client: bool) -> None:
     hears_or_refuses(met()[is_client], data)
 
 
 @given(st.lists(rubbish, max_size=9), st.booleans())
-def test_rubbish_in_frames_is_refused_or_passed_over(data: list[bytes], is_client: bool) -> None:
+def test_random_frames_are_refused_or_ignored(data: list[bytes], is_client: bool) -> None:
     connection = met()[is_client]
     hears_or_refuses(connection, b"".join(data))
     connection.send(b"")
 
 
 @given(st.binary(max_size=200))
-def test_a_block_of_rubbish_is_refused_or_read(block: bytes) -> None:
+def test_random_header_block_is_refused_or_decoded(block: bytes) -> None:
     hears_or_refuses(met()[0], frame(Kind.HEADERS, END_HEADERS | END_STREAM, 1, block))
 
 
-# --- who is it ------------------------------------------------------------------------------------
+# ---- recognizing single-stream clients ----
 
 
 def first_bytes(*, is_single: bool) -> bytes:
@@ -570,7 +569,7 @@ def first_bytes(*, is_single: bool) -> bytes:
 
 
 @pytest.mark.parametrize("announces", [True, False])
-def test_who_comes_for_a_single_stream_is_known_as_soon_as_its_settings_are(
+def test_single_stream_client_is_recognized_from_its_settings(
     announces: bool,
 ) -> None:
     data = first_bytes(is_single=announces)
@@ -590,5 +589,5 @@ def test_who_comes_for_a_single_stream_is_known_as_soon_as_its_settings_are(
         PREFACE + frame(Kind.SETTINGS, 0, 0, bytes(6_000))[:9],
     ],
 )
-def test_whoever_else_comes_is_for_others_to_answer(first: bytes) -> None:
+def test_other_clients_are_not_recognized_as_single_stream(first: bytes) -> None:
     assert is_single(first) is False

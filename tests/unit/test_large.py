@@ -1,4 +1,4 @@
-"""Values that are written behind a message are values in it."""
+"""Tests of appending large values to a serialized message."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ values = st.lists(st.binary(max_size=300) | st.integers(0, 100_000).map(bytes), 
 
 
 @given(values, values)
-def test_what_comes_out_is_the_same_message(before: list[bytes], more: list[bytes]) -> None:
+def test_message_with_appended_values_parses_to_the_same_message(
+    before: list[bytes], more: list[bytes]
+) -> None:
     ids = list(range(len(before) + len(more)))
     message = PipelineRequest(format=1, puts=Puts(id=ids, value=before), sent_ms=7)
     wanted = PipelineRequest(format=1, puts=Puts(id=ids, value=[*before, *more]), sent_ms=7)

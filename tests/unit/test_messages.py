@@ -1,4 +1,4 @@
-"""Messages that come in pieces: whole, in order, and in no more memory than they need."""
+"""Tests of reassembling gRPC messages from fragments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def said(*messages: bytes) -> bytes:
     st.lists(st.binary(max_size=20) | st.integers(0, 60_000).map(bytes), max_size=6),
     st.lists(st.integers(0, 40_000), max_size=30),
 )
-def test_messages_come_whole_and_in_order_however_they_are_cut(
+def test_messages_are_reassembled_in_order_from_any_fragments(
     messages: list[bytes], cuts: list[int]
 ) -> None:
     data, found, at = said(*messages), [], 0
@@ -35,13 +35,13 @@ def test_messages_come_whole_and_in_order_however_they_are_cut(
 
 
 @pytest.mark.parametrize("cut", range(1, 7))
-def test_a_message_that_has_begun_is_known_to(cut: int) -> None:
+def test_partially_received_message_is_detected(cut: int) -> None:
     heard = Messages()
     assert heard.take(said(b"ab")[:cut]) == []
     assert not heard.is_between
 
 
-def test_a_message_in_single_bytes_takes_no_more_memory_than_it_is_long() -> None:
+def test_message_received_in_single_bytes_uses_memory_proportional_to_its_length() -> None:
     data, heard = said(bytes(_SIZE)), Messages()
     tracemalloc.start()
     for at in range(len(data) - 1):
@@ -55,6 +55,8 @@ def test_a_message_in_single_bytes_takes_no_more_memory_than_it_is_long() -> Non
 @pytest.mark.parametrize(
     ("head", "why"), [((1, 3), "compressed"), ((0, MESSAGE_BYTES_MAX + 1), "a message of")]
 )
-def test_what_may_not_come_is_refused_by_its_head(head: tuple[int, int], why: str) -> None:
+def test_compressed_or_oversized_message_is_refused_from_its_header(
+    head: tuple[int, int], why: str
+) -> None:
     with pytest.raises(ProtocolError, match=why):
         Messages().take(MESSAGE_HEAD.pack(*head))

@@ -1,4 +1,4 @@
-"""The format of loaded files: nothing is mistaken for anything else."""
+"""Tests of the storage format of large values: parts, manifests and cards."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ MANIFESTS = st.builds(
 @example(b"")
 @example(Manifest(size=1, part_bytes=1, name=bytes(32)).encoded())
 @example(parts.whole(parts.MARK))
-def test_whatever_a_file_holds_comes_back_as_its_bytes(data: bytes) -> None:
+def test_any_unsplit_value_round_trips(data: bytes) -> None:
     assert parts.split(parts.whole(data)) == data
 
 
 @given(MANIFESTS)
-def test_a_manifest_comes_back_as_it_was(manifest: Manifest) -> None:
+def test_manifest_round_trips(manifest: Manifest) -> None:
     assert parts.split(manifest.encoded()) == manifest
 
 
@@ -42,7 +42,7 @@ def test_there_is_a_key_for_each_part_and_none_can_be_a_path(
     assert all(key.startswith(b"\0") and len(key) < KEY_BYTES_MAX for key in keys)
 
 
-def test_two_files_and_two_contents_share_no_part() -> None:
+def test_different_keys_and_different_values_share_no_part() -> None:
     one = Manifest(size=9, part_bytes=3, name=b"a" * 32)
     other = Manifest(size=9, part_bytes=3, name=b"b" * 32)
     names = [set(one.keys(b"x")), set(one.keys(b"y")), set(other.keys(b"x"))]
@@ -50,7 +50,7 @@ def test_two_files_and_two_contents_share_no_part() -> None:
 
 
 @given(st.binary(min_size=1), st.integers(0, 2**32 - 1), st.integers(0, 2**63))
-def test_a_card_comes_back_as_it_was(key: bytes, count: int, lost_ms: int) -> None:
+def test_card_round_trips(key: bytes, count: int, lost_ms: int) -> None:
     card = parts.Card(count=count, key=key, lost_ms=lost_ms)
     assert parts.card_of(card.encoded()) == card
     assert parts.card_of(key) is None
@@ -62,20 +62,20 @@ def test_no_part_has_the_key_of_a_card() -> None:
     assert manifest.card(b"k") not in set(manifest.keys(b"k"))
 
 
-def test_a_manifest_is_of_one_value_and_unlike_any_other_of_it() -> None:
+def test_manifest_matches_only_its_value_and_is_unique() -> None:
     one, other = (parts.manifest_of(3, parts.digest(b"abc")) for _ in range(2))
     assert one.is_of(parts.digest(b"abc"))
     assert not one.is_of(parts.digest(b"abd"))
     assert set(one.keys(b"k")).isdisjoint(other.keys(b"k"))
 
 
-def test_an_older_manifest_names_the_whole_digest() -> None:
+def test_older_manifest_with_the_full_digest_is_accepted() -> None:
     name = parts.digest(b"abc").digest()
     assert Manifest(size=3, part_bytes=2, name=name).is_of(parts.digest(b"abc"))
 
 
-def test_a_part_is_known_by_its_exact_key() -> None:
-    """A change of the format would make what was loaded before unreadable."""
+def test_part_key_format_is_stable() -> None:
+    """A change of the format would make existing large values unreadable."""
     manifest = Manifest(size=2, part_bytes=1, name=bytes(range(32)))
     assert list(manifest.keys(b"a/b"))[1].hex() == PART_KEY
     assert manifest.encoded().hex() == MANIFEST
@@ -106,6 +106,6 @@ MANIFEST = (
         + bytes(32),
     ],
 )
-def test_what_only_looks_like_a_manifest_is_refused(value: bytes) -> None:
+def test_malformed_manifest_is_refused(value: bytes) -> None:
     with pytest.raises(BadManifest):
         parts.split(value)

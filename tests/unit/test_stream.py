@@ -1,7 +1,8 @@
-"""Streams over real sockets: between two ends of ours, and with gRPC's own at either.
+"""Tests of streams over real sockets, between two kvproto ends and against gRPC's own
+implementation.
 
-What passes over a socket is tried in both event loops, a node's and a client's. Where time must
-pass, a test sets the loop's clock.
+Socket tests run in both event loops, the node's and the client's. Tests that need time to pass set
+the loop's clock.
 """
 
 from __future__ import annotations
@@ -53,12 +54,12 @@ def run_in(factory: Callable[[], asyncio.AbstractEventLoop], act: Act) -> None:
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Act], None]:
-    """Run a test on a loop of its own, for so long and no longer."""
+    """Run a test in its own event loop, with a timeout."""
     return lambda act: run_in(request.param, act)
 
 
 async def until(question: Callable[[], object]) -> None:
-    """Let the loop turn until the answer is true; fail when that takes too long."""
+    """Run the loop until the condition is true, or fail after a timeout."""
     deadline = time.monotonic() + LIMIT_S / 2
     while not question():
         assert time.monotonic() < deadline
@@ -66,13 +67,13 @@ async def until(question: Callable[[], object]) -> None:
 
 
 async def turns() -> None:
-    """Let everything run that is due."""
+    """Run all callbacks that are ready."""
     for _ in range(20):
         await asyncio.sleep(0)
 
 
 class Clock:
-    """The running loop's clock, which stands still until it is set."""
+    """Replaces the running loop's clock with one that the test sets."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         loop = asyncio.get_running_loop()
@@ -80,11 +81,11 @@ class Clock:
         monkeypatch.setattr(loop, "time", lambda: self.now)
 
 
-# --- who is at the other end ----------------------------------------------------------------------
+# ---- test peers ----
 
 
 class Entered(ServerEnd):
-    """A server's end that reads the preface itself, as in a node its door does."""
+    """A server end that consumes the HTTP/2 preface itself, as a node's listener does."""
 
     def __init__(self, method: Method) -> None:
         super().__init__(quiet_s=QUIET_S)
@@ -113,7 +114,7 @@ class Entered(ServerEnd):
 
 @asynccontextmanager
 async def served(method: Method) -> AsyncIterator[tuple[str, list[Entered]]]:
-    """Serve whoever connects; yield the address, and the streams that there are."""
+    """Serve `method`, and yield the address and the list of accepted streams."""
     ends: list[Entered] = []
 
     def enter() -> Entered:
@@ -132,7 +133,7 @@ async def served(method: Method) -> AsyncIterator[tuple[str, list[Entered]]]:
 
 
 class Parrot(asyncio.Protocol):
-    """Says one thing to whoever connects, and takes in what comes."""
+    """Sends fixed bytes to a client that connects, and accepts whatever it sends."""
 
     def __init__(self, word: bytes, *, is_brief: bool) -> None:
         self._word, self._is_brief = word, is_brief
@@ -154,7 +155,7 @@ class Parrot(asyncio.Protocol):
 
 @asynccontextmanager
 async def parrot(word: bytes, *, is_brief: bool = False) -> AsyncIterator[tuple[str, Parrot]]:
-    """Listen for one connection; yield the address, and who answers there."""
+    """Listen for one connection, and yield the address and its `Parrot`."""
     port, bird = free_base(1), Parrot(word, is_brief=is_brief)
     server = await asyncio.get_running_loop().create_server(lambda: bird, "127.0.0.1", port)
     try:
@@ -185,7 +186,7 @@ async def foreign_answer(request: bytes, context: Any) -> bytes:
 
 @asynccontextmanager
 async def foreign() -> AsyncIterator[str]:
-    """Serve by gRPC's own implementation; yield the address."""
+    """Run gRPC's own server, and yield its address."""
     server = grpc.aio.server(options=OPTIONS)
     methods: dict[str, Any] = {
         "Echo": grpc.stream_stream_rpc_method_handler(foreign_echo),
@@ -217,7 +218,7 @@ async def call(address: str, method: str = "Echo") -> ClientEnd:
 
 
 async def ended(end: stream.Stream) -> Status:
-    """Read on until the stream has ended badly; return how."""
+    """Read until the stream fails, and return its status."""
     with pytest.raises(StreamEnded) as caught:
         while await end.read() is not None:
             pass
@@ -228,7 +229,7 @@ async def ended(end: stream.Stream) -> Status:
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, MIB, 30 * MIB])
-def test_a_grpc_server_gets_and_gives_messages_of_any_size(
+def test_messages_of_any_size_round_trip_through_a_grpc_server(
     run: Callable[[Act], None], size: int
 ) -> None:
     async def act() -> None:
@@ -245,7 +246,7 @@ def test_a_grpc_server_gets_and_gives_messages_of_any_size(
     run(act)
 
 
-def test_a_grpc_server_s_refusal_comes_after_what_it_said(run: Callable[[Act], None]) -> None:
+def test_grpc_servers_error_arrives_after_its_messages(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with foreign() as address:
             client = await call(address, "Refuse")
@@ -272,7 +273,7 @@ def test_a_grpc_server_answers_pings(run: Callable[[Act], None]) -> None:
     run(act)
 
 
-def test_a_single_question_has_an_answer_or_a_refusal(run: Callable[[Act], None]) -> None:
+def test_unary_call_returns_a_response_or_raises_its_status(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with foreign() as address:
             assert await ask(address, "/test/Answer", b"ab", timeout_s=10) == b"abab"
@@ -285,7 +286,7 @@ def test_a_single_question_has_an_answer_or_a_refusal(run: Callable[[Act], None]
     run(act)
 
 
-def test_a_question_that_was_put_and_not_answered_may_have_been_heard(
+def test_unary_call_sent_without_a_response_raises_unanswered(
     run: Callable[[Act], None],
 ) -> None:
     async def hang_up(end: ServerEnd) -> None:
@@ -297,7 +298,7 @@ def test_a_question_that_was_put_and_not_answered_may_have_been_heard(
             with pytest.raises(Unanswered) as caught:
                 await ask(address, "/test/Answer", b"ab", timeout_s=10)
             assert caught.value.status.code == Code.UNAVAILABLE
-        async with parrot(b"") as (address, _):  # it never spoke, so nothing was asked
+        async with parrot(b"") as (address, _):  # no handshake, so no request was sent
             with pytest.raises(StreamEnded) as caught:
                 await ask(address, "/test/Answer", b"ab", timeout_s=0.05)
             assert not isinstance(caught.value, Unanswered)
@@ -308,7 +309,7 @@ def test_a_question_that_was_put_and_not_answered_may_have_been_heard(
     run(act)
 
 
-def test_a_question_that_is_not_answered_is_given_up(run: Callable[[Act], None]) -> None:
+def test_unary_call_times_out(run: Callable[[Act], None]) -> None:
     async def take(end: ServerEnd) -> None:
         await end.read()
 
@@ -328,7 +329,7 @@ def test_a_question_that_is_not_answered_is_given_up(run: Callable[[Act], None])
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, MIB, 30 * MIB])
-def test_a_grpc_client_gets_and_gives_messages_of_any_size(
+def test_messages_of_any_size_round_trip_from_a_grpc_client(
     run: Callable[[Act], None], size: int
 ) -> None:
     async def act() -> None:
@@ -351,7 +352,7 @@ def test_a_grpc_client_gets_and_gives_messages_of_any_size(
 
 
 @pytest.mark.parametrize("has_spoken", [False, True])
-def test_a_grpc_client_hears_a_refusal(run: Callable[[Act], None], has_spoken: bool) -> None:
+def test_grpc_client_receives_an_error_status(run: Callable[[Act], None], has_spoken: bool) -> None:
     async def refuse(end: ServerEnd) -> None:
         if has_spoken:
             await end.write(b"before")
@@ -372,7 +373,7 @@ def test_a_grpc_client_hears_a_refusal(run: Callable[[Act], None], has_spoken: b
     run(act)
 
 
-def test_a_grpc_client_that_gives_up_is_noticed(run: Callable[[Act], None]) -> None:
+def test_server_notices_a_grpc_clients_cancellation(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with (
             served(listen) as (address, ends),
@@ -388,10 +389,10 @@ def test_a_grpc_client_that_gives_up_is_noticed(run: Callable[[Act], None]) -> N
     run(act)
 
 
-# --- who is not there -----------------------------------------------------------------------------
+# ---- unreachable servers ----
 
 
-def test_nobody_there_is_said_at_once(run: Callable[[Act], None]) -> None:
+def test_refused_connection_fails_at_once(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         with pytest.raises(StreamEnded, match="cannot connect") as caught:
             await call(f"127.0.0.1:{free_base(1)}")
@@ -401,7 +402,7 @@ def test_nobody_there_is_said_at_once(run: Callable[[Act], None]) -> None:
 
 
 @pytest.mark.parametrize("name", ["node1..local", "n" * 64 + ".local"])
-def test_a_name_that_cannot_be_one_is_nobody_s(run: Callable[[Act], None], name: str) -> None:
+def test_malformed_host_name_fails_to_connect(run: Callable[[Act], None], name: str) -> None:
     async def act() -> None:
         with pytest.raises(StreamEnded, match="cannot connect") as caught:
             await call(f"{name}:7001")
@@ -411,7 +412,7 @@ def test_a_name_that_cannot_be_one_is_nobody_s(run: Callable[[Act], None], name:
 
 
 @pytest.mark.parametrize("is_silent", [True, False])
-def test_of_a_name_s_addresses_one_that_answers_is_enough(
+def test_dial_succeeds_if_one_address_of_a_host_responds(
     run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch, is_silent: bool
 ) -> None:
     async def hosts(_: str) -> list[str]:
@@ -431,7 +432,7 @@ def test_of_a_name_s_addresses_one_that_answers_is_enough(
     run(act)
 
 
-def test_a_name_none_of_whose_addresses_answers_is_nobody_s(
+def test_dial_fails_if_no_address_of_a_host_responds(
     run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hosts(_: str) -> list[str]:
@@ -446,7 +447,7 @@ def test_a_name_none_of_whose_addresses_answers_is_nobody_s(
     run(act)
 
 
-def test_a_name_is_looked_up(run: Callable[[Act], None]) -> None:
+def test_dial_resolves_a_host_name(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         assert "127.0.0.1" in await stream._hosts("localhost")
         assert await stream._hosts("::1") == ["::1"]
@@ -454,7 +455,7 @@ def test_a_name_is_looked_up(run: Callable[[Act], None]) -> None:
     run(act)
 
 
-def test_who_accepts_and_says_nothing_is_not_waited_for(run: Callable[[Act], None]) -> None:
+def test_dial_times_out_if_the_server_accepts_but_sends_nothing(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         port = free_base(1)
         with socket.create_server(("127.0.0.1", port)), pytest.raises(StreamEnded) as caught:
@@ -468,7 +469,7 @@ def test_who_accepts_and_says_nothing_is_not_waited_for(run: Callable[[Act], Non
     ("word", "code"),
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", Code.INTERNAL), (b"", Code.UNAVAILABLE)],
 )
-def test_who_speaks_no_http2_is_no_server(
+def test_dial_fails_if_the_server_does_not_speak_http2(
     run: Callable[[Act], None], word: bytes, code: int
 ) -> None:
     async def act() -> None:
@@ -480,7 +481,7 @@ def test_who_speaks_no_http2_is_no_server(
     run(act)
 
 
-def test_dialling_that_is_given_up_leaves_no_connection(run: Callable[[Act], None]) -> None:
+def test_cancelled_dial_leaves_no_connection(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with parrot(b"") as (address, bird):
             dialling = asyncio.create_task(call(address))
@@ -493,10 +494,10 @@ def test_dialling_that_is_given_up_leaves_no_connection(run: Callable[[Act], Non
     run(act)
 
 
-def test_dialling_that_is_given_up_just_as_it_connects_leaves_no_timer(
+def test_dial_cancelled_just_as_it_connects_leaves_no_timer(
     run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It wrote to the closed connection a minute later: a traceback in a node's log."""
+    """A leftover timer would later write to the closed connection, and log a traceback."""
 
     async def act() -> None:
         made: list[ClientEnd] = []
@@ -520,10 +521,10 @@ def test_dialling_that_is_given_up_just_as_it_connects_leaves_no_timer(
     run(act)
 
 
-# --- who is slow, and who is silent ---------------------------------------------------------------
+# ---- slow and silent peers ----
 
 
-def test_a_slow_reader_holds_its_writer_up(run: Callable[[Act], None]) -> None:
+def test_slow_reader_applies_backpressure_to_the_writer(run: Callable[[Act], None]) -> None:
     count, size, written = 1_000, 65_536, 0
 
     async def write(end: ServerEnd) -> None:
@@ -546,7 +547,9 @@ def test_a_slow_reader_holds_its_writer_up(run: Callable[[Act], None]) -> None:
     run(act)
 
 
-def test_a_writer_can_tell_how_much_was_taken(run: Callable[[Act], None]) -> None:
+def test_untaken_reports_the_bytes_that_the_peer_has_not_accepted(
+    run: Callable[[Act], None],
+) -> None:
     async def act() -> None:
         may_read = asyncio.Event()
 
@@ -563,7 +566,7 @@ def test_a_writer_can_tell_how_much_was_taken(run: Callable[[Act], None]) -> Non
             client = await call(address)
             writing = asyncio.create_task(write(client))
             await until(lambda: ends[0]._is_paused and client._is_full)
-            # More than the loop keeps: this machine has taken some, and cannot pass it on.
+            # More than the loop buffers: the kernel has accepted bytes that it cannot send.
             assert client.untaken() > client._transport.get_write_buffer_size() > 0
             may_read.set()
             await writing
@@ -574,7 +577,7 @@ def test_a_writer_can_tell_how_much_was_taken(run: Callable[[Act], None]) -> Non
     run(act)
 
 
-def test_messages_of_nothing_hold_up_too(run: Callable[[Act], None]) -> None:
+def test_empty_messages_also_cause_backpressure(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with served(listen) as (address, _):
             client = await call(address)
@@ -591,7 +594,7 @@ def test_messages_of_nothing_hold_up_too(run: Callable[[Act], None]) -> None:
 
 
 @pytest.mark.slow
-def test_who_asks_and_asks_and_does_not_read_is_given_up(
+def test_peer_that_sends_but_never_reads_is_disconnected(
     run: Callable[[Act], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "_UNSENT_BYTES_MAX", MIB)
@@ -613,7 +616,7 @@ def test_who_asks_and_asks_and_does_not_read_is_given_up(
     run(act)
 
 
-def test_who_is_silent_is_asked_and_then_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_peer_is_pinged_and_then_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     question = frame(Kind.PING, 0, 0, pack(">Q", 1))
 
     async def act() -> None:
@@ -637,7 +640,7 @@ def test_who_is_silent_is_asked_and_then_given_up(monkeypatch: pytest.MonkeyPatc
     run_in(asyncio.new_event_loop, act)
 
 
-def test_who_is_nudged_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nudge_updates_heard_at(monkeypatch: pytest.MonkeyPatch) -> None:
     async def act() -> None:
         async with served(echo) as (address, _):
             clock = Clock(monkeypatch)
@@ -653,7 +656,7 @@ def test_who_is_nudged_is_heard(monkeypatch: pytest.MonkeyPatch) -> None:
     run_in(asyncio.new_event_loop, act)
 
 
-def test_who_does_not_read_is_not_taken_for_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backpressure_is_not_mistaken_for_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     count, size = 1_000, 65_536
 
     async def write(end: ServerEnd) -> None:
@@ -676,7 +679,7 @@ def test_who_does_not_read_is_not_taken_for_silent(monkeypatch: pytest.MonkeyPat
     run_in(asyncio.new_event_loop, act)
 
 
-def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_client_still_receives_the_final_status(monkeypatch: pytest.MonkeyPatch) -> None:
     count = 3
 
     async def refuse(end: ServerEnd) -> None:
@@ -698,7 +701,9 @@ def test_a_slow_client_hears_the_end_however_late(monkeypatch: pytest.MonkeyPatc
     run_in(asyncio.new_event_loop, act)
 
 
-def test_who_writes_on_hears_a_refusal_all_the_same(run: Callable[[Act], None]) -> None:
+def test_client_that_keeps_writing_still_receives_the_error_status(
+    run: Callable[[Act], None],
+) -> None:
     async def refuse(end: ServerEnd) -> None:
         await until(lambda: end._is_paused)
         raise StreamEnded(Code.UNKNOWN, TEXT)
@@ -714,7 +719,9 @@ def test_who_writes_on_hears_a_refusal_all_the_same(run: Callable[[Act], None]) 
     run(act)
 
 
-def test_a_client_that_does_not_hang_up_is_hung_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_disconnects_a_client_that_stays_after_the_status(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def leave(_: ServerEnd) -> None:
         pass
 
@@ -732,10 +739,10 @@ def test_a_client_that_does_not_hang_up_is_hung_up_on(monkeypatch: pytest.Monkey
     run_in(asyncio.new_event_loop, act)
 
 
-# --- what is broken off ---------------------------------------------------------------------------
+# ---- interruptions ----
 
 
-def test_a_message_that_came_in_part_is_lost_with_the_connection(
+def test_partial_message_is_dropped_when_the_connection_is_lost(
     run: Callable[[Act], None],
 ) -> None:
     whole = frame(Kind.DATA, 0, 1, pack(">BI", 0, 5) + b"whole")
@@ -753,7 +760,7 @@ def test_a_message_that_came_in_part_is_lost_with_the_connection(
     run(act)
 
 
-def test_a_server_may_say_all_before_it_is_asked(run: Callable[[Act], None]) -> None:
+def test_server_may_end_the_stream_before_the_request_arrives(run: Callable[[Act], None]) -> None:
     word = frame(Kind.DATA, 0, 1, pack(">BI", 0, 5) + b"early")
     last = frame(Kind.HEADERS, 5, 1, encode_headers({"grpc-status": "8"}))
 
@@ -766,7 +773,7 @@ def test_a_server_may_say_all_before_it_is_asked(run: Callable[[Act], None]) -> 
     run(act)
 
 
-def test_a_client_may_greet_first_and_ask_later(run: Callable[[Act], None]) -> None:
+def test_client_may_send_its_settings_before_its_request(run: Callable[[Act], None]) -> None:
     asked = frame(Kind.HEADERS, 4, 1, encode_headers({":path": "/test/Echo"}))
 
     async def act() -> None:
@@ -785,7 +792,7 @@ def test_a_client_may_greet_first_and_ask_later(run: Callable[[Act], None]) -> N
     run(act)
 
 
-def test_a_read_that_is_cancelled_takes_no_message_with_it(run: Callable[[Act], None]) -> None:
+def test_cancelled_read_loses_no_message(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with served(echo) as (address, _):
             client = await call(address)
@@ -809,7 +816,7 @@ async def write_and_cancel(end: stream.Stream, message: bytes) -> None:
     await asyncio.gather(writing, return_exceptions=True)
 
 
-def test_writes_that_are_cancelled_tear_no_message_and_pile_nothing_up(
+def test_cancelled_writes_neither_split_messages_nor_accumulate(
     run: Callable[[Act], None],
 ) -> None:
     large = PATTERN[: 8 * MIB]
@@ -855,7 +862,7 @@ def test_a_ping_that_is_cancelled_leaves_the_stream_as_it_was(run: Callable[[Act
     run(act)
 
 
-def test_whoever_waits_hears_that_the_stream_was_given_up(run: Callable[[Act], None]) -> None:
+def test_cancel_fails_all_waiting_calls(run: Callable[[Act], None]) -> None:
     async def act() -> None:
         async with parrot(SETTINGS) as (address, bird):
             client = await call(address)
@@ -871,7 +878,7 @@ def test_whoever_waits_hears_that_the_stream_was_given_up(run: Callable[[Act], N
     run(act)
 
 
-def test_the_end_is_one_though_a_forked_child_holds_the_socket_too(
+def test_cancel_closes_the_connection_even_if_a_forked_child_holds_the_socket(
     run: Callable[[Act], None],
 ) -> None:
     async def act() -> None:
@@ -881,12 +888,12 @@ def test_the_end_is_one_though_a_forked_child_holds_the_socket_too(
             with socket.fromfd(own.fileno(), own.family, own.type):
                 client.cancel()
                 await until(lambda: ends[0].task.done())
-            assert "was lost" in str(ends[0]._status)  # not: it did not answer
+            assert "was lost" in str(ends[0]._status)  # closed, and not timed out
 
     run(act)
 
 
-def test_what_came_before_the_end_is_read_after_it(run: Callable[[Act], None]) -> None:
+def test_messages_received_before_the_end_can_be_read_after_it(run: Callable[[Act], None]) -> None:
     async def write(end: ServerEnd) -> None:
         for _ in range(3):
             await end.write(PATTERN[:MIB])

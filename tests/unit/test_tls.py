@@ -1,4 +1,4 @@
-"""Files that say who somebody is: read again once they have changed."""
+"""Tests of loading and reloading TLS credentials."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvproto.tls import TLS, Reloadable, node_name
 from tests.support.certificates import Authority
 
 
-def test_what_was_made_of_files_stays_until_they_change(tmp_path: Path):
+def test_context_is_cached_until_its_files_change(tmp_path: Path):
     file, made = tmp_path / "f", []
     file.write_text("1")
     fresh = Reloadable(lambda: made.append(file.read_text()) or len(made), [file])
@@ -21,13 +21,13 @@ def test_what_was_made_of_files_stays_until_they_change(tmp_path: Path):
     assert (fresh(), made) == (2, ["1", "two"])
 
 
-def test_what_cannot_be_used_changes_nothing_and_is_told_once(tmp_path: Path):
+def test_unusable_files_keep_the_old_context_and_are_reported_once(tmp_path: Path):
     authority, told = Authority(tmp_path), []
     cert, key = authority.user("ada")
     fresh = Reloadable(TLS(authority.ca, cert, key)._made, [authority.ca, cert, key], told.append)
     first = fresh()
     good = cert.read_bytes()
-    cert.write_bytes(good[:50])  # half of it was copied
+    cert.write_bytes(good[:50])  # a partially copied file
     assert fresh() is first
     assert fresh() is first
     assert len(told) == 1
@@ -37,7 +37,7 @@ def test_what_cannot_be_used_changes_nothing_and_is_told_once(tmp_path: Path):
     assert isinstance(fresh(), ssl.SSLContext)
 
 
-def test_what_is_missing_or_no_certificate_is_named(tmp_path: Path):
+def test_missing_or_invalid_file_is_named_in_the_error(tmp_path: Path):
     with pytest.raises(OSError, match=r"none\.crt cannot be read"):
         TLS(tmp_path / "none.crt").context()
     (tmp_path / "text").write_text("text")
@@ -49,7 +49,7 @@ def test_what_is_missing_or_no_certificate_is_named(tmp_path: Path):
         TLS(authority.ca, ada[0], bob[1]).context()
 
 
-def test_a_nodes_name_is_no_host_and_no_other_nodes():
+def test_node_name_is_unique_and_is_not_a_real_host():
     assert node_name("n1") == "n1.node.kvnode"
     assert len({node_name(name).lower() for name in ("N1", "n1", "n.1", "n1.", "x-n1")}) == 5
     assert TLS("ca.crt").of_node("n2").host == "n2.node.kvnode"

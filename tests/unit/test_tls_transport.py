@@ -1,4 +1,4 @@
-"""TLS between two ends, and what each is told where they do not meet."""
+"""Tests of the TLS transport, and of the errors on both sides of a failed handshake."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HOST = "node.example.org"
 
 
 class Wire(asyncio.Transport):
-    """What is below: keeps what is written until the test carries it over."""
+    """A fake socket transport that buffers writes until the test delivers them."""
 
     def __init__(self) -> None:
         super().__init__({"socket": "the socket"})
@@ -47,7 +47,7 @@ class Wire(asyncio.Transport):
 
 
 class Talker(asyncio.Protocol):
-    """Who is above."""
+    """A fake application protocol."""
 
     def __init__(self) -> None:
         self.heard = b""
@@ -63,7 +63,7 @@ class Talker(asyncio.Protocol):
 
 
 class End:
-    """One end, with all that is around it."""
+    """One TLS transport with its fake socket and application protocol."""
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         self.wire, self.talker = Wire(), Talker()
@@ -72,7 +72,7 @@ class End:
 
 
 def carry(one: End, other: End, cut: Callable[[int], int] = lambda size: size) -> None:
-    """Carry over what both have written, in pieces, until neither says more."""
+    """Deliver both ends' output in fragments, until neither writes any more."""
     while one.wire.sent or other.wire.sent:
         for source, sink in ((one, other), (other, one)):
             while source.wire.sent:
@@ -101,10 +101,10 @@ def pair(
     return near, far
 
 
-def test_what_is_said_comes_whole_and_in_order_however_it_is_cut(authority):
+def test_data_arrives_whole_and_in_order_however_it_is_split(authority):
     rng = random.Random(7)
     near, far = End(TLS(authority.ca).context(), HOST), End(served(authority), None)
-    near.tls.write(b"early")  # before both have met
+    near.tls.write(b"early")  # before the handshake has completed
     said = [rng.randbytes(size) for size in (0, 1, 100, 16_384, 70_000, 1_000_000)]
     carry(near, far, lambda size: rng.randrange(1, size + 1))
     assert far.talker.heard == b"early"
@@ -116,12 +116,12 @@ def test_what_is_said_comes_whole_and_in_order_however_it_is_cut(authority):
     assert near.talker.heard == b"".join(data + b"|" + data for data in said)
 
 
-def test_the_first_byte_tells_who_speaks_tls(authority):
+def test_first_byte_identifies_a_tls_client(authority):
     near = End(TLS(authority.ca).context(), HOST)
     assert near.wire.sent[0] == HANDSHAKE
 
 
-def test_each_side_knows_whose_certificate_the_other_has(authority):
+def test_each_side_can_read_the_peers_certificate(authority):
     cert, key = authority.user("ada")
     near, far = pair(served(authority), TLS(authority.ca, cert, key))
     assert ("URI", "kvnode://node/n1") in near.tls.get_extra_info("peercert")["subjectAltName"]
@@ -131,7 +131,7 @@ def test_each_side_knows_whose_certificate_the_other_has(authority):
     assert far.tls.get_extra_info("socket") == "the socket"
 
 
-def test_to_hang_up_is_heard_at_the_other_end(authority):
+def test_close_is_seen_by_the_peer(authority):
     near, far = pair(served(authority), TLS(authority.ca))
     near.tls.write(b"last words")
     near.tls.close()
@@ -141,13 +141,13 @@ def test_to_hang_up_is_heard_at_the_other_end(authority):
 
 
 def told(end: End) -> tuple[Code, str]:
-    """Return what an end says once its connection is gone."""
+    """Return the status that an end reports after its connection has closed."""
     end.tls.connection_lost(None)
     assert isinstance(end.talker.lost, StreamEnded), end.talker.lost
     return end.talker.lost.status
 
 
-def test_a_certificate_for_somebody_else_is_named_on_both_sides(authority):
+def test_wrong_host_name_is_reported_on_both_sides(authority):
     near, far = pair(served(authority), TLS(authority.ca), host="other.example.org")
     assert "not valid for 'other.example.org'" in told(near)[1]
     assert told(far) == (
@@ -157,7 +157,7 @@ def test_a_certificate_for_somebody_else_is_named_on_both_sides(authority):
     assert near.wire.is_over
 
 
-def test_a_node_is_known_by_its_id_whatever_its_address(authority):
+def test_node_certificate_is_verified_by_id_regardless_of_address(authority):
     tls = TLS(authority.ca)
     near, _ = pair(served(authority), tls, host=tls.of_node("n1").host)
     assert near.tls.get_extra_info("peercert")
@@ -165,7 +165,7 @@ def test_a_node_is_known_by_its_id_whatever_its_address(authority):
     assert "not valid for 'n2.node.kvnode'" in told(near)[1]
 
 
-def test_a_certificate_that_has_expired_is_named_on_both_sides(authority):
+def test_expired_certificate_is_reported_on_both_sides(authority):
     near, far = pair(served(authority, "old", days=-1), TLS(authority.ca))
     assert "certificate has expired" in told(near)[1]
     assert "it has expired" in told(far)[1]
@@ -182,7 +182,7 @@ def test_a_client_with_a_foreign_or_expired_certificate_learns_why(authority, tm
     assert "certificate has expired" in told(far)[1]
 
 
-def test_a_foreign_node_is_refused(authority, tmp_path):
+def test_node_of_another_authority_is_rejected(authority, tmp_path):
     near, far = pair(served(Authority(tmp_path)), TLS(authority.ca))
     assert "certificate was rejected" in told(near)[1]
     assert "rejected our certificate" in told(far)[1]
@@ -200,13 +200,13 @@ def test_old_versions_are_refused_on_both_sides(authority):
     assert "none of our TLS versions" in told(near)[1]
 
 
-def test_who_speaks_no_tls_is_known_as_such(authority):
+def test_plaintext_peer_is_reported_as_not_using_tls(authority):
     near = End(TLS(authority.ca).context(), HOST)
     near.tls.data_received(NO_TLS)
     assert told(near) == (Code.FAILED_PRECONDITION, "the peer does not use TLS")
 
 
-def test_a_connection_that_is_lost_is_told_as_it_was(authority):
+def test_lost_connection_is_reported_with_its_original_error(authority):
     near, _ = pair(served(authority), TLS(authority.ca))
     lost = OSError("gone")
     near.tls.connection_lost(lost)

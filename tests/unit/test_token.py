@@ -52,7 +52,7 @@ def test_a_token_is_murmur3_over_the_length_prefixed_keyspace_and_the_key(
     assert token(keyspace, part) == by_hand(keyspace, part)
 
 
-def test_where_the_keyspace_ends_is_part_of_the_token() -> None:
+def test_token_depends_on_the_boundary_between_keyspace_and_key() -> None:
     assert token("ab", b"c") != token("a", b"bc")
 
 

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.changing: on a cluster that only notes what is asked of it."""
+"""Tests of scheduled topology changes, on a fake cluster that records the requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvclient.testing.schedule import Fault
 
 
 class Changeable:
-    """A cluster that takes its time for each change."""
+    """A fake cluster on which each change takes some time."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -39,7 +39,7 @@ def change(kind: str, *nodes: str, at: float = 0.0, lasts: float = 0.01) -> Faul
 
 
 def carried_out(cluster: Changeable, *changes: Fault, is_short: bool = False) -> list[str]:
-    """Return what was told of changes; the load is over at once, or after all of them."""
+    """Run the changes and return their events. With `is_short`, the load ends at once."""
     told: list[str] = []
 
     async def act() -> None:
@@ -70,20 +70,20 @@ def test_a_change_is_made_and_undone(one: Fault, asked: list[str]) -> None:
     assert cluster.asked == asked
 
 
-def test_changes_of_one_node_come_in_turn() -> None:
+def test_changes_to_the_same_node_run_one_after_the_other() -> None:
     cluster = Changeable()
     carried_out(cluster, change("remove", "n2", lasts=0.05), change("weigh", "n2", at=0.005))
     assert cluster.asked == ["remove n2", "add n2", "set n2 --weight 2", "set n2 --weight 1"]
 
 
-def test_what_has_begun_when_the_load_ends_is_undone_and_nothing_else_begins() -> None:
+def test_finish_undoes_started_changes_and_skips_the_rest() -> None:
     cluster = Changeable()
     first, later = change("add", "n6", lasts=600), change("remove", "n2", at=600)
     assert carried_out(cluster, first, later, is_short=True) == ["add n6 begun", "add n6 ended"]
     assert cluster.asked == ["add n6", "remove n6"]
 
 
-def test_what_cannot_be_ends_the_run() -> None:
+def test_failed_change_ends_the_run() -> None:
     cluster = Changeable()
     cluster.is_broken = True
     with pytest.raises(ExceptionGroup) as caught:
@@ -91,7 +91,7 @@ def test_what_cannot_be_ends_the_run() -> None:
     assert caught.group_contains(KitError, match="cannot be")
 
 
-def test_nodes_that_do_not_answer_are_asked_until_the_time_of_a_change_is_over(
+def test_change_is_retried_on_unresponsive_nodes_until_its_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(changing, "_ANSWER_S", 0.05)

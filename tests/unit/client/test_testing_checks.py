@@ -1,4 +1,4 @@
-"""kvclient.testing.checks on small histories: sound ones, and ones with a planted error."""
+"""Tests of the history checker, on small correct histories and on ones with a planted violation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TIMED = ("timed",)
 
 
 class Story:
-    """A history, told one operation after the other."""
+    """Builds a history, one operation at a time."""
 
     def __init__(self, keyspace: str = "default") -> None:
         self.now_s = 0.0
@@ -47,7 +47,7 @@ class Story:
         return op
 
     def final(self, *values: str) -> None:
-        """Converge, then read as somebody who has seen nothing."""
+        """Record the final mark, and a read by a new session."""
         self.recorder.final()
         self.get(*values, worker=99)
 
@@ -58,11 +58,11 @@ class Story:
         return [finding.kind for finding in self.verdict().findings]
 
 
-# --- what is sound --------------------------------------------------------------------------------
+# ---- correct histories ----
 
 
 @pytest.mark.parametrize("keyspace", ["default", "strict"])
-def test_reading_what_was_written_is_sound(keyspace: str) -> None:
+def test_reading_the_latest_write_has_no_findings(keyspace: str) -> None:
     story = Story(keyspace)
     story.get()
     story.put("1")
@@ -105,7 +105,7 @@ def test_of_concurrent_writes_either_may_win(seen: str) -> None:
     assert story.kinds() == []
 
 
-def test_another_session_may_read_what_is_old_unless_the_keyspace_is_strict() -> None:
+def test_stale_read_by_another_session_is_allowed_unless_the_keyspace_is_strict() -> None:
     story = Story()
     story.put("1")
     story.put("2")
@@ -114,10 +114,10 @@ def test_another_session_may_read_what_is_old_unless_the_keyspace_is_strict() ->
     assert story.kinds() == []
 
 
-def test_without_stand_ins_only_a_write_that_has_seen_another_must_win() -> None:
+def test_in_a_strict_keyspace_only_a_causal_successor_must_win() -> None:
     story = Story()
     story.put("1", worker=0)
-    story.put("2", worker=1)  # has not seen it, and may lose the vote
+    story.put("2", worker=1)  # it has not seen the first put, and may lose the vote
     story.final("1")
     assert story.kinds() == []
 
@@ -131,7 +131,7 @@ def test_an_operation_that_never_ended_is_uncertain() -> None:
     assert story.verdict().ends["none"] == 1
 
 
-def test_siblings_that_are_all_there_are_sound() -> None:
+def test_complete_set_of_siblings_has_no_findings() -> None:
     story = Story("kept")
     seen = story.get()
     story.put("1", worker=0, context=seen)
@@ -143,7 +143,7 @@ def test_siblings_that_are_all_there_are_sound() -> None:
     assert story.kinds() == []
 
 
-def test_what_an_uncertain_delete_covers_need_not_be_there() -> None:
+def test_write_covered_by_an_uncertain_delete_may_be_absent() -> None:
     story = Story("kept")
     story.put("1")
     story.unsure(None)
@@ -152,7 +152,7 @@ def test_what_an_uncertain_delete_covers_need_not_be_there() -> None:
 
 
 @pytest.mark.parametrize("keyspace", ["default", "strict", "kept"])
-def test_a_read_is_judged_by_what_was_known_when_it_began(keyspace: str) -> None:
+def test_read_is_checked_against_the_writes_known_at_its_start(keyspace: str) -> None:
     story = Story(keyspace)
     story.put("1")
     story.recorder.final()
@@ -162,21 +162,21 @@ def test_a_read_is_judged_by_what_was_known_when_it_began(keyspace: str) -> None
     assert story.kinds() == []
 
 
-# --- by the clock ---------------------------------------------------------------------------------
+# ---- order by timestamp ----
 
 
-def test_in_the_end_the_later_of_two_writes_has_won_whoever_made_them() -> None:
+def test_later_write_must_win_after_convergence_across_sessions() -> None:
     story = Story("timed")
     story.put("1", worker=0)
     story.now_s = 1.0
     story.put("2", worker=1)
-    story.get("1", worker=2)  # some owner may not have it yet
+    story.get("1", worker=2)  # some replica may not have the later write yet
     story.final("1")
     [finding] = story.verdict().findings
     assert (finding.kind, finding.because) == (Kind.LOST, 1)
 
 
-def test_in_the_end_what_somebody_else_deleted_is_gone() -> None:
+def test_delete_by_another_session_must_win_after_convergence() -> None:
     story = Story("timed")
     story.put("1", worker=0)
     story.now_s = 1.0
@@ -185,7 +185,7 @@ def test_in_the_end_what_somebody_else_deleted_is_gone() -> None:
     assert story.kinds() == [Kind.ZOMBIE]
 
 
-def test_in_the_end_a_value_is_there_that_came_after_every_delete() -> None:
+def test_put_after_every_delete_must_be_present_after_convergence() -> None:
     story = Story("timed")
     story.unsure(None, worker=0)
     story.now_s = 1.0
@@ -195,7 +195,7 @@ def test_in_the_end_a_value_is_there_that_came_after_every_delete() -> None:
 
 
 @pytest.mark.parametrize("gap_s", [0.0, 0.05])
-def test_which_of_two_writes_wins_that_clocks_hardly_tell_apart_is_open(gap_s: float) -> None:
+def test_either_write_may_win_within_the_clock_tolerance(gap_s: float) -> None:
     for seen in ((), ("1",)):
         story = Story("timed")
         story.delete(worker=0)
@@ -219,7 +219,7 @@ def test_a_write_that_ends_late_may_win_over_one_that_began_after_it() -> None:
     assert unending.end is None
 
 
-def test_a_write_with_a_context_replaces_what_it_names_and_no_more() -> None:
+def test_put_with_a_context_replaces_only_the_versions_it_read() -> None:
     story = Story("timed")
     seen = story.get()
     story.put("1", worker=0, context=seen)
@@ -229,7 +229,7 @@ def test_a_write_with_a_context_replaces_what_it_names_and_no_more() -> None:
     assert story.kinds() == []
 
 
-def test_where_siblings_are_kept_strictly_each_read_has_what_was_acknowledged_before() -> None:
+def test_strict_sibling_read_must_include_every_acknowledged_write() -> None:
     for keyspace, kinds in (("kept", []), ("strict-kept", [Kind.STALE] * 3)):
         story = Story(keyspace)
         seen = story.get()
@@ -281,7 +281,7 @@ def test_a_delete_that_was_not_applied_does_not_excuse_a_loss() -> None:
     assert story.kinds() == [Kind.LOST]
 
 
-def test_a_causal_successor_that_loses_is_lost() -> None:
+def test_causal_successor_that_loses_is_reported_as_lost() -> None:
     story = Story()
     story.put("1", worker=0)
     seen = story.get("1", worker=1)
@@ -299,7 +299,7 @@ def test_a_missing_sibling_is_lost() -> None:
     assert story.kinds() == [Kind.LOST]
 
 
-def test_what_was_read_must_not_vanish_though_its_write_was_uncertain() -> None:
+def test_uncertain_write_that_was_read_must_not_vanish() -> None:
     story = Story()
     story.unsure("1")
     story.get("1")
@@ -307,7 +307,7 @@ def test_what_was_read_must_not_vanish_though_its_write_was_uncertain() -> None:
     assert story.kinds() == [Kind.LOST]
 
 
-def test_a_replaced_sibling_beside_its_successor_is_told_and_nothing_is_lost() -> None:
+def test_replaced_sibling_next_to_its_successor_is_resurfaced_and_not_lost() -> None:
     story = Story("kept")
     story.put("1")
     seen = story.get("1")
@@ -318,7 +318,7 @@ def test_a_replaced_sibling_beside_its_successor_is_told_and_nothing_is_lost() -
     assert [finding.because for finding in story.verdict().findings] == [0, 0]
 
 
-def test_a_replaced_sibling_without_its_successor_means_that_this_is_lost() -> None:
+def test_replaced_sibling_without_its_successor_reveals_a_lost_write() -> None:
     story = Story("kept")
     story.put("1")
     seen = story.get("1")
@@ -400,7 +400,7 @@ def test_a_session_that_does_not_read_its_own_write_is_stale(seen: tuple[str, ..
     assert story.kinds() == [Kind.STALE]
 
 
-def test_a_session_that_goes_back_is_stale() -> None:
+def test_non_monotonic_read_in_a_session_is_stale() -> None:
     story = Story()
     story.put("1", worker=0)
     story.put("2", worker=0)
@@ -409,10 +409,10 @@ def test_a_session_that_goes_back_is_stale() -> None:
     assert story.kinds() == [Kind.STALE]
 
 
-# --- what was never written -----------------------------------------------------------------------
+# ---- values that were never written ----
 
 
-def test_a_write_that_was_not_applied_must_not_be_seen_even_before_that_was_said() -> None:
+def test_unapplied_write_must_not_be_read_even_before_its_error() -> None:
     story = Story()
     write = story.begin(0, "put", "1")
     story.get("1", worker=1)
@@ -420,23 +420,23 @@ def test_a_write_that_was_not_applied_must_not_be_seen_even_before_that_was_said
     assert story.kinds() == [Kind.PHANTOM]
 
 
-def test_a_value_of_nobody_is_told() -> None:
+def test_value_that_was_never_written_is_reported() -> None:
     story = Story()
     story.get("ghost")
     assert story.kinds() == [Kind.UNKNOWN]
 
 
-def test_a_value_that_is_written_only_later_is_told() -> None:
+def test_value_read_before_its_write_began_is_reported() -> None:
     story = Story()
     story.get("1")
     story.put("1")
     assert story.kinds() == [Kind.UNKNOWN]
 
 
-# --- figures --------------------------------------------------------------------------------------
+# ---- statistics ----
 
 
-def test_a_verdict_counts_operations_failures_and_the_longest() -> None:
+def test_verdict_counts_operations_and_failures_and_has_the_worst_latency() -> None:
     recorder = Recorder(now=iter([0.0, 0.0, 0.01, 1.0, 3.5, 4.0, 4.1, 5.0]).__next__)
     recorder.ok(recorder.invoke(0, "put", "a", value="1"))
     recorder.failed(recorder.invoke(0, "put", "a", value="2"), errors.Uncertain("late"))
@@ -448,7 +448,7 @@ def test_a_verdict_counts_operations_failures_and_the_longest() -> None:
     assert verdict.errors == {"Uncertain": 1, "Timeout": 1}
 
 
-def test_nothing_is_sound() -> None:
+def test_empty_history_has_no_findings() -> None:
     verdict = check(Recorder().history)
     assert (verdict.is_sound, verdict.operations, verdict.worst_ms) == (True, 0, 0.0)
 
@@ -465,7 +465,7 @@ def test_a_key_is_unread_until_a_read_after_the_final_mark_succeeds() -> None:
     assert (story.verdict().unread, story.verdict().is_complete) == (0, True)
 
 
-def test_writes_that_cannot_be_told_apart_are_refused() -> None:
+def test_two_writes_with_the_same_value_are_refused() -> None:
     story = Story()
     story.put("1")
     story.put("1")
@@ -473,7 +473,7 @@ def test_writes_that_cannot_be_told_apart_are_refused() -> None:
         story.verdict()
 
 
-def test_thousands_of_writes_of_one_key_are_judged_one_by_one() -> None:
+def test_history_with_thousands_of_writes_to_one_key_is_checked() -> None:
     story = Story("strict")
     for number in range(3_000):
         story.put(str(number))

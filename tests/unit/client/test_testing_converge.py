@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.converge."""
+"""Tests of waiting for a cluster to converge."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_owners_agree_if_all_have_answered_the_same(
 
 
 class Client:
-    """Answers each read of a key with the next of its answers, the last one for good."""
+    """A fake client that returns each key's scripted answers in order, and repeats the last."""
 
     topology = SimpleNamespace(keyspaces={"default": SimpleNamespace(n=3)}, members=IDS)
 
@@ -88,13 +88,13 @@ def test_only_keys_that_differed_are_read_again() -> None:
     assert client.asked == ["a", "b", "b", "b"]
 
 
-def test_what_never_agrees_has_not_converged() -> None:
+def test_replicas_that_never_agree_do_not_converge() -> None:
     client = Client(a=[SAME], b=[OTHER])
     assert asyncio.run(wait_converged(client, KEYS, 0.05)) is None  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("silent", [(), ("n2",)])
-def test_nodes_that_can_tell_are_asked_instead(silent: tuple[str, ...]) -> None:
+def test_convergence_api_is_used_if_the_nodes_support_it(silent: tuple[str, ...]) -> None:
     client = Client(silent=silent, a=[OTHER], b=[OTHER])
     assert asyncio.run(wait_converged(client, KEYS, 7.0)) is not None  # type: ignore[arg-type]
     assert (client.waited, client.asked) == ([7.0], [])

@@ -1,4 +1,4 @@
-"""Driving a load: what it keeps from the clients whose latency it tells, and its last reads."""
+"""Tests of running a load: freezing the garbage collector, and the final reads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.client.fakes import FakeCluster, Refuse, Row
 
 
 class Watching(Recorder):
-    """Notes of how many objects the collector is kept off as operations begin."""
+    """Records the number of objects frozen by the garbage collector at each operation."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class Watching(Recorder):
         return super().invoke(*what, **more)
 
 
-def test_the_collector_is_kept_off_a_history_for_as_long_as_it_grows(cluster: FakeCluster) -> None:
+def test_history_is_frozen_from_garbage_collection_during_the_load(cluster: FakeCluster) -> None:
     before, recorder = gc.get_freeze_count(), Watching()
     load = Load(workloads=("mixed",), seconds=0.1, rate=200, workers=4, seed=1)
     asyncio.run(drive(cluster.seeds, load, recorder, Tally()))
@@ -34,13 +34,13 @@ def test_the_collector_is_kept_off_a_history_for_as_long_as_it_grows(cluster: Fa
     assert (gc.get_freeze_count() > 0) is (before > 0)
 
 
-# --- the last reads -------------------------------------------------------------------------------
+# ---- final reads ----
 
 KEYS = ("a", "b", "c")
 
 
 def converged() -> Recorder:
-    """Record a write of each key, and that nothing differs any more."""
+    """Return a recorder with one write of each key, and the final mark."""
     recorder = Recorder()
     for key in KEYS:
         recorder.ok(recorder.invoke(0, "put", key, value=key))
@@ -48,7 +48,7 @@ def converged() -> Recorder:
     return recorder
 
 
-def test_a_key_that_cannot_be_read_at_the_end_is_asked_for_again(cluster: FakeCluster) -> None:
+def test_failed_final_read_is_retried(cluster: FakeCluster) -> None:
     refused: list[Row] = []
 
     def refuse_twice(row: Row) -> Refuse | None:
@@ -64,7 +64,7 @@ def test_a_key_that_cannot_be_read_at_the_end_is_asked_for_again(cluster: FakeCl
     assert check(recorder.history).unread == 0
 
 
-def test_a_key_that_can_never_be_read_is_left_unread_at_the_limit(cluster: FakeCluster) -> None:
+def test_unreadable_key_is_left_unread_at_the_time_limit(cluster: FakeCluster) -> None:
     cluster.script(lambda row: Refuse(pb.PERMISSION_DENIED) if row.key == b"b" else None)
     recorder = converged()
     asyncio.run(read_all(cluster.seeds, Load(), recorder, Tally(), limit_s=0.5))

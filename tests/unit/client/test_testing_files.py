@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.files: the node reads what the kit writes."""
+"""Tests that a node can read the files that kvclient.testing writes."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def test_the_node_can_read_the_configuration_and_the_key(tmp_path: Path) -> None
     assert (tmp_path / cluster_key.FILE).stat().st_mode & 0o077 == 0
 
 
-def test_two_clusters_are_not_the_same_cluster(tmp_path: Path) -> None:
+def test_each_cluster_gets_its_own_identity(tmp_path: Path) -> None:
     for name in ("a", "b"):
         make_folder(tmp_path / name, [10_001])
     assert cluster_key.load(tmp_path / "a") != cluster_key.load(tmp_path / "b")
 
 
-def test_a_cluster_that_is_there_is_not_touched(tmp_path: Path) -> None:
+def test_existing_cluster_directory_is_not_overwritten(tmp_path: Path) -> None:
     make_folder(tmp_path, [10_001])
     before = cluster_key.load(tmp_path)
     with pytest.raises(KitError, match="already"):
@@ -50,7 +50,7 @@ def test_wiping_leaves_the_logs_alone(tmp_path: Path) -> None:
     assert node.log_text() == "said"
 
 
-def test_a_fault_is_what_the_node_finds_where_it_looks(tmp_path: Path) -> None:
+def test_injected_fault_is_written_where_the_node_reads_it(tmp_path: Path) -> None:
     node = make_folder(tmp_path, [10_001])["n1"]
     assert faults.VARIABLE == FAULTS_VARIABLE
     node.suffer(CLOCK_OFFSET, -250.0)

@@ -1,4 +1,4 @@
-"""The plugin kvclient.testing.fixture, in a pytest of its own: with a node that cannot start."""
+"""Tests of the pytest plugin, in a separate pytest process and with a node that cannot start."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def run(folder: Path, *words: str) -> str:
 
 
 @pytest.mark.slow
-def test_a_cluster_that_does_not_start_fails_the_test_with_the_nodes_own_words(
+def test_cluster_that_fails_to_start_fails_the_test_with_the_nodes_output(
     tmp_path: Path,
 ) -> None:
     said = run(tmp_path, "-k", "cluster")
@@ -48,12 +48,12 @@ def test_a_cluster_that_does_not_start_fails_the_test_with_the_nodes_own_words(
 
 
 @pytest.mark.slow
-def test_a_machine_that_lacks_something_skips_aloud(tmp_path: Path) -> None:
+def test_missing_capability_skips_the_test_with_a_reason(tmp_path: Path) -> None:
     said = run(tmp_path, "-k", "needs")
     assert "1 passed" in said or ("SKIPPED" in said and "needs root" in said)
 
 
 @pytest.mark.slow
-def test_the_marker_and_the_fixture_are_known(tmp_path: Path) -> None:
+def test_plugin_registers_the_marker_and_the_fixture(tmp_path: Path) -> None:
     assert "@pytest.mark.kvcluster(nodes=3, **options)" in run(tmp_path, "--markers")
     assert "kvcluster" in run(tmp_path, "--fixtures", "-q")

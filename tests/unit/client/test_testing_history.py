@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.history."""
+"""Tests of recording and reading histories."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ def recorded(steps: list[tuple[str, str, object, list[str]]], lines: io.StringIO
 
 @pytest.mark.slow
 @given(STEPS)
-def test_what_is_written_is_read_back(steps: list[tuple[str, str, object, list[str]]]) -> None:
+def test_recorded_history_round_trips_through_its_file(
+    steps: list[tuple[str, str, object, list[str]]],
+) -> None:
     lines = io.StringIO()
     recorder = recorded(steps, lines)
     found = read(lines.getvalue().splitlines())
@@ -86,20 +88,22 @@ def test_the_lines_are_as_documented() -> None:
         ("get", errors.Unavailable("no"), "fail"),
     ],
 )
-def test_a_failure_ends_as_what_may_be_concluded(f: str, error: errors.KVError, end: str) -> None:
+def test_failure_is_recorded_with_the_outcome_of_its_error(
+    f: str, error: errors.KVError, end: str
+) -> None:
     recorder = Recorder()
     op = recorder.invoke(0, f, "k", value="v" if f == "put" else None)
     recorder.failed(op, error)
     assert (op.end, op.error) == (end, type(error).__name__)
 
 
-def test_what_never_ended_has_no_latency() -> None:
+def test_unfinished_operation_has_no_latency() -> None:
     op = Recorder().invoke(0, "get", "k")
     assert (op.end, op.ended, op.latency_ms) == (None, NEVER, None)
     assert replace(op, end="fail", ended=1, ended_ms=op.invoked_ms + 5).latency_ms == 5
 
 
-def test_a_last_line_that_was_cut_short_counts_as_not_written() -> None:
+def test_truncated_last_line_is_ignored() -> None:
     whole = f"{INVOKE}\n{OK}\n".splitlines(keepends=True)
     assert read([whole[0], whole[1][:-1]]).ops[0].end == "ok"
     assert read([whole[0], whole[1][:-2]]).ops[0].end is None
@@ -122,6 +126,6 @@ OK = '{"op": 0, "worker": 0, "type": "ok", "f": "get", "key": "k", "time_ms": 1}
         (["[]"], "line 1"),
     ],
 )
-def test_what_is_no_history_is_refused_by_line(lines: list[str], told: str) -> None:
+def test_malformed_history_is_refused_with_the_line_number(lines: list[str], told: str) -> None:
     with pytest.raises(HistoryError, match=told):
         read(lines)

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.links: on a relay process of its own."""
+"""Tests of `Links`, with a real relay process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def dialled(address: str) -> socket.socket:
     return socket.create_connection((host, int(port)), timeout=10)
 
 
-def test_an_order_has_been_obeyed_when_its_method_returns(links: Links) -> None:
+def test_command_has_taken_effect_when_its_method_returns(links: Links) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = links.open(FLOW, server.getsockname()[1])
         with dialled(address) as here:
@@ -48,13 +48,13 @@ def test_an_order_has_been_obeyed_when_its_method_returns(links: Links) -> None:
                     there.recv(1)
 
 
-def test_an_order_that_cannot_be_obeyed_is_told(links: Links) -> None:
+def test_rejected_command_raises_kit_error(links: Links) -> None:
     with pytest.raises(KitError, match="refused watch"):
         links.watch(2**22 + 1)
     links.cut([])
 
 
-def test_a_relay_that_has_died_is_told(links: Links) -> None:
+def test_dead_relay_raises_kit_error(links: Links) -> None:
     links._process.kill()
     links._process.wait()
     with pytest.raises(KitError, match="relay"):
@@ -80,7 +80,9 @@ time.sleep(60)
 """
 
 
-def test_what_we_watch_and_own_ends_with_us_however_we_die(tmp_path: Path) -> None:
+def test_watched_processes_and_directory_are_cleaned_up_when_the_parent_dies(
+    tmp_path: Path,
+) -> None:
     folder = tmp_path / "cluster"
     (folder / "n1").mkdir(parents=True)
     path = os.pathsep.join(sys.path)
@@ -93,7 +95,8 @@ def test_what_we_watch_and_own_ends_with_us_however_we_die(tmp_path: Path) -> No
         assert parent.stdout is not None
         pids = [int(word) for word in parent.stdout.readline().split()]
         handles = [os.pidfd_open(pid) for pid in pids]
-        os.kill(pids[1], signal.SIGTERM)  # as when a whole session is ended: the relay stays
+        # the relay must survive a signal sent to the whole session
+        os.kill(pids[1], signal.SIGTERM)
         parent.send_signal(signal.SIGKILL)
     for handle in handles:
         assert has_ended(handle, within_s=10), "it outlived whoever started it"

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.nemesis: on a cluster that only notes what it suffers."""
+"""Tests of the nemesis, on a fake cluster that records its faults."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvclient.testing.shapes import Flow
 
 
 class Sufferer:
-    """Three nodes that are not there."""
+    """A fake cluster of three nodes."""
 
     ids = ("n1", "n2", "n3")
     newcomers = ("n4",)
@@ -94,7 +94,7 @@ def nemesis(cluster: Sufferer, *faults: Fault) -> Nemesis:
 
 
 @pytest.mark.parametrize("each", ALL, ids=lambda each: each.kind)
-def test_a_fault_is_suffered_and_undone(each: Fault) -> None:
+def test_fault_is_injected_and_undone(each: Fault) -> None:
     cluster = Sufferer()
     acting = nemesis(cluster, each)
     assert acting.begin(each) == "begun"
@@ -105,18 +105,18 @@ def test_a_fault_is_suffered_and_undone(each: Fault) -> None:
     assert acting.end(each) == "passed over"
 
 
-def test_cuts_that_overlap_are_all_cut_and_one_end_leaves_the_others() -> None:
+def test_ending_one_of_several_overlapping_cuts_keeps_the_others() -> None:
     cluster = Sufferer()
     one, other = fault("cut", "n1", "n2"), fault("isolate", "n2")
     acting = nemesis(cluster, one, other)
     acting.begin(one)
     acting.begin(other)
-    assert len(cluster.flows) == len({*cluster.flows}) == 6  # also with who may join
+    assert len(cluster.flows) == len({*cluster.flows}) == 6  # including the spare nodes
     acting.end(other)
     assert cluster.flows == [("n1", "n2")]
 
 
-def test_a_node_that_is_dead_twice_comes_back_once_both_are_over() -> None:
+def test_node_with_two_overlapping_kills_restarts_after_both_end() -> None:
     cluster = Sufferer()
     kill, wipe = fault("kill", "n1"), fault("wipe", "n1", lasts=6)
     acting = nemesis(cluster, kill, wipe)
@@ -128,7 +128,7 @@ def test_a_node_that_is_dead_twice_comes_back_once_both_are_over() -> None:
     assert cluster.is_well()
 
 
-def test_the_last_of_two_amounts_is_suffered_until_both_are_over() -> None:
+def test_overlapping_delays_stay_in_effect_until_both_end() -> None:
     cluster = Sufferer()
     one, other = fault("slow", "n1"), fault("slow", "n1", lasts=6)
     acting = nemesis(cluster, one, other)
@@ -142,7 +142,7 @@ def test_the_last_of_two_amounts_is_suffered_until_both_are_over() -> None:
 
 @pytest.mark.parametrize("kind", ["kill", "pause"])
 @pytest.mark.parametrize("before", ["kill", "pause"])
-def test_what_cannot_be_suffered_is_passed_over(kind: str, before: str) -> None:
+def test_fault_is_skipped_if_its_node_is_not_up(kind: str, before: str) -> None:
     cluster = Sufferer()
     first, second = fault(before, "n1"), fault(kind, "n1", lasts=6)
     acting = nemesis(cluster, first, second)
@@ -153,7 +153,7 @@ def test_what_cannot_be_suffered_is_passed_over(kind: str, before: str) -> None:
     assert cluster.is_well()
 
 
-def test_a_node_that_has_crashed_is_told_and_not_wiped() -> None:
+def test_crashed_node_is_reported_instead_of_wiped() -> None:
     cluster, wipe = Sufferer(), fault("wipe", "n1")
     cluster.crashed = cluster.down = {"n1"}
     acting = nemesis(cluster, wipe)
@@ -175,7 +175,7 @@ def test_a_schedule_is_carried_out_in_order() -> None:
     assert cluster.is_well()
 
 
-def test_what_is_passed_over_is_told_once() -> None:
+def test_skipped_fault_is_reported_once() -> None:
     told: list[str] = []
     faults = [fault("kill", "n1", lasts=0.03), fault("pause", "n1", at=0.01, lasts=0.01)]
     acting = Nemesis(Sufferer(), faults, lambda event: told.append(event.what))
@@ -183,7 +183,7 @@ def test_what_is_passed_over_is_told_once() -> None:
     assert told == ["begun", "passed over", "ended"]
 
 
-def test_what_takes_long_puts_off_what_follows() -> None:
+def test_slow_step_delays_the_later_steps() -> None:
     class Slow(Sufferer):
         def revive(self, *names: str) -> None:
             threading.Event().wait(0.05)
@@ -196,7 +196,7 @@ def test_what_takes_long_puts_off_what_follows() -> None:
     assert together == [1, 0, 1, 0]
 
 
-def test_a_run_that_is_cut_short_undoes_what_it_has_done() -> None:
+def test_cancelled_run_undoes_its_faults() -> None:
     async def cut_short(cluster: Sufferer) -> None:
         begun = asyncio.Event()
         faults = [fault("kill", "n1", lasts=600), fault("skew", "n2", lasts=600)]
@@ -218,7 +218,7 @@ def test_a_run_that_is_cut_short_undoes_what_it_has_done() -> None:
     assert cluster.is_well()
 
 
-def test_what_is_under_way_when_a_run_is_cut_short_is_done_before_it_ends() -> None:
+def test_cancelled_run_waits_for_the_step_in_progress() -> None:
     class Slow(Sufferer):
         def revive(self, *names: str) -> None:
             starting.set()
@@ -242,7 +242,7 @@ def test_what_is_under_way_when_a_run_is_cut_short_is_done_before_it_ends() -> N
     asyncio.run(cut_short())
 
 
-def test_a_node_that_does_not_come_back_is_an_error_and_the_rest_is_undone() -> None:
+def test_failed_restart_raises_after_the_other_faults_are_undone() -> None:
     cluster = Sufferer(is_broken=True)
     faults = [fault("skew", "n2", lasts=600), fault("kill", "n1", lasts=0.01)]
     with pytest.raises(KitError, match="come back"):

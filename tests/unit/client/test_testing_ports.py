@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.ports."""
+"""Tests of reserving ports for a test cluster."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_ports_of_one_cluster_are_adjacent() -> None:
     assert ports.numbers == tuple(range(ports.numbers[0], ports.numbers[0] + 5))
 
 
-def test_ports_that_were_given_back_can_be_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_released_ports_can_be_reserved_again(monkeypatch: pytest.MonkeyPatch) -> None:
     first = Ports(1)
     first.close()
     monkeypatch.setattr(module, "_FIRST", first.numbers[0])
@@ -43,9 +43,7 @@ def test_ports_that_were_given_back_can_be_taken(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("offset", [0, HTTP_PORT_OFFSET])
-def test_a_port_that_a_program_uses_is_passed_over(
-    monkeypatch: pytest.MonkeyPatch, offset: int
-) -> None:
+def test_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, offset: int) -> None:
     probe = Ports(1)
     probe.close()
     monkeypatch.setattr(module, "_FIRST", probe.numbers[0])

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.probes."""
+"""Tests of the probes for machine capabilities."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ def forgotten() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("need", PROBES)
-def test_every_probe_answers_with_a_need_or_with_nothing(need: str) -> None:
+def test_every_probe_returns_a_reason_or_none(need: str) -> None:
     missing = lack(need)
     assert missing is None or missing.startswith("needs ")
 
 
-def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_capability_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1_000)
     monkeypatch.setattr(shutil, "which", lambda _: None)
     assert lacks("linux", "root", "strace") == "needs root; needs strace: apt-get install strace"
     assert lacks("tmpfs") == "needs root on Linux, to mount a tmpfs"
 
 
-def test_what_is_forbidden_though_installed_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installed_but_forbidden_tool_counts_as_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda name: f"/usr/bin/{name}")
     monkeypatch.setenv("PATH", "/nowhere")
     assert lacks("strace").startswith("needs permission to trace")

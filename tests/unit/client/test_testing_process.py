@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.process: on children that are no nodes."""
+"""Tests of `NodeProcess`, with simple child processes instead of nodes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def node(made: list[NodeProcess], folder: Path, program: str = SLEEPS) -> NodePr
     return made[-1]
 
 
-def test_a_node_that_never_ran_has_neither_pid_nor_end(
+def test_node_that_never_ran_has_no_pid_or_exit_status(
     made: list[NodeProcess], tmp_path: Path
 ) -> None:
     one = node(made, tmp_path)
@@ -39,7 +39,9 @@ def test_a_node_that_never_ran_has_neither_pid_nor_end(
         one.signal(signal.SIGTERM)
 
 
-def test_it_runs_once_and_ends_as_it_was_told(made: list[NodeProcess], tmp_path: Path) -> None:
+def test_node_cannot_start_twice_and_exits_on_a_signal(
+    made: list[NodeProcess], tmp_path: Path
+) -> None:
     one = node(made, tmp_path)
     assert one.start() == one.pid
     with pytest.raises(KitError, match="is already running"):
@@ -49,7 +51,7 @@ def test_it_runs_once_and_ends_as_it_was_told(made: list[NodeProcess], tmp_path:
     assert one.exit_status == -signal.SIGTERM
 
 
-def test_one_that_ends_while_it_is_killed_is_killed(
+def test_kill_succeeds_if_the_process_exits_concurrently(
     made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = node(made, tmp_path)
@@ -60,9 +62,7 @@ def test_one_that_ends_while_it_is_killed_is_killed(
     assert one.exit_status == -signal.SIGKILL
 
 
-def test_a_pause_has_happened_when_the_call_returns_each_time(
-    made: list[NodeProcess], tmp_path: Path
-) -> None:
+def test_process_is_stopped_whenever_pause_returns(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path)
     pid = one.start()
     for _ in range(2):
@@ -75,9 +75,7 @@ def test_a_pause_has_happened_when_the_call_returns_each_time(
     assert one.exit_status == -signal.SIGKILL
 
 
-def test_a_node_that_is_paused_ends_when_it_is_told_to(
-    made: list[NodeProcess], tmp_path: Path
-) -> None:
+def test_paused_node_exits_on_sigterm(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path)
     one.start()
     one.pause()
@@ -86,7 +84,7 @@ def test_a_node_that_is_paused_ends_when_it_is_told_to(
     assert (one.exit_status, one.is_paused) == (-signal.SIGTERM, False)
 
 
-def test_a_node_that_is_paused_can_be_paused(made: list[NodeProcess], tmp_path: Path) -> None:
+def test_pause_is_idempotent(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path)
     pid = one.start()
     one.pause()
@@ -96,7 +94,7 @@ def test_a_node_that_is_paused_can_be_paused(made: list[NodeProcess], tmp_path: 
     assert state_of(pid) == "T"
 
 
-def test_a_pause_does_without_what_macos_lacks(
+def test_pause_works_without_waitid(
     made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(os, "waitid")
@@ -106,7 +104,7 @@ def test_a_pause_does_without_what_macos_lacks(
     assert state_of(pid) == "T"
 
 
-def test_one_that_dies_while_it_is_paused_is_told_and_its_end_is_known(
+def test_death_during_pause_raises_and_records_the_exit_status(
     made: list[NodeProcess], tmp_path: Path
 ) -> None:
     one = node(made, tmp_path, "import sys; sys.exit(3)")
@@ -117,11 +115,11 @@ def test_one_that_dies_while_it_is_paused_is_told_and_its_end_is_known(
 
 
 def state_of(pid: int) -> str:
-    """Return how the kernel calls what a process does."""
+    """Return the kernel's state code for a process."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def test_a_child_that_dies_is_told_with_its_last_words(
+def test_dead_node_is_reported_with_the_end_of_its_output(
     made: list[NodeProcess], tmp_path: Path
 ) -> None:
     one = node(made, tmp_path, "import sys; sys.exit('out of luck')")
@@ -131,7 +129,9 @@ def test_a_child_that_dies_is_told_with_its_last_words(
         one.is_ready()
 
 
-def test_only_who_was_not_told_to_end_has_crashed(made: list[NodeProcess], tmp_path: Path) -> None:
+def test_only_an_unrequested_exit_counts_as_a_crash(
+    made: list[NodeProcess], tmp_path: Path
+) -> None:
     one = node(made, tmp_path)
     one.refuse_crash()
     one.start()
@@ -148,7 +148,9 @@ def test_only_who_was_not_told_to_end_has_crashed(made: list[NodeProcess], tmp_p
     one.refuse_crash()
 
 
-def test_a_child_learns_where_its_faults_are(made: list[NodeProcess], tmp_path: Path) -> None:
+def test_node_receives_its_fault_directory_in_the_environment(
+    made: list[NodeProcess], tmp_path: Path
+) -> None:
     one = node(made, tmp_path, f"import os, sys; sys.exit(os.environ['{FAULTS_VARIABLE}'])")
     one.start()
     assert one.wait()
@@ -160,7 +162,7 @@ def test_kvnode_can_be_called() -> None:
 
 
 @pytest.mark.parametrize("program", ["", "raise SystemExit('n1 was removed by epoch 7')"])
-def test_who_leaves_ends_by_itself_and_stays_away_until_it_is_welcome(
+def test_node_that_left_is_not_restarted_until_it_rejoins(
     made: list[NodeProcess], tmp_path: Path, program: str
 ) -> None:
     one = node(made, tmp_path, program)
@@ -168,8 +170,8 @@ def test_who_leaves_ends_by_itself_and_stays_away_until_it_is_welcome(
     one.start()
     assert one.wait()
     one.refuse_crash()
-    assert one.is_ready()  # as far as it ever will be
-    one.signal(signal.SIGSTOP)  # a fault that comes a moment late
+    assert one.is_ready()  # a node that has left counts as ready
+    one.signal(signal.SIGSTOP)  # a fault that arrives just after the exit
     one.see_off()
     assert one.revive() is None
     data = one.files.folder / "store"
@@ -178,7 +180,7 @@ def test_who_leaves_ends_by_itself_and_stays_away_until_it_is_welcome(
     assert not data.exists()
 
 
-def test_who_waits_to_be_added_is_ready_once_it_answers_and_a_member_once_it_serves(
+def test_joining_node_is_ready_once_it_responds_and_a_member_once_it_serves(
     made: list[NodeProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = node(made, tmp_path)
@@ -189,7 +191,7 @@ def test_who_waits_to_be_added_is_ready_once_it_answers_and_a_member_once_it_ser
     assert not one.is_ready()
 
 
-def test_who_crashes_while_it_leaves_has_crashed(made: list[NodeProcess], tmp_path: Path) -> None:
+def test_crash_while_leaving_counts_as_a_crash(made: list[NodeProcess], tmp_path: Path) -> None:
     one = node(made, tmp_path, "raise SystemExit('crashed: a bug')")
     one.standing = "leaving"
     one.start()

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.relay: on real sockets, turned by hand, with a clock of our own."""
+"""Tests of the relay on real sockets. Each test runs its event loop and sets its clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TURNS = 2_000
 
 
 class Net:
-    """Node y, which listens, and a relay through which x reaches it."""
+    """A listening node y, and a relay through which node x reaches it."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -43,7 +43,7 @@ class Net:
         return x, y
 
     def received(self, one: socket.socket, count: int) -> bytes:
-        """Return so many bytes, once they have come."""
+        """Wait for `count` bytes, and return them."""
         found = b""
 
         def more() -> bool:
@@ -55,13 +55,13 @@ class Net:
         return found
 
     def is_quiet(self, one: socket.socket) -> bool:
-        """Tell whether nothing comes, neither bytes nor an end."""
+        """Return whether neither data nor EOF arrives."""
         for _ in range(20):
             self.relay.turn(0.001)
         return _receive(one, 1) is None
 
     def until(self, question: Callable[[], object]) -> socket.socket:
-        """Turn the relay until the answer is true."""
+        """Run the relay until the condition is true."""
         for _ in range(TURNS):
             if answer := question():
                 return answer  # type: ignore[return-value]
@@ -69,7 +69,7 @@ class Net:
         raise AssertionError("it did not happen")
 
     def is_reset(self, one: socket.socket) -> bool:
-        """Tell whether the connection has been reset."""
+        """Return whether the connection has been reset."""
         try:
             return one.recv(1) == b"" and False
         except BlockingIOError:
@@ -95,7 +95,7 @@ class Net:
 
 
 def _receive(one: socket.socket, count: int) -> bytes | None:
-    """Return what is there; None if nothing is; nothing (b"") at the end."""
+    """Return the available bytes, None if there are none, or b"" at EOF."""
     try:
         return one.recv(count)
     except BlockingIOError:
@@ -118,7 +118,7 @@ def test_bytes_pass_both_ways_unchanged(net: Net) -> None:
     assert net.received(x, len(data)) == data[::-1]
 
 
-def test_an_end_is_passed_on_after_all_bytes(net: Net) -> None:
+def test_eof_is_forwarded_after_all_data(net: Net) -> None:
     x, y = net.pair()
     x.sendall(b"last words")
     x.close()
@@ -126,13 +126,13 @@ def test_an_end_is_passed_on_after_all_bytes(net: Net) -> None:
     net.until(lambda: _receive(y, 1) == b"")
 
 
-def test_dialling_a_node_that_is_dead_is_a_broken_connection(net: Net) -> None:
+def test_connection_to_a_dead_node_is_reset(net: Net) -> None:
     net.server.close()
     x = net.dial()
     net.until(lambda: net.is_reset(x))
 
 
-def test_a_cut_stalls_one_way_and_the_other_goes_on(net: Net) -> None:
+def test_cut_stalls_only_one_direction(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("x", "y")])
     x.sendall(b"lost")
@@ -141,7 +141,7 @@ def test_a_cut_stalls_one_way_and_the_other_goes_on(net: Net) -> None:
     assert net.is_quiet(y)
 
 
-def test_a_cut_stalls_answers_on_connections_of_the_other_side(net: Net) -> None:
+def test_cut_stalls_responses_on_connections_opened_by_the_other_node(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("y", "x")])
     y.sendall(b"lost")
@@ -150,7 +150,7 @@ def test_a_cut_stalls_answers_on_connections_of_the_other_side(net: Net) -> None
     assert net.is_quiet(x)
 
 
-def test_healing_resets_what_was_cut_and_nothing_of_it_arrives(net: Net) -> None:
+def test_healing_resets_cut_connections_and_drops_their_data(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("x", "y")])
     x.sendall(b"lost")
@@ -160,7 +160,7 @@ def test_healing_resets_what_was_cut_and_nothing_of_it_arrives(net: Net) -> None
     net.until(lambda: net.is_reset(y))
 
 
-def test_healing_leaves_alone_what_was_not_cut(net: Net) -> None:
+def test_healing_does_not_affect_uncut_connections(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("x", "z"), ("z", "y")])
     net.relay.cut([])
@@ -168,7 +168,7 @@ def test_healing_leaves_alone_what_was_not_cut(net: Net) -> None:
     assert net.received(y, 2) == b"on"
 
 
-def test_a_partition_that_takes_the_place_of_another_keeps_what_both_cut(net: Net) -> None:
+def test_replacing_a_partition_keeps_the_flows_that_both_cut(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("x", "y"), ("y", "x")])
     net.relay.cut([("x", "y"), ("x", "z")])
@@ -190,7 +190,7 @@ def test_a_connection_made_during_a_cut_hangs_and_is_reset_by_healing(net: Net) 
     assert again.fileno() != y.fileno()
 
 
-def test_a_death_behind_a_cut_is_not_heard_of(net: Net) -> None:
+def test_cut_hides_the_death_of_a_node(net: Net) -> None:
     x, y = net.pair()
     net.relay.cut([("x", "y")])
     x.close()
@@ -218,7 +218,7 @@ def test_delayed_bytes_come_in_order_and_not_before_their_time(net: Net) -> None
 
 
 @pytest.mark.parametrize("delay_ms", [0, 10_000])
-def test_a_sender_that_nobody_reads_is_held_back_within_the_bound(net: Net, delay_ms: int) -> None:
+def test_unread_sender_gets_backpressure_within_the_buffer_limit(net: Net, delay_ms: int) -> None:
     x, _ = net.pair()
     net.relay.delay({("x", "y"): delay_ms})
     sent, idle, piece = 0, 0, b"x" * 100_000
@@ -234,7 +234,7 @@ def test_a_sender_that_nobody_reads_is_held_back_within_the_bound(net: Net, dela
     assert sent < 64_000_000
 
 
-def test_all_that_was_held_back_arrives_when_it_is_read(net: Net) -> None:
+def test_buffered_data_arrives_once_the_receiver_reads(net: Net) -> None:
     x, y = net.pair()
     data = bytes(range(251)) * 40_000
     got, sent = bytearray(), 0
@@ -254,7 +254,7 @@ def test_all_that_was_held_back_arrives_when_it_is_read(net: Net) -> None:
     assert net.relay.held_bytes == 0
 
 
-def test_connections_beyond_the_bound_cost_the_oldest(net: Net) -> None:
+def test_connection_beyond_the_limit_evicts_the_oldest(net: Net) -> None:
     net.relay.cut([("x", "y")])
     first = net.dial()
     net.relay.turn(0.01)
@@ -264,7 +264,7 @@ def test_connections_beyond_the_bound_cost_the_oldest(net: Net) -> None:
     net.until(lambda: net.is_reset(first))
 
 
-def test_what_is_watched_is_killed_and_what_is_forgotten_is_not() -> None:
+def test_watched_processes_are_killed_and_forgotten_ones_are_not() -> None:
     sleepers = [
         subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"]) for _ in range(2)
     ]

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.schedule."""
+"""Tests of generating, parsing and validating fault schedules."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def schedule(seed: int, kinds: list[str], *, is_hard: bool = False) -> list[Faul
 
 
 @given(st.integers(), CHOSEN)
-def test_chance_makes_what_the_quorums_survive_within_the_time(seed: int, kinds: list[str]) -> None:
+def test_generated_schedule_is_survivable_and_ends_in_time(seed: int, kinds: list[str]) -> None:
     faults = schedule(seed, kinds)
     assert faults
     assert excess(faults, missing=1) is None
@@ -43,7 +43,7 @@ def test_chance_makes_what_the_quorums_survive_within_the_time(seed: int, kinds:
 
 
 @given(st.integers(), CHOSEN, st.booleans())
-def test_the_same_seed_makes_the_same_schedule_which_a_file_can_hold(
+def test_generated_schedule_is_reproducible_and_round_trips_through_a_file(
     seed: int, kinds: list[str], is_hard: bool
 ) -> None:
     faults = schedule(seed, kinds, is_hard=is_hard)
@@ -52,7 +52,7 @@ def test_the_same_seed_makes_the_same_schedule_which_a_file_can_hold(
 
 
 @given(st.integers(), CHOSEN)
-def test_at_most_two_changes_go_on_at_once_and_of_other_nodes(seed: int, kinds: list[str]) -> None:
+def test_at_most_two_changes_overlap_and_on_different_nodes(seed: int, kinds: list[str]) -> None:
     changes = [each for each in schedule(seed, kinds) if each.kind in CHANGES]
     for change in changes:
         beside = [each for each in changes if each.at_s < change.at_s < each.end_s]
@@ -60,24 +60,24 @@ def test_at_most_two_changes_go_on_at_once_and_of_other_nodes(seed: int, kinds: 
         assert not {*change.nodes} & {name for each in beside for name in each.nodes}
 
 
-def test_changes_leave_the_faults_of_a_seed_as_they_are() -> None:
+def test_adding_changes_does_not_alter_the_faults_of_a_seed() -> None:
     both = schedule(7, ["wipe", "halves", *CHANGES])
     assert [each for each in both if each.kind not in CHANGES] == schedule(7, ["wipe", "halves"])
     (wiped,) = {each.nodes for each in both if each.kind == "wipe"}
     assert not [each for each in both if each.kind in CHANGES and wiped[0] in each.nodes]
 
 
-def test_a_newcomer_that_has_joined_suffers_as_others_do() -> None:
+def test_joined_spare_nodes_also_get_faults() -> None:
     faults = [each for seed in range(50) for each in schedule(seed, ["kill", "add"])]
     assert {*newcomers_of(IDS)} & {each.nodes[0] for each in faults if each.kind == "kill"}
 
 
-def test_what_is_hard_has_faults_that_come_together() -> None:
+def test_hard_schedule_has_overlapping_faults() -> None:
     assert excess(schedule(1, ["kill", "pause"], is_hard=True), missing=1) is not None
 
 
 @given(st.integers(), st.sampled_from(KINDS))
-def test_a_fault_of_chance_concerns_whom_its_kind_does(seed: int, kind: str) -> None:
+def test_generated_fault_names_as_many_nodes_as_its_kind_takes(seed: int, kind: str) -> None:
     for fault in schedule(seed, [kind]):
         assert len(set(fault.nodes)) == nodes_of(kind)
         assert (fault.amount_ms != 0) <= (kind in HARMLESS)
@@ -101,18 +101,18 @@ def fault(kind: str, *nodes: str, at: float = 0.0) -> Fault:
         ([fault("halves"), fault("ring", at=1)], True),
     ],
 )
-def test_no_more_may_be_missing_than_a_quorum_survives(
+def test_excess_reports_faults_beyond_what_a_quorum_survives(
     faults: list[Fault], is_too_much: bool
 ) -> None:
     assert (excess(faults, missing=1) is not None) == is_too_much
 
 
-def test_where_none_may_be_missing_a_partition_is_too_much() -> None:
+def test_partition_is_excessive_if_no_replica_may_be_missing() -> None:
     assert excess([fault("halves")], missing=0) is not None
     assert excess([fault("slow", "n1")], missing=0) is None
 
 
-def test_two_may_be_missing_where_a_quorum_survives_that() -> None:
+def test_two_concurrent_faults_are_allowed_if_the_quorum_survives_them() -> None:
     both = [fault("kill", "n1"), fault("kill", "n2")]
     assert excess(both, missing=2) is None
     assert "--hard" in str(excess(both, missing=1))
@@ -132,7 +132,7 @@ amount_ms = 200
 """
 
 
-def test_a_file_may_be_toml_and_is_taken_in_order_of_time() -> None:
+def test_toml_schedule_is_parsed_and_sorted_by_time() -> None:
     slow, cut = parse(TOML, IDS)
     assert slow == Fault(at_s=10, kind="slow", nodes=("n3",), for_s=2.5, amount_ms=200)
     assert (cut.end_s, str(cut), str(slow)) == (25, "cut n1 to n2", "slow n3 by 200 ms")
@@ -163,17 +163,17 @@ def test_a_file_may_be_toml_and_is_taken_in_order_of_time() -> None:
         (json.dumps({"at_s": 1, "kind": "replace", "nodes": ["n6", "n2"]}), "joining node must be"),
     ],
 )
-def test_what_is_no_schedule_is_refused(text: str, told: str) -> None:
+def test_invalid_schedule_is_refused_with_the_reason(text: str, told: str) -> None:
     with pytest.raises(KitError, match=told):
         parse(text, IDS)
 
 
-def test_faults_that_would_run_into_each_other_are_refused() -> None:
+def test_overlapping_or_impossible_faults_are_refused() -> None:
     with pytest.raises(KitError, match="would overlap"):
         by_chance(1, IDS, kinds=["kill"], seconds=60, every_s=5, for_s=5)
     with pytest.raises(KitError, match="needs 4 nodes"):
         by_chance(1, IDS[:3], kinds=["ring"], seconds=60, every_s=9, for_s=5)
     with pytest.raises(KitError, match="requires at least 4 nodes"):
         by_chance(1, IDS[:3], kinds=["remove"], seconds=60, every_s=9, for_s=5)
-    with pytest.raises(KitError, match="no kind"):
+    with pytest.raises(KitError, match="unknown kind"):
         by_chance(1, IDS, kinds=["flood"], seconds=60, every_s=9, for_s=5)

@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.shapes."""
+"""Tests of the shapes of network partitions."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ IDS = ("n1", "n2", "n3", "n4", "n5")
 
 
 def reaches(shape: str, node: str) -> str:
-    """Return whom a node reaches, as one word."""
+    """Return the nodes that `node` can reach, as one string."""
     cut = flows_cut(IDS, groups_of(shape, IDS))
     return "".join(other[1] for other in IDS if other != node and (node, other) not in cut)
 
@@ -40,11 +40,11 @@ def test_a_partition_cuts_both_directions_or_neither(groups: list[list[str]]) ->
     assert set(cut) <= set(flows_between(IDS))
 
 
-def test_one_group_of_all_cuts_nothing() -> None:
+def test_one_group_with_all_nodes_cuts_nothing() -> None:
     assert flows_cut(IDS, [IDS]) == []
 
 
-def test_no_flow_leads_back_to_its_node() -> None:
+def test_no_flow_leads_from_a_node_to_itself() -> None:
     assert len(flows_between(IDS)) == 20
 
 

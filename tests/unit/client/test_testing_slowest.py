@@ -1,4 +1,4 @@
-"""What is told of the operations that took longest."""
+"""Tests of the report on the slowest operations."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvclient.testing.slowest import TOLD, slow, slowest
 
 
 class Clock:
-    """Seconds, set by hand."""
+    """A clock in seconds that the test sets."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -17,7 +17,7 @@ class Clock:
         return self.now
 
 
-def test_an_operation_stands_beside_the_latest_fault_that_it_lived_to_see() -> None:
+def test_operation_is_shown_with_the_last_fault_before_its_end() -> None:
     clock = Clock()
     recorder = Recorder(now=clock)
     early = recorder.invoke(0, "put", "a", value="1")
@@ -37,7 +37,7 @@ def test_an_operation_stands_beside_the_latest_fault_that_it_lived_to_see() -> N
     )
 
 
-def test_a_few_are_told_and_none_that_never_ended() -> None:
+def test_only_the_slowest_few_finished_operations_are_listed() -> None:
     clock = Clock()
     recorder = Recorder(now=clock)
     recorder.invoke(0, "get", "never")

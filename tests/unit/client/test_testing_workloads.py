@@ -1,4 +1,4 @@
-"""The laws of kvclient.testing.workloads: on a store in memory that fails now and then."""
+"""Tests of the workloads, on an in-memory store that sometimes fails."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FAILURES = (errors.Unavailable("no"), errors.Uncertain("late"), errors.Timeout("
 
 
 class Store:
-    """One copy of everything; every tenth operation fails, without effect."""
+    """An unreplicated store in which every tenth operation fails without effect."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -63,7 +63,7 @@ class Store:
 
 
 def work(name: str, steps: int, *, seed: int = 0, workers: int = 2) -> tuple[Recorder, Tally]:
-    """Let workers take turns at steps of a workload."""
+    """Run steps of a workload, alternating between the workers."""
     recorder, tally, store = Recorder(), Tally(), Store()
 
     async def main() -> None:
@@ -98,7 +98,7 @@ def test_values_are_unique_and_failures_recorded_and_counted(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_the_same_seed_does_the_same(name: str) -> None:
+def test_same_seed_gives_the_same_operations(name: str) -> None:
     def told(history: History) -> list[tuple[str, str, str | None]]:
         return [(op.f, op.key, op.value) for op in history.ops]
 
@@ -108,7 +108,7 @@ def test_the_same_seed_does_the_same(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_a_store_of_one_copy_is_found_sound(name: str) -> None:
+def test_history_of_an_unreplicated_store_has_no_findings(name: str) -> None:
     recorder, _ = work(name, 300)
     assert check(recorder.history, strict=("default",)).findings == ()
 
@@ -132,7 +132,7 @@ def test_a_key_has_one_writer_and_not_too_many_writes(name: str) -> None:
     assert len(counts) > 2
 
 
-def test_puts_with_a_context_name_the_read_that_gave_it() -> None:
+def test_put_with_a_context_records_the_read_it_came_from() -> None:
     ops = work("context", 400)[0].history.ops
     by_number = {op.op: op for op in ops}
     puts = [op for op in ops if op.f == "put" and op.context is not None]
@@ -145,12 +145,12 @@ def test_puts_with_a_context_name_the_read_that_gave_it() -> None:
     assert len(first) == KEPT_KEYS
 
 
-def test_a_rewrite_deletes_and_looks() -> None:
+def test_rewrite_workload_deletes_and_reads() -> None:
     found = {op.f for op in work("rewrite", 100)[0].history.ops}
     assert found == {"put", "get", "delete"}
 
 
-def test_of_shared_keys_any_loss_is_found_but_for_the_few_that_are_deleted() -> None:
+def test_loss_of_any_shared_key_is_detected_unless_it_may_have_been_deleted() -> None:
     recorder, _ = work("mixed", 6_000)
     history = recorder.history
     put = {op.key for op in history.ops if (op.f, op.end) == ("put", "ok")}
@@ -164,7 +164,7 @@ def test_of_shared_keys_any_loss_is_found_but_for_the_few_that_are_deleted() -> 
     assert len(lost) > 0.7 * SHARED_KEYS
 
 
-def test_turns_are_even_and_those_long_past_are_gone() -> None:
+def test_pace_is_even_and_drops_old_unused_turns() -> None:
     async def turns() -> tuple[float, float]:
         loop = asyncio.get_running_loop()
         pace = Pace(1_000)
@@ -172,7 +172,7 @@ def test_turns_are_even_and_those_long_past_are_gone() -> None:
         for _ in range(100):
             await pace.turn()
         first = loop.time() - began
-        pace._next_s -= 3_600  # nobody took a turn for an hour
+        pace._next_s -= 3_600  # no turn was used for an hour
         began = loop.time()
         for _ in range(200):
             await pace.turn()
@@ -187,7 +187,7 @@ def sibling(value: bytes | None, *, is_tombstone: bool = False) -> Sibling:
     return Sibling("a:1", value, 0, is_tombstone, 0, False)
 
 
-def test_a_read_returns_the_winner_or_all_that_is_kept() -> None:
+def test_values_of_returns_the_winner_or_all_kept_siblings() -> None:
     both = Record(b"2", b"", 0, siblings=(sibling(b"1"), sibling(b"2")))
     gone = Record(None, b"", 0, siblings=(sibling(None, is_tombstone=True),))
     assert values_of(both, is_kept=False) == ["2"]
@@ -197,7 +197,7 @@ def test_a_read_returns_the_winner_or_all_that_is_kept() -> None:
     assert values_of(gone, is_kept=False) == []
 
 
-def test_strict_loads_work_where_real_time_counts_and_siblings_stay_kept() -> None:
+def test_strict_load_uses_the_strict_keyspaces() -> None:
     assert Load(is_strict=True).keyspace_of(WORKLOADS["mixed"]) == "strict"
     assert Load(is_strict=True).keyspace_of(WORKLOADS["context"]) == STRICT_KEPT
     assert Load().keyspace_of(WORKLOADS["context"]) == KEPT

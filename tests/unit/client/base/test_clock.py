@@ -1,4 +1,4 @@
-"""The laws of kvclient._base.clock."""
+"""Tests of the client's hybrid logical clock."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ FAR_MS = 300_000
 FRESH_S = BOUNDS.time_ms / 1000
 
 
-def told(*ahead_ms: int, now: float = 0.0) -> HybridClock:
-    """Return a clock that nodes 1, 2, 3 … have told their times, which are so far ahead."""
+def observed(*ahead_ms: int, now: float = 0.0) -> HybridClock:
+    """Return a clock that has observed nodes 1, 2, 3 and so on, whose clocks are ahead by
+    `ahead_ms`.
+    """
     clock = HybridClock()
     for node, each in enumerate(ahead_ms, start=1):
         observe(clock, now, node, ahead_ms=each)
@@ -23,29 +25,29 @@ def told(*ahead_ms: int, now: float = 0.0) -> HybridClock:
 
 
 def observe(clock: HybridClock, now: float, node: int = 1, *, ahead_ms: int = 0) -> None:
-    """A node tells the true time, or one that is ahead; it has seen no stamp beyond that."""
+    """Report a node's time, `ahead_ms` ahead of the true time, with an HLC equal to it."""
     wall_ms = WALL_MS + int(now * 1000) + ahead_ms
     clock.observe(hlc_of_ms(wall_ms), wall_ms, now, node)
 
 
 def ahead_ms(clock: HybridClock, now: float) -> int:
-    """Return how far ahead of the true time the next stamp is."""
+    """Return how far the next timestamp is ahead of the true time."""
     return ms_of_hlc(clock.tick(now)) - WALL_MS - int(now * 1000)
 
 
-def test_a_stamp_before_the_cluster_told_the_time_is_a_bug() -> None:
+def test_tick_asserts_that_a_node_has_reported_the_time() -> None:
     clock = HybridClock()
     assert not clock.is_set
     with pytest.raises(AssertionError):
         clock.tick(1.0)
 
 
-def test_time_passes_as_the_monotonic_clock_says_from_what_the_cluster_said() -> None:
-    assert ms_of_hlc(told(0).tick(2.5)) == WALL_MS + 2_500
+def test_clock_advances_monotonically_from_the_reported_time() -> None:
+    assert ms_of_hlc(observed(0).tick(2.5)) == WALL_MS + 2_500
 
 
 def test_time_passes_while_the_machine_is_suspended() -> None:
-    """Or the first put afterwards would lose to what was acknowledged meanwhile."""
+    """Otherwise the next put would lose to writes acknowledged during the suspension."""
     slept_s = 3.0
     clock = HybridClock(slept_s=lambda: slept_s)
     clock.observe(hlc_of_ms(WALL_MS), WALL_MS, 10.0)
@@ -54,22 +56,22 @@ def test_time_passes_while_the_machine_is_suspended() -> None:
     assert ms_of_hlc(clock.tick(12.0)) == WALL_MS + 3_602_000
 
 
-def test_an_answer_that_was_long_under_way_does_not_set_it_back() -> None:
-    clock = told(0)
+def test_delayed_response_does_not_set_the_clock_back() -> None:
+    clock = observed(0)
     observe(clock, 1.0, ahead_ms=-900)
     assert ahead_ms(clock, 1.0) == 0
 
 
-def test_a_stamp_is_above_the_hybrid_time_of_every_node_and_no_further_ahead() -> None:
-    clock = told(0)
+def test_timestamp_is_just_above_the_highest_observed_hlc() -> None:
+    clock = observed(0)
     clock.observe(hlc_of_ms(WALL_MS + 5_000), WALL_MS, 0.0, 2)
     assert clock.tick(0.0) == hlc_of_ms(WALL_MS + 5_000) + 1
     assert clock.tick(4.0) == hlc_of_ms(WALL_MS + 5_000) + 2
     assert ahead_ms(clock, 6.0) == 0
 
 
-def test_a_stamp_is_above_what_its_caller_knows_of_wherever_that_is() -> None:
-    clock, rival = told(0), hlc_of_ms(WALL_MS + FAR_MS)
+def test_timestamp_exceeds_the_given_bound_even_if_it_is_far_ahead() -> None:
+    clock, rival = observed(0), hlc_of_ms(WALL_MS + FAR_MS)
     assert clock.tick(0.0, above=rival) == rival + 1
     assert clock.tick(0.0, above=5) == rival + 2
     observe(clock, 1.0)
@@ -87,11 +89,11 @@ def test_a_stamp_is_above_what_its_caller_knows_of_wherever_that_is() -> None:
         max_size=50,
     )
 )
-def test_ticks_rise_and_are_above_all_that_was_told(
+def test_timestamps_increase_and_exceed_every_observed_hlc(
     steps: list[tuple[float, int, int, int]],
 ) -> None:
-    """As long as clocks differ by less than nodes accept."""
-    clock, now, highest = told(0), 0.0, 0
+    """This holds while the clocks differ by less than the maximum skew."""
+    clock, now, highest = observed(0), 0.0, 0
     for passed_s, node, late_ms, hybrid_ms in steps:
         now += passed_s
         wall_ms = WALL_MS + int(now * 1000) + late_ms
@@ -102,12 +104,12 @@ def test_ticks_rise_and_are_above_all_that_was_told(
         highest = stamp
 
 
-# ---- clocks that are wrong ----------------------------------------------------------------------
+# ---- wrong clocks ----
 
 
-def test_a_monotonic_clock_that_runs_fast_takes_no_stamps_along() -> None:
-    """A week at 100 ppm would be 60 s, and the stamps of one client move all clocks."""
-    clock, hours = told(0), 24 * 7
+def test_fast_monotonic_clock_does_not_make_timestamps_drift() -> None:
+    """A week at 100 ppm is 60 s, and one client's timestamps would advance every clock."""
+    clock, hours = observed(0), 24 * 7
     for hour in range(1, hours + 1):
         true_s = hour * 3600.0
         wall_ms = WALL_MS + int(true_s * 1000)
@@ -116,34 +118,34 @@ def test_a_monotonic_clock_that_runs_fast_takes_no_stamps_along() -> None:
 
 
 @pytest.mark.parametrize("was_ahead_ms", [50_000, FAR_MS])
-def test_a_time_that_all_nodes_had_for_a_moment_is_forgotten(was_ahead_ms: int) -> None:
-    clock = told(was_ahead_ms, was_ahead_ms, was_ahead_ms)
+def test_clock_recovers_after_all_nodes_were_briefly_ahead(was_ahead_ms: int) -> None:
+    clock = observed(was_ahead_ms, was_ahead_ms, was_ahead_ms)
     assert ahead_ms(clock, 0.0) == was_ahead_ms
     observe(clock, 2 * FRESH_S)
     assert ahead_ms(clock, was_ahead_ms / 1000) == 0
 
 
-def test_a_node_whose_clock_was_set_far_back_is_believed_at_once() -> None:
-    clock = told(FAR_MS)
+def test_clock_follows_a_large_backward_step_at_once() -> None:
+    clock = observed(FAR_MS)
     observe(clock, 1.0)
     assert ahead_ms(clock, 1.0) == 0
 
 
-def test_one_node_that_is_far_ahead_of_two_others_drags_no_stamp_along() -> None:
-    assert ahead_ms(told(0, 0, FAR_MS), 0.0) == 0
+def test_one_fast_node_out_of_three_is_ignored() -> None:
+    assert ahead_ms(observed(0, 0, FAR_MS), 0.0) == 0
 
 
-def test_a_time_that_one_node_told_is_given_up_when_two_others_contradict_it() -> None:
-    clock = told(FAR_MS, 0)
-    assert ahead_ms(clock, 0.0) == FAR_MS  # one against one: who is right is not known
+def test_fast_node_is_ignored_once_two_others_contradict_it() -> None:
+    clock = observed(FAR_MS, 0)
+    assert ahead_ms(clock, 0.0) == FAR_MS  # with one node against one, the later time is used
     observe(clock, 0.0, 3)
     assert ahead_ms(clock, 0.0) == 0
     observe(clock, 2.0, 1, ahead_ms=FAR_MS)
     assert ahead_ms(clock, 2.0) == 0
 
 
-def test_what_a_node_told_long_ago_contradicts_nobody() -> None:
-    clock = told(0, 0, 0)
+def test_expired_observations_do_not_count_towards_the_median() -> None:
+    clock = observed(0, 0, 0)
     observe(clock, 2 * FRESH_S, ahead_ms=FAR_MS)
     assert ahead_ms(clock, 2 * FRESH_S) == FAR_MS
 
@@ -151,5 +153,5 @@ def test_what_a_node_told_long_ago_contradicts_nobody() -> None:
 @pytest.mark.parametrize(
     ("times", "middle"), [([5], 5), ([1, 9], 9), ([9, 1, 4], 4), ([1, 2, 8, 9], 8)]
 )
-def test_of_two_times_in_the_middle_the_later_counts(times: list[int], middle: int) -> None:
+def test_median_is_the_later_of_two_middle_times(times: list[int], middle: int) -> None:
     assert middle_of(times) == middle

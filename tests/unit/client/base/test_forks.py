@@ -1,5 +1,4 @@
-"""The laws of kvclient._base.forks, as the system would call it. With real forks: test_api,
-test_aio."""
+"""Tests of the fork hooks, called directly. The tests of the client API use real forks."""
 
 from __future__ import annotations
 
@@ -13,35 +12,35 @@ from tests.unit.client.fakes import context_of
 
 
 class Witness(ForkAware):
-    """Remembers what it was told."""
+    """Records the hooks that were called."""
 
     def __init__(self) -> None:
-        self.told: list[str] = []
+        self.calls: list[str] = []
         survive(self)
 
     def pause(self) -> None:
-        self.told.append("pause")
+        self.calls.append("pause")
 
     def resume(self) -> None:
-        self.told.append("resume")
+        self.calls.append("resume")
 
     def renew(self) -> None:
-        self.told.append("renew")
+        self.calls.append("renew")
 
 
-def test_all_that_live_are_told_on_both_sides() -> None:
+def test_live_objects_are_notified_in_parent_and_child() -> None:
     witness, lost = Witness(), Witness()
-    told = lost.told
+    calls = lost.calls
     del lost
     forks._before()
     forks._in_parent()
     forks._before()
     forks._in_child()
-    assert witness.told == ["pause", "resume", "pause", "renew"]
-    assert told == []
+    assert witness.calls == ["pause", "resume", "pause", "renew"]
+    assert calls == []
 
 
-def test_no_session_changes_while_the_program_forks() -> None:
+def test_session_is_locked_during_a_fork() -> None:
     session = Session()
     is_changing = threading.Event()
 
@@ -59,7 +58,7 @@ def test_no_session_changes_while_the_program_forks() -> None:
     assert session.recall("default", b"k", 0) == (context_of((7, 1)), b"")
 
 
-def test_a_child_has_seen_what_its_parent_had_and_writes_under_names_of_its_own() -> None:
+def test_child_keeps_the_session_but_gets_new_write_ids() -> None:
     session = Session()
     session.remember("default", b"k", 0, context=context_of((7, 1)), sent=b"")
     session.write_ids = WriteIds(lambda count: bytes(count))
@@ -71,15 +70,15 @@ def test_a_child_has_seen_what_its_parent_had_and_writes_under_names_of_its_own(
     assert session.recall("default", b"k", 0) == (context_of((7, 1)), b"")
 
 
-def test_threads_that_fork_at_one_time_take_turns() -> None:
-    told: list[str] = []
+def test_concurrent_forks_are_serialized() -> None:
+    calls: list[str] = []
 
     class Slow(ForkAware):
         def pause(self) -> None:
-            told.append("pause")
+            calls.append("pause")
 
         def resume(self) -> None:
-            told.append("resume")
+            calls.append("resume")
 
     slow = Slow()
     survive(slow)
@@ -96,4 +95,4 @@ def test_threads_that_fork_at_one_time_take_turns() -> None:
     assert is_running.wait(10)
     forks._in_parent()
     other.join(10)
-    assert told == ["pause", "resume"] * 2
+    assert calls == ["pause", "resume"] * 2

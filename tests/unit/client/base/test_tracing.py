@@ -1,4 +1,4 @@
-"""The caller's trace goes with what he asks, and costs nothing where there is none."""
+"""Tests that the caller's trace context is sent with its requests, if there is one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_program_without_opentelemetry_sends_no_trace_context(monkeypatch):
     monkeypatch.delitem(sys.modules, "opentelemetry.trace")
     assert tracing.current() is None
     frame = kv_pb2.PipelineRequest()
-    tracing.trace_frame(frame, [SimpleNamespace(id=1)])  # it does not look at the operations
+    tracing.trace_frame(frame, [SimpleNamespace(id=1)])  # the operations are not inspected
     assert frame.ByteSize() == 0
 
 

@@ -1,5 +1,4 @@
-"""The laws of kvclient._routing.attempts: first answers win, budgets hold, silence is answered at
-once."""
+"""Tests of hedged requests, retries and their budgets, and rerouting from unresponsive nodes."""
 
 from __future__ import annotations
 
@@ -14,11 +13,11 @@ from tests.unit.client.fakes import Bench
 
 USUAL_S = 0.01
 LATE_S = 0.025
-"""More than twice what is usual, and than the least."""
+"""A latency above both twice the usual one and the minimum hedging delay."""
 
 
 def warmed(**bounds: float) -> Bench:
-    """A bench that knows what is usual, and nothing of which is in flight."""
+    """Return an idle bench that has enough latency samples to hedge."""
     bench = Bench(bounds=Bounds(**bounds))  # type: ignore[arg-type]
     for number in range(SAMPLES_LEAST):
         operation = bench.put(b"warm%d" % number)
@@ -39,7 +38,7 @@ def refuse(
 
 
 def refuse_many(bench: Bench, count: int, code: Code, after_ms: int = 0) -> list[Operation]:
-    """Begin gets at the first node, which refuses them all."""
+    """Send `count` gets to the first node, which refuses them all."""
     operations = [bench.get(b"k%d" % number) for number in range(count)]
     first = bench.connections[0]
     first.take()
@@ -49,7 +48,7 @@ def refuse_many(bench: Bench, count: int, code: Code, after_ms: int = 0) -> list
 
 
 def hedged(bench: Bench, operation: Operation) -> tuple[NodeConnection, NodeConnection]:
-    """Have both the first and the second node owe an answer to an operation."""
+    """Advance time until the operation is unanswered on both the first and the second node."""
     first, second = bench.connections[:2]
     first.take()
     bench.advance(LATE_S * 2, heard=(first,))
@@ -58,7 +57,7 @@ def hedged(bench: Bench, operation: Operation) -> tuple[NodeConnection, NodeConn
 
 
 def silent(bench: Bench) -> NodeConnection:
-    """Have the first node take what is queued, and say nothing until it is given up."""
+    """Send the first node's outbox, and advance time until the node is suspected."""
     first = bench.connections[0]
     first.take()
     bench.advance(0.22)
@@ -67,14 +66,14 @@ def silent(bench: Bench) -> NodeConnection:
 
 
 def left(bench: Bench) -> list[str]:
-    """The nodes that have the next frame, in order; what is queued leaves."""
+    """Send all queued frames, and return the node of each operation sent."""
     return [connection.node for connection in bench.connections for _ in connection.take()]
 
 
 # ---- hedges -------------------------------------------------------------------------------------
 
 
-def test_what_is_later_than_usual_is_asked_elsewhere_too_with_the_same_write_id() -> None:
+def test_slow_put_is_hedged_with_the_same_write_id() -> None:
     bench = warmed()
     operation = bench.put()
     first, second = bench.connections[:2]
@@ -87,7 +86,7 @@ def test_what_is_later_than_usual_is_asked_elsewhere_too_with_the_same_write_id(
     assert (bench.engine.metrics.hedges, bench.engine.metrics.suspicions) == (1, 0)
 
 
-def test_a_late_answer_of_the_first_node_counts_if_it_comes_first() -> None:
+def test_original_attempt_wins_if_it_is_answered_before_the_hedge() -> None:
     bench = warmed()
     operation = bench.put()
     first, second = hedged(bench, operation)
@@ -97,7 +96,7 @@ def test_a_late_answer_of_the_first_node_counts_if_it_comes_first() -> None:
     assert not second.unanswered
 
 
-def test_a_hedge_that_is_refused_leaves_the_first_attempt_to_be_answered() -> None:
+def test_refused_hedge_keeps_waiting_for_the_original_attempt() -> None:
     bench = warmed()
     operation = bench.put()
     first, second = hedged(bench, operation)
@@ -109,7 +108,7 @@ def test_a_hedge_that_is_refused_leaves_the_first_attempt_to_be_answered() -> No
     assert bench.engine.metrics.retries == 0
 
 
-def test_hedges_stay_within_their_share() -> None:
+def test_hedges_stay_within_their_budget() -> None:
     bench = warmed(hedge_share=0.05, hedge_burst=2.0)
     operations = [bench.get(b"k%d" % number) for number in range(100)]
     first = bench.connections[0]
@@ -127,7 +126,7 @@ def test_an_operation_is_hedged_once() -> None:
     assert bench.engine.metrics.hedges == 1
 
 
-def test_nothing_is_hedged_when_nobody_else_is_ready() -> None:
+def test_no_hedge_is_sent_when_no_other_node_is_ready() -> None:
     bench = warmed()
     for connection in bench.connections[1:]:
         connection.state = ConnectionState.SUSPECTED
@@ -137,7 +136,7 @@ def test_nothing_is_hedged_when_nobody_else_is_ready() -> None:
     assert bench.engine.metrics.hedges == 0
 
 
-def test_frames_that_were_answered_are_not_remembered() -> None:
+def test_answered_frames_are_released() -> None:
     bench = warmed()
     bench.put()
     bench.connections[0].take()
@@ -147,10 +146,10 @@ def test_frames_that_were_answered_are_not_remembered() -> None:
     assert not bench.connections[0]._sent
 
 
-# ---- silence ------------------------------------------------------------------------------------
+# ---- unresponsive nodes ----
 
 
-def test_all_that_a_silent_node_owes_is_asked_elsewhere_at_once_outside_every_budget() -> None:
+def test_operations_of_a_suspected_node_are_rerouted_regardless_of_budgets() -> None:
     bench = warmed(hedge_share=0.0, hedge_burst=0.0, retry_share=0.0, retry_burst=0.0)
     operations = [bench.put(b"k%d" % number) for number in range(50)]
     first = silent(bench)
@@ -161,7 +160,7 @@ def test_all_that_a_silent_node_owes_is_asked_elsewhere_at_once_outside_every_bu
     assert left(bench) == []
 
 
-def test_a_silent_node_is_avoided_until_it_is_heard() -> None:
+def test_suspected_node_is_avoided_until_it_sends_a_frame() -> None:
     bench = warmed()
     bench.get()
     first = silent(bench)
@@ -170,7 +169,7 @@ def test_a_silent_node_is_avoided_until_it_is_heard() -> None:
     assert bench.get(b"third").connection is first
 
 
-def test_when_the_hedged_node_falls_silent_the_other_attempt_stands() -> None:
+def test_original_attempt_is_kept_when_the_hedge_target_is_suspected() -> None:
     bench = warmed()
     operation = bench.get()
     first, second = hedged(bench, operation)
@@ -182,7 +181,7 @@ def test_when_the_hedged_node_falls_silent_the_other_attempt_stands() -> None:
     assert operation.connection is bench.connections[2], "both silent: the third is asked"
 
 
-def test_a_silent_nodes_work_waits_for_the_next_node_that_can_be_reached() -> None:
+def test_operation_of_a_suspected_node_waits_for_another_node_to_connect() -> None:
     bench = warmed()
     first, second, third = bench.connections
     second.state = third.state = ConnectionState.DOWN
@@ -197,7 +196,7 @@ def test_a_silent_nodes_work_waits_for_the_next_node_that_can_be_reached() -> No
     assert operation.error is None
 
 
-def test_a_put_that_a_silent_node_holds_is_never_called_not_applied() -> None:
+def test_put_sent_to_a_suspected_node_is_never_reported_as_not_applied() -> None:
     bench = warmed(retry_share=0.0, retry_burst=0.0)
     operation = bench.put(timeout_s=1.0)
     silent(bench)
@@ -209,7 +208,7 @@ def test_a_put_that_a_silent_node_holds_is_never_called_not_applied() -> None:
     assert isinstance(operation.error, Uncertain)
 
 
-def test_a_put_redone_while_it_waits_for_another_try_is_sent_once() -> None:
+def test_put_restamped_during_its_backoff_is_sent_once() -> None:
     bench = warmed()
     first, second, third = bench.connections
     second.state = third.state = ConnectionState.DOWN
@@ -225,7 +224,7 @@ def test_a_put_redone_while_it_waits_for_another_try_is_sent_once() -> None:
 
 
 @pytest.mark.parametrize("nobody_ms", [10.0, 100.0])
-def test_while_no_node_is_there_an_operation_looks_for_one_as_often_as_its_bound_says(
+def test_operation_polls_for_a_node_every_nobody_ms_while_all_are_down(
     monkeypatch: pytest.MonkeyPatch, nobody_ms: float
 ) -> None:
     bench = warmed(nobody_ms=nobody_ms)
@@ -250,7 +249,7 @@ def test_while_no_node_is_there_an_operation_looks_for_one_as_often_as_its_bound
 # ---- refusals -----------------------------------------------------------------------------------
 
 
-def test_a_retry_waits_at_least_as_long_as_the_node_asked_for_and_not_all_alike() -> None:
+def test_retries_honour_retry_after_and_are_jittered() -> None:
     bench = warmed(hedge_share=0.0, hedge_burst=0.0)
     refuse_many(bench, 20, Code.OVERLOADED, 100)
     bench.advance(0.099, heard=tuple(bench.connections))
@@ -263,7 +262,7 @@ def test_a_retry_waits_at_least_as_long_as_the_node_asked_for_and_not_all_alike(
     assert len(times) > 5
 
 
-def test_retries_after_overload_stay_within_a_tenth_and_the_rest_is_told_at_once() -> None:
+def test_overloaded_operations_beyond_the_retry_budget_fail_at_once() -> None:
     bench = warmed(retry_share=0.1, retry_burst=5.0)
     operations = refuse_many(bench, 100, Code.OVERLOADED, 40)
     failed = [operation for operation in operations if operation.is_done]
@@ -273,7 +272,7 @@ def test_retries_after_overload_stay_within_a_tenth_and_the_rest_is_told_at_once
     assert bench.engine.metrics.retries == 5
 
 
-def test_who_was_not_asked_yet_costs_no_budget_when_another_cannot_reach_enough() -> None:
+def test_retry_on_an_untried_node_is_free_after_an_unreachable_quorum() -> None:
     bench = Bench(n=1, bounds=Bounds(retry_share=0.0, retry_burst=0.0, hedge_burst=0.0))
     operation = bench.get()
     for connection in bench.connections[:2]:
@@ -287,7 +286,7 @@ def test_who_was_not_asked_yet_costs_no_budget_when_another_cannot_reach_enough(
 
 
 @pytest.mark.parametrize("answer", ["pending", "unreached", "refused: overloaded"])
-def test_a_put_that_too_few_could_hold_is_no_sign_of_load_unless_one_refused(answer: str) -> None:
+def test_uncertain_put_counts_as_overload_only_if_a_replica_refused(answer: str) -> None:
     bench = Bench(n=3, bounds=Bounds(retry_share=0.0, retry_burst=0.0, hedge_burst=0.0))
     operation = bench.put()
     first = bench.connections[0]
@@ -303,7 +302,7 @@ def test_a_put_that_too_few_could_hold_is_no_sign_of_load_unless_one_refused(ans
     assert (bench.holder(another) is first) is is_load, "another of its partition"
 
 
-def test_whom_a_node_did_reach_is_asked_last_when_it_could_not_reach_enough() -> None:
+def test_nodes_on_the_failed_coordinators_side_are_tried_last() -> None:
     bench = Bench(count=5, n=3, bounds=Bounds(hedge_burst=0.0))
     operation = bench.get()
     asked = []
@@ -321,7 +320,7 @@ def test_whom_a_node_did_reach_is_asked_last_when_it_could_not_reach_enough() ->
     assert bench.holder(operation).node == "n1", "all were asked: from the beginning"
 
 
-def test_a_full_disk_is_not_the_last_word_while_others_are_away_and_may_have_room() -> None:
+def test_storage_full_is_retried_while_other_nodes_are_down() -> None:
     bench = warmed(hedge_burst=0.0)
     full, back, dead = bench.connections
     back.state = dead.state = ConnectionState.DOWN
@@ -343,7 +342,7 @@ def _taken(connection: NodeConnection) -> tuple[NodeConnection, Operation]:
     return connection, operation
 
 
-def test_past_the_budget_other_retries_slow_down_and_none_fails_for_it() -> None:
+def test_retries_beyond_the_budget_are_delayed_instead_of_failing() -> None:
     bench = warmed(retry_share=0.0, retry_burst=1.0, retry_scarce_ms=400.0, hedge_burst=0.0)
     operations = refuse_many(bench, 10, Code.TIMEOUT)
     bench.advance(0.39, heard=tuple(bench.connections))
@@ -353,7 +352,7 @@ def test_past_the_budget_other_retries_slow_down_and_none_fails_for_it() -> None
     assert all(operation.error is None for operation in operations)
 
 
-def test_a_put_in_doubt_does_not_fail_for_an_overload_but_its_retries_slow_down_too() -> None:
+def test_uncertain_put_is_retried_slowly_on_overload_instead_of_failing() -> None:
     bench = warmed(retry_share=0.0, retry_burst=0.0, retry_scarce_ms=400.0, hedge_burst=0.0)
     operation = bench.put(timeout_s=20.0)
     connections = bench.connections
@@ -370,7 +369,7 @@ def test_a_put_in_doubt_does_not_fail_for_an_overload_but_its_retries_slow_down_
     assert 3 <= sent <= 6, "in five seconds"
 
 
-def test_one_that_has_its_own_time_waits_for_busy_nodes_and_not_for_ever() -> None:
+def test_overload_extends_a_postponable_deadline_up_to_a_limit() -> None:
     bench = Bench(bounds=Bounds(retry_burst=0.0))
     operation = Operation("default", b"k", is_put=True, value=b"v")
     operation.patience_s = 5.0
@@ -385,7 +384,7 @@ def test_one_that_has_its_own_time_waits_for_busy_nodes_and_not_for_ever() -> No
     assert 50.0 < bench.now - began <= 61.0
 
 
-def test_one_in_doubt_has_no_more_than_its_time() -> None:
+def test_overload_does_not_extend_the_deadline_of_an_uncertain_put() -> None:
     bench = Bench()
     operation = Operation("default", b"k", is_put=True, value=b"v")
     operation.patience_s = 5.0

@@ -1,5 +1,4 @@
-"""The laws of kvclient._routing.engine, without sockets: the test plays the nodes and is the
-clock."""
+"""Tests of the client's engine without sockets. Each test acts as the nodes and the clock."""
 
 from __future__ import annotations
 
@@ -15,11 +14,11 @@ from tests.unit.client.fakes import EPOCH_HLC, Bench, FakeWaiter, context_of
 
 
 def state(connection: NodeConnection) -> ConnectionState:
-    """Read anew: a type checker takes it for unchanged otherwise."""
+    """Return the state through a function, so that type checkers do not narrow it."""
     return connection.state
 
 
-def test_a_broken_stream_costs_nothing_but_another_attempt_with_the_same_write_id(
+def test_put_on_a_broken_stream_is_retried_with_the_same_write_id(
     bench: Bench,
 ) -> None:
     operation = bench.put()
@@ -34,7 +33,7 @@ def test_a_broken_stream_costs_nothing_but_another_attempt_with_the_same_write_i
     assert operation.error is None
 
 
-def test_an_acknowledged_put_is_finished_once_whoever_answers_late(bench: Bench) -> None:
+def test_put_acknowledged_by_two_nodes_finishes_once(bench: Bench) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
     first.take()
@@ -45,7 +44,7 @@ def test_an_acknowledged_put_is_finished_once_whoever_answers_late(bench: Bench)
     assert operation.waiter.results == [operation]  # type: ignore[union-attr]
 
 
-def test_a_silent_node_is_suspected_and_its_operations_are_asked_elsewhere(bench: Bench) -> None:
+def test_silent_node_is_suspected_and_its_operations_are_rerouted(bench: Bench) -> None:
     operation = bench.get()
     first, second = bench.connections[:2]
     first.take()
@@ -59,7 +58,7 @@ def test_a_silent_node_is_suspected_and_its_operations_are_asked_elsewhere(bench
     assert state(first) is ConnectionState.READY
 
 
-def test_a_node_that_speaks_is_not_suspected_however_long_one_answer_takes(bench: Bench) -> None:
+def test_node_that_sends_heartbeats_is_not_suspected(bench: Bench) -> None:
     bench.get()
     first = bench.connections[0]
     first.take()
@@ -67,7 +66,7 @@ def test_a_node_that_speaks_is_not_suspected_however_long_one_answer_takes(bench
     assert first.state is ConnectionState.READY
 
 
-def test_nobody_is_suspected_when_this_loop_itself_was_held_up(bench: Bench) -> None:
+def test_no_node_is_suspected_after_a_local_stall(bench: Bench) -> None:
     bench.get()
     bench.connections[0].take()
     bench.alarms.clear()
@@ -75,7 +74,7 @@ def test_nobody_is_suspected_when_this_loop_itself_was_held_up(bench: Bench) -> 
     assert bench.suspected == []
 
 
-def test_what_waits_in_the_outbox_of_a_silent_node_moves_without_becoming_uncertain(
+def test_unsent_put_is_rerouted_from_a_suspected_node_without_becoming_uncertain(
     bench: Bench,
 ) -> None:
     operation = bench.put(timeout_s=0.5)
@@ -86,7 +85,7 @@ def test_what_waits_in_the_outbox_of_a_silent_node_moves_without_becoming_uncert
     assert isinstance(operation.error, Unavailable)
 
 
-def test_a_put_that_no_node_can_have_seen_fails_unavailable(bench: Bench) -> None:
+def test_put_that_was_never_sent_fails_as_unavailable(bench: Bench) -> None:
     for connection in bench.connections:
         connection.state = ConnectionState.DOWN
     operation = bench.put(timeout_s=1.0)
@@ -95,7 +94,7 @@ def test_a_put_that_no_node_can_have_seen_fails_unavailable(bench: Bench) -> Non
     assert operation.error.outcome == "not applied"
 
 
-def test_an_unanswered_put_is_uncertain_and_a_get_timed_out_at_the_deadline(bench: Bench) -> None:
+def test_deadline_makes_an_unanswered_put_uncertain_and_a_get_time_out(bench: Bench) -> None:
     put, get = bench.put(timeout_s=1.0), bench.get(timeout_s=1.0)
     for _ in range(20):
         for connection in bench.connections:
@@ -107,7 +106,7 @@ def test_an_unanswered_put_is_uncertain_and_a_get_timed_out_at_the_deadline(benc
     assert not any(connection.unanswered for connection in bench.connections)
 
 
-def test_a_put_broken_off_and_then_refused_is_uncertain_not_unavailable(bench: Bench) -> None:
+def test_put_refused_after_a_broken_stream_is_uncertain(bench: Bench) -> None:
     operation = bench.put(timeout_s=1.0)
     first, second, third = bench.connections
     first.take()
@@ -121,7 +120,7 @@ def test_a_put_broken_off_and_then_refused_is_uncertain_not_unavailable(bench: B
     assert isinstance(operation.error, Uncertain)
 
 
-def test_an_operation_is_finished_by_its_deadline_among_others_with_later_ones(
+def test_early_deadline_is_met_among_operations_with_later_deadlines(
     bench: Bench,
 ) -> None:
     late, early = bench.get(timeout_s=9.0), bench.get(timeout_s=0.05)
@@ -130,7 +129,7 @@ def test_an_operation_is_finished_by_its_deadline_among_others_with_later_ones(
     assert not late.is_done
 
 
-def test_past_the_bound_operations_are_refused_at_once() -> None:
+def test_operations_beyond_the_in_flight_limit_are_rejected() -> None:
     bench = Bench(bounds=Bounds(operations_in_flight=1))
     bench.get()
     refused = bench.get()
@@ -139,7 +138,7 @@ def test_past_the_bound_operations_are_refused_at_once() -> None:
     assert bench.engine.metrics.overloaded == 1
 
 
-def test_while_operations_cannot_leave_more_are_refused_at_once() -> None:
+def test_new_operations_are_rejected_while_an_outbox_is_stuck() -> None:
     bench = Bench(bounds=Bounds(frame_operations=4, queue_ms=1_000.0))
     for number in range(9):
         bench.get(b"k%d" % number)
@@ -156,7 +155,7 @@ def test_while_operations_cannot_leave_more_are_refused_at_once() -> None:
     assert bench.get(b"again").error is None
 
 
-def test_operations_of_a_batch_may_wait_while_others_are_refused() -> None:
+def test_batch_operations_are_accepted_while_an_outbox_is_stuck() -> None:
     bench = Bench(bounds=Bounds(frame_operations=4, queue_ms=1_000.0))
     for number in range(9):
         bench.get(b"k%d" % number)
@@ -175,7 +174,7 @@ def test_the_bytes_in_flight_are_bounded() -> None:
     assert isinstance(operation.error, Overloaded)
 
 
-def test_a_put_over_something_newer_is_redone_as_a_new_write_above_it(bench: Bench) -> None:
+def test_put_is_restamped_above_a_newer_version(bench: Bench) -> None:
     operation = bench.put()
     connection = bench.connections[0]
     connection.take()
@@ -195,8 +194,8 @@ def test_a_put_over_something_newer_is_redone_as_a_new_write_above_it(bench: Ben
     assert operation.error is None
 
 
-def test_a_put_is_redone_once_whatever_comes_meanwhile(bench: Bench) -> None:
-    """Where many write one key something newer always has."""
+def test_put_is_restamped_at_most_once(bench: Bench) -> None:
+    """A contended key always has a newer version."""
     operation = bench.put()
     connection = bench.connections[0]
     for _ in range(2):
@@ -235,7 +234,7 @@ def test_a_put_that_was_also_sent_elsewhere_is_not_restamped(bench: Bench) -> No
     assert bench.engine.metrics.restamps == 0
 
 
-def test_a_put_whose_earlier_attempt_was_certainly_not_applied_is_restamped(bench: Bench) -> None:
+def test_put_is_restamped_if_its_earlier_attempt_was_not_applied(bench: Bench) -> None:
     operation = bench.put()
     first, second = bench.connections[:2]
     first.take()
@@ -247,7 +246,7 @@ def test_a_put_whose_earlier_attempt_was_certainly_not_applied_is_restamped(benc
     assert bench.engine.metrics.restamps == 1
 
 
-def test_a_put_that_is_nowhere_is_not_sent_again_when_no_answer_could_come_in_time(
+def test_unapplied_put_is_not_retried_just_before_its_deadline(
     bench: Bench,
 ) -> None:
     operation = bench.put(timeout_s=0.1)
@@ -263,7 +262,7 @@ def test_a_put_that_is_nowhere_is_not_sent_again_when_no_answer_could_come_in_ti
     assert type(operation.error) is Unavailable
 
 
-def test_a_sessions_context_travels_with_the_next_operation_on_the_key() -> None:
+def test_session_context_is_sent_with_the_next_operation_on_the_key() -> None:
     bench = Bench(session=Session())
     operation = bench.put()
     bench.connections[0].take()
@@ -272,7 +271,7 @@ def test_a_sessions_context_travels_with_the_next_operation_on_the_key() -> None
     assert bench.get(b"other").context == b""
 
 
-def test_sessions_of_one_client_know_nothing_of_each_other() -> None:
+def test_sessions_of_one_client_are_independent() -> None:
     bench, mine, yours = Bench(session=Session()), Session(), Session()
     for number, session in enumerate((None, mine, yours)):
         operation = bench.put(session=session)
@@ -283,7 +282,7 @@ def test_sessions_of_one_client_know_nothing_of_each_other() -> None:
     assert bench.get().context == context_of((1, 1))
 
 
-def test_the_write_ids_of_each_session_grow_and_name_it_alone() -> None:
+def test_each_session_has_its_own_increasing_write_ids() -> None:
     bench, mine, yours = Bench(session=Session()), Session(), Session()
     turns = [None, mine, yours, mine, None, yours, mine]
     ids = [(session, bench.put(session=session).write_id) for session in turns]
@@ -295,9 +294,9 @@ def test_the_write_ids_of_each_session_grow_and_name_it_alone() -> None:
     assert len(names) == 3
 
 
-def test_a_client_that_is_put_back_to_a_snapshot_uses_no_write_id_twice() -> None:
-    """Nodes would take what it writes for late attempts, and say `ok` to it."""
-    bench, restored = Bench(), Bench()  # of one seed: the same memory, as it was then
+def test_client_restored_from_a_snapshot_reuses_no_write_id() -> None:
+    """Nodes would acknowledge its writes, but discard them as duplicates."""
+    bench, restored = Bench(), Bench()  # the same seed gives the same state, as a snapshot would
     before = [bench.put().write_id for _ in range(10)]
     restored.now += 0.01
     restored.engine.clock.observe(EPOCH_HLC, (EPOCH_HLC >> 16) + 60_000, restored.now)
@@ -307,7 +306,7 @@ def test_a_client_that_is_put_back_to_a_snapshot_uses_no_write_id_twice() -> Non
     assert before[-1] < after[0]
 
 
-def test_puts_that_nodes_took_for_late_attempts_since_a_snapshot_is_back_are_done_anew() -> None:
+def test_puts_discarded_as_duplicates_after_a_rollback_are_redone() -> None:
     bench = Bench()
     puts = [bench.put(), bench.put()]
     bench.connections[0].take()
@@ -324,7 +323,7 @@ def test_puts_that_nodes_took_for_late_attempts_since_a_snapshot_is_back_are_don
         assert operation.is_done
 
 
-def test_a_put_that_a_later_one_of_its_client_had_replaced_is_done() -> None:
+def test_put_replaced_by_a_later_put_of_its_client_is_not_redone() -> None:
     bench = Bench()
     early, late = bench.put(), bench.put()
     bench.connections[0].take()
@@ -332,8 +331,8 @@ def test_a_put_that_a_later_one_of_its_client_had_replaced_is_done() -> None:
     assert early.is_done
 
 
-def test_a_client_whose_clock_is_set_back_writes_under_another_name() -> None:
-    """Under its old one nodes would take what it writes for late attempts."""
+def test_client_id_changes_when_the_clock_is_set_back() -> None:
+    """Under the old client id, nodes would discard its writes as late duplicates."""
     bench = Bench()
     ahead = bench.put().write_id
     bench.now += 30.0
@@ -343,7 +342,7 @@ def test_a_client_whose_clock_is_set_back_writes_under_another_name() -> None:
     assert behind[:CLIENT_BYTES] != ahead[:CLIENT_BYTES]
 
 
-def test_a_put_that_is_redone_stays_its_sessions() -> None:
+def test_restamped_put_stays_in_its_session() -> None:
     bench, mine = Bench(session=Session()), Session()
     operation = bench.put(session=mine)
     first = bench.connections[0].take()[0].write_id
@@ -365,7 +364,7 @@ def test_an_explicit_context_is_sent_instead_of_the_sessions() -> None:
     assert bench.put(flags=PUT_EXPLICIT, context=given).context == given
 
 
-def test_expiry_is_stamped_once_by_the_clusters_clock(bench: Bench) -> None:
+def test_expiry_is_set_once_from_the_cluster_clock(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
     bench.connections[0].take()
@@ -374,7 +373,7 @@ def test_expiry_is_stamped_once_by_the_clusters_clock(bench: Bench) -> None:
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 1500
 
 
-def test_expiry_goes_by_physical_time_however_far_ahead_stamps_are(bench: Bench) -> None:
+def test_expiry_uses_physical_time_even_if_timestamps_are_ahead(bench: Bench) -> None:
     wall_ms = EPOCH_HLC >> 16
     bench.engine.clock.observe(EPOCH_HLC + (50_000 << 16), wall_ms, bench.now)
     operation = bench.put(ttl_ms=1500)
@@ -382,14 +381,14 @@ def test_expiry_goes_by_physical_time_however_far_ahead_stamps_are(bench: Bench)
     assert operation.expires_ms == wall_ms + 1500
 
 
-def test_an_abandoned_operation_that_has_not_left_never_leaves(bench: Bench) -> None:
+def test_abandoned_operation_is_not_sent(bench: Bench) -> None:
     operation = bench.put()
     bench.engine.abandon(operation)
     assert bench.connections[0].take() == []
     assert not bench.engine.pending
 
 
-def test_closing_finishes_everything_with_what_may_be_concluded(bench: Bench) -> None:
+def test_close_makes_sent_puts_uncertain_and_unsent_puts_unavailable(bench: Bench) -> None:
     left = bench.put()
     bench.connections[0].take()
     queued = bench.put(b"other")
@@ -400,7 +399,9 @@ def test_closing_finishes_everything_with_what_may_be_concluded(bench: Bench) ->
 
 
 @pytest.mark.parametrize("attempts", [1, 5])
-def test_a_refused_operation_waits_before_it_is_asked_again(bench: Bench, attempts: int) -> None:
+def test_refused_operation_is_retried_on_another_node_after_a_backoff(
+    bench: Bench, attempts: int
+) -> None:
     operation = bench.get()
     for _ in range(attempts):
         connection = bench.holder(operation)
@@ -414,7 +415,7 @@ def test_a_refused_operation_waits_before_it_is_asked_again(bench: Bench, attemp
 
 
 @pytest.mark.parametrize("is_large", [False, True])
-def test_how_long_a_large_value_takes_says_nothing_of_small_ones(
+def test_large_values_are_excluded_from_the_latency_average(
     bench: Bench, *, is_large: bool
 ) -> None:
     value = b"v" * (100_000 if is_large else 100)
@@ -426,7 +427,7 @@ def test_how_long_a_large_value_takes_says_nothing_of_small_ones(
     assert (connection.answer_ms == 0) is is_large
 
 
-def test_a_put_that_is_stamped_again_lives_as_long_as_asked_from_then_on(bench: Bench) -> None:
+def test_ttl_of_a_restamped_put_counts_from_the_restamp(bench: Bench) -> None:
     operation = bench.put(ttl_ms=1500)
     connection = bench.holder(operation)
     connection.take()
@@ -436,13 +437,13 @@ def test_a_put_that_is_stamped_again_lives_as_long_as_asked_from_then_on(bench: 
     assert operation.expires_ms >= (EPOCH_HLC >> 16) + 6500
 
 
-def test_a_put_after_the_machine_slept_has_not_expired_already(bench: Bench) -> None:
+def test_expiry_accounts_for_the_time_the_machine_was_suspended(bench: Bench) -> None:
     bench.slept_s = 60.0
     operation = bench.put(ttl_ms=1500)
     assert operation.expires_ms == (EPOCH_HLC >> 16) + 61_500
 
 
-def test_what_comes_after_its_time_blames_no_node(bench: Bench) -> None:
+def test_operation_submitted_after_its_deadline_is_reported_as_unsent(bench: Bench) -> None:
     for operation, error in (
         (bench.put(timeout_s=0), "Unavailable"),
         (bench.get(timeout_s=0), "Timeout"),
@@ -451,7 +452,7 @@ def test_what_comes_after_its_time_blames_no_node(bench: Bench) -> None:
         assert "before the request could be sent" in str(operation.error)
 
 
-def test_a_closed_engine_ends_at_once_what_it_is_given(bench: Bench) -> None:
+def test_closed_engine_rejects_operations_as_not_applied(bench: Bench) -> None:
     bench.engine.close()
     operation = bench.put()
     assert operation.is_done
@@ -460,21 +461,21 @@ def test_a_closed_engine_ends_at_once_what_it_is_given(bench: Bench) -> None:
     assert operation.error.outcome == "not applied"
 
 
-def test_a_late_attempt_under_an_earlier_name_is_not_done_anew() -> None:
-    """It would come back above the later put that had replaced it."""
+def test_replaced_put_under_the_previous_client_id_is_not_redone() -> None:
+    """Redoing it would overwrite the later put that replaced it."""
     bench = Bench()
     early, late, other = bench.put(), bench.put(), bench.put(b"other")
     bench.connections[0].take()
     bench.acknowledge(bench.connections[0], late)
     bench.acknowledge(
         bench.connections[0], other, latest=other.timestamp + 5_000
-    )  # it gets a new name
+    )  # this changes the client id
     bench.acknowledge(bench.connections[0], early, latest=late.timestamp)
     assert early.is_done
 
 
-def test_a_put_that_had_expired_before_it_began_is_stamped_anew() -> None:
-    """Its machine had stood still for an hour, and learns of it with the answer."""
+def test_put_that_had_expired_before_it_began_is_restamped() -> None:
+    """The machine was paused for an hour, which the client learns from the response."""
     bench = Bench()
     put = bench.put(ttl_ms=600_000)
     bench.connections[0].take()
@@ -489,7 +490,7 @@ def test_a_put_that_had_expired_before_it_began_is_stamped_anew() -> None:
     assert put.is_done
 
 
-def test_a_read_that_begins_anew_leaves_once_though_its_last_attempt_was_still_queued(
+def test_restarted_read_is_queued_only_once(
     bench: Bench,
 ) -> None:
     read = bench.get()
@@ -505,7 +506,7 @@ def test_a_read_that_begins_anew_leaves_once_though_its_last_attempt_was_still_q
     assert queued == [bench.holder(read).number]
 
 
-def test_keys_that_were_asked_for_together_hold_each_other_no_more() -> None:
+def test_finished_batch_reads_do_not_reference_each_other() -> None:
     bench = Bench(n=3)
     for connection in bench.connections:
         connection.supports_digests = True

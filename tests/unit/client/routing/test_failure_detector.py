@@ -1,4 +1,4 @@
-"""The laws of kvclient._routing.failure_detector: who is taken for dead, and when nobody is."""
+"""Tests of when the client suspects a node, and when it extends the timeout instead."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def connection(name: str, *, owes_since: float | None = 0.0) -> NodeConnection:
 
 
 def large(name: str, *, bulk_at: list[float]) -> NodeConnection:
-    """Return a lane on which one large operation is on its way, and signs come beside."""
+    """Return a connection with one large operation in flight and bulk activity at `bulk_at[-1]`."""
     made = NodeConnection(
         name, wake=lambda: None, dial=lambda: None, listen=lambda _: (0.0, bulk_at[-1])
     )
@@ -39,7 +39,7 @@ def names(connections: list[NodeConnection]) -> list[str]:
     return [one.node for one in connections]
 
 
-def test_who_owes_and_says_nothing_for_so_long_is_silent_and_nobody_else() -> None:
+def test_only_a_silent_node_with_outstanding_requests_times_out() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("dead"), connection("idle", owes_since=None), connection("alive")]
     silence.on_frame(connections[2], 0.06)
@@ -49,7 +49,7 @@ def test_who_owes_and_says_nothing_for_so_long_is_silent_and_nobody_else() -> No
     assert names(silence.timed_out(connections, SILENCE_S, 0.0)) == ["dead"]
 
 
-def test_nodes_that_speak_every_tenth_of_a_second_win_nobody_more_time() -> None:
+def test_regular_heartbeats_do_not_extend_the_timeout() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("dead"), connection("alive")]
     for beat in range(1, 11):
@@ -58,36 +58,36 @@ def test_nodes_that_speak_every_tenth_of_a_second_win_nobody_more_time() -> None
     assert names(silence.timed_out(connections, 0.81 + SILENCE_S, 0.0)) == ["dead"]
 
 
-def test_who_is_suspected_already_is_not_found_again() -> None:
+def test_suspected_node_is_not_reported_again() -> None:
     silence, dead = FailureDetector(Bounds()), connection("dead")
     dead.state = ConnectionState.SUSPECTED
     assert silence.timed_out([dead], 9.0, 0.0) == []
 
 
-def test_nobody_is_silent_when_this_program_itself_was_held_up() -> None:
+def test_local_stall_restarts_the_timeout() -> None:
     silence, busy = FailureDetector(Bounds()), connection("busy")
     assert silence.timed_out([busy], 3.0, 0.11) == []
     assert silence.timed_out([busy], 3.1, 0.0) == []
     assert names(silence.timed_out([busy], 3.0 + SILENCE_S, 0.0)) == ["busy"]
 
 
-def test_a_program_that_is_held_up_again_and_again_notices_who_is_silent_and_nobody_else() -> None:
+def test_repeated_local_stalls_still_detect_only_the_dead_node() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("dead"), connection("alive")]
-    for now in (0.19, 0.38):  # each look is late, and what has come is read after it
+    for now in (0.19, 0.38):  # each poll is late, and frames are read only after it
         assert silence.timed_out(connections, now, 0.18) == []
         silence.on_frame(connections[1], now)
     assert names(silence.timed_out(connections, 0.57, 0.18)) == ["dead"]
 
 
-def test_when_all_owe_and_none_is_heard_they_are_busy_and_get_more_time() -> None:
+def test_timeout_is_extended_when_all_nodes_are_quiet() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("a"), connection("b")]
     assert silence.timed_out(connections, SILENCE_S * (MAX_TIMEOUT_FACTOR - 0.1), 0.0) == []
     assert names(silence.timed_out(connections, SILENCE_S * MAX_TIMEOUT_FACTOR, 0.0)) == ["a", "b"]
 
 
-def test_that_is_not_so_while_somebody_else_could_be_asked() -> None:
+def test_timeout_is_not_extended_while_an_idle_node_is_ready() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("a"), connection("b"), connection("free", owes_since=None)]
     assert names(silence.timed_out(connections, SILENCE_S, 0.0)) == ["a", "b"]
@@ -96,9 +96,7 @@ def test_that_is_not_so_while_somebody_else_could_be_asked() -> None:
 
 
 @pytest.mark.parametrize(("gap_s", "patience_s"), [(0.15, 0.27), (0.4, 0.64), (3.0, 0.77)])
-def test_all_get_as_much_more_time_as_nodes_are_slow_just_now_up_to_a_bound(
-    gap_s: float, patience_s: float
-) -> None:
+def test_timeout_grows_with_recent_gaps_up_to_a_limit(gap_s: float, patience_s: float) -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("slow"), connection("quiet")]
     silence.on_frame(connections[0], gap_s)
@@ -107,7 +105,7 @@ def test_all_get_as_much_more_time_as_nodes_are_slow_just_now_up_to_a_bound(
     assert names(silence.timed_out(connections[1:], gap_s + patience_s + 0.02, 0.0)) == ["quiet"]
 
 
-def test_slowness_of_a_while_ago_wins_nobody_more_time() -> None:
+def test_old_gaps_do_not_extend_the_timeout() -> None:
     silence = FailureDetector(Bounds())
     connections = [connection("was stopped"), connection("quiet")]
     silence.on_frame(connections[0], 5.0)
@@ -115,7 +113,7 @@ def test_slowness_of_a_while_ago_wins_nobody_more_time() -> None:
     assert names(silence.timed_out(connections[1:], 10.0 + SILENCE_S + 0.01, 0.0)) == ["quiet"]
 
 
-def test_what_moves_speaks_for_a_node_that_owes_nothing_but_large_ones() -> None:
+def test_bulk_progress_keeps_a_node_with_only_large_operations_alive() -> None:
     silence, signs = FailureDetector(Bounds()), [0.0]
     busy = large("busy", bulk_at=signs)
     for step in range(1, 100):
@@ -124,7 +122,7 @@ def test_what_moves_speaks_for_a_node_that_owes_nothing_but_large_ones() -> None
     assert names(silence.timed_out([busy], signs[-1] + SILENCE_S + 0.01, 0.0)) == ["busy"]
 
 
-def test_for_small_ones_it_does_so_only_for_a_while() -> None:
+def test_bulk_progress_excuses_unanswered_small_operations_only_briefly() -> None:
     silence, signs = FailureDetector(Bounds()), [3.0]
     stopped = large("stopped", bulk_at=signs)
     stopped.heard_at = 3.0

@@ -1,4 +1,4 @@
-"""The laws of kvclient._routing.hedging: what counts as slow, and when nothing is asked twice."""
+"""Tests of the hedging delay, and of when hedging is off."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def warm(seconds: float, **bounds: float) -> Hedging:
     return hedging
 
 
-def test_nothing_is_late_before_it_is_known_what_is_usual() -> None:
+def test_hedging_starts_only_after_enough_samples() -> None:
     hedging = Hedging(Bounds())
     for _ in range(SAMPLES_LEAST - 1):
         hedging.note(0.001)
@@ -24,14 +24,14 @@ def test_nothing_is_late_before_it_is_known_what_is_usual() -> None:
     assert hedging.after_s(0.0) is not None
 
 
-def test_one_answer_in_twenty_is_the_tail() -> None:
+def test_tail_latency_is_the_95th_percentile() -> None:
     usual = LatencyEstimate()
     for number in range(100):
         usual.note(number / 1000)
     assert usual.tail_s() == pytest.approx(0.095)
 
 
-def test_what_is_usual_follows_the_last_answers() -> None:
+def test_tail_latency_uses_only_recent_samples() -> None:
     usual = LatencyEstimate()
     for _ in range(SAMPLES):
         usual.note(0.5)
@@ -40,12 +40,12 @@ def test_what_is_usual_follows_the_last_answers() -> None:
     assert usual.tail_s() == pytest.approx(0.001)
 
 
-def test_late_is_twice_the_tail_but_never_less_than_the_least() -> None:
+def test_hedging_delay_is_twice_the_tail_with_a_minimum() -> None:
     assert warm(0.1).after_s(0.0) == pytest.approx(TIMES_TAIL * 0.1)
     assert warm(0.001, hedge_least_ms=20.0).after_s(0.0) == pytest.approx(0.02)
 
 
-def test_after_an_overload_nothing_is_asked_twice_for_a_while() -> None:
+def test_hedging_is_suspended_after_an_overload() -> None:
     hedging = warm(0.001, hedge_rest_ms=1_000.0)
     hedging.suspend(10.0)
     assert hedging.after_s(10.9) is None

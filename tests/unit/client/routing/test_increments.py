@@ -1,5 +1,4 @@
-"""Which increments leave together, and who hears of them: kvclient._routing.increments, in the
-engine."""
+"""Tests of how the engine combines increments into writes, and reports their results."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ def answer(bench: Bench, carrier: Operation, number: bytes = b"1", latest: int =
     bench.acknowledge(bench.connections[0], carrier, latest=latest)
 
 
-def test_increments_that_come_while_one_is_under_way_leave_as_one(bench: Bench) -> None:
+def test_increments_queued_behind_a_write_are_sent_as_one(bench: Bench) -> None:
     first = add(bench, 5)
     carrier = leaving(bench)
     others = [add(bench, 1), add(bench, 2)]
@@ -40,13 +39,13 @@ def test_increments_that_come_while_one_is_under_way_leave_as_one(bench: Bench) 
     assert [each.shown for each in others] == [b"8", b"8"]
 
 
-def test_other_counters_do_not_wait(bench: Bench) -> None:
+def test_increments_of_different_counters_are_sent_concurrently(bench: Bench) -> None:
     add(bench, 1, b"k")
     add(bench, 1, b"l")
     assert len(bench.connections[0].take()) == 2
 
 
-def test_all_attempts_of_an_increment_have_one_name(bench: Bench) -> None:
+def test_retried_increment_keeps_its_write_id(bench: Bench) -> None:
     add(bench, 5)
     carrier = leaving(bench)
     name = carrier.write_id
@@ -55,7 +54,7 @@ def test_all_attempts_of_an_increment_have_one_name(bench: Bench) -> None:
     assert carrier.write_id == name
 
 
-def test_what_may_have_counted_is_uncertain_and_certain_with_the_next(bench: Bench) -> None:
+def test_uncertain_increment_is_included_in_the_next_total(bench: Bench) -> None:
     lost = add(bench, 5, timeout_s=0.1)
     leaving(bench)
     bench.advance(1.0, heard=tuple(bench.connections))
@@ -64,7 +63,7 @@ def test_what_may_have_counted_is_uncertain_and_certain_with_the_next(bench: Ben
     assert leaving(bench).value == b"7"
 
 
-def test_what_was_refused_is_not_in_the_next_total(bench: Bench) -> None:
+def test_refused_increment_is_excluded_from_the_next_total(bench: Bench) -> None:
     refused = add(bench, 5)
     carrier = leaving(bench)
     del bench.connections[0].unanswered[carrier.id]
@@ -76,7 +75,7 @@ def test_what_was_refused_is_not_in_the_next_total(bench: Bench) -> None:
     assert leaving(bench).value == b"2"
 
 
-def test_who_gives_up_before_its_increment_leaves_adds_nothing(bench: Bench) -> None:
+def test_increment_abandoned_before_sending_is_not_counted(bench: Bench) -> None:
     add(bench, 1)
     carrier = leaving(bench)
     late, cancelled, third = add(bench, 10, timeout_s=0.1), add(bench, 100), add(bench, 1_000)
@@ -88,7 +87,7 @@ def test_who_gives_up_before_its_increment_leaves_adds_nothing(bench: Bench) -> 
     assert not third.is_done
 
 
-def test_a_copy_of_a_process_counts_on_under_another_name(bench: Bench) -> None:
+def test_copied_process_resends_its_increment_under_a_new_writer_id(bench: Bench) -> None:
     increment = add(bench, 5)
     first = leaving(bench)
     answer(bench, first, latest=7)
@@ -100,7 +99,7 @@ def test_a_copy_of_a_process_counts_on_under_another_name(bench: Bench) -> None:
     assert increment.shown == b"12"
 
 
-def test_closing_ends_increments_once_each(bench: Bench) -> None:
+def test_close_finishes_sent_and_waiting_increments(bench: Bench) -> None:
     sent, waiting = add(bench, 1), add(bench, 2)
     leaving(bench)
     bench.engine.close()

@@ -1,5 +1,4 @@
-"""The laws of kvclient._routing.lost_writes: when a session gives up what it has seen, and when it
-does not."""
+"""Tests of when a session gives up writes that it has seen and the cluster has lost."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ REFUSED = Refusal(
 
 
 class Inquiry:
-    """Losses, what they have done for them, and the epoch that a router would know."""
+    """A `LostWrites` with a session. It records the callbacks, and acts as the router."""
 
     def __init__(self) -> None:
         self.questions = 0
@@ -39,7 +38,7 @@ class Inquiry:
         self.questions += 1
 
     def refused(self, *answers: str, code: Code = Code.UNAVAILABLE) -> Operation:
-        """A node that has heard this of the owners refuses a get."""
+        """Refuse a get with the given per-replica answers, and return the get."""
         get = Operation("default", b"k", is_put=False)
         get.id = self.questions + 1
         get.session, get.deadline, get.waiter = self.session, 9.0, FakeWaiter()
@@ -50,7 +49,7 @@ class Inquiry:
 
 
 def answer(witness: Operation, *replicas: dict[str, Any], context: bytes = LEFT) -> None:
-    """All owners were asked, and these have answered."""
+    """Complete a verification read with the given replica reports."""
     usual = {"primary": True, "proven": True, "answer": "record"}
     told = [pb.ReplicaReport(**{**usual, **each}) for each in replicas]
     witness.seen, witness.detail = context, pb.Detail(explain=pb.Explain(replicas=told))
@@ -58,7 +57,7 @@ def answer(witness: Operation, *replicas: dict[str, Any], context: bytes = LEFT)
     witness.waiter.set_result(witness)
 
 
-def test_what_no_owner_and_no_hint_has_is_given_up() -> None:
+def test_session_gives_up_a_write_that_no_owner_or_hint_has() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "absent", "record")
     (witness,) = inquiry.losses.on_hints(are_kept=False)
@@ -83,7 +82,7 @@ def test_what_no_owner_and_no_hint_has_is_given_up() -> None:
         (("record", "record", "record"), Code.OVERLOADED),
     ],
 )
-def test_while_an_owner_has_not_answered_nobody_is_asked(
+def test_hints_are_not_polled_unless_all_owners_answered(
     answers: tuple[str, ...], code: Code
 ) -> None:
     inquiry = Inquiry()
@@ -91,7 +90,7 @@ def test_while_an_owner_has_not_answered_nobody_is_asked(
     assert inquiry.questions == 0
 
 
-def test_while_hints_are_kept_nothing_is_read_and_the_next_refusal_asks_again() -> None:
+def test_pending_hints_defer_verification_until_the_next_refusal() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
     assert inquiry.losses.on_hints(are_kept=True) == []
@@ -100,7 +99,7 @@ def test_while_hints_are_kept_nothing_is_read_and_the_next_refusal_asks_again() 
     assert inquiry.questions == 2
 
 
-def test_what_members_said_of_an_earlier_topology_gives_up_nothing() -> None:
+def test_poll_from_an_earlier_epoch_gives_up_nothing() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
     inquiry.epoch += 1
@@ -109,7 +108,7 @@ def test_what_members_said_of_an_earlier_topology_gives_up_nothing() -> None:
     assert (inquiry.lost, inquiry.session.lost) == ([], 0)
 
 
-def test_a_question_is_about_what_was_refused_before_it_began() -> None:
+def test_poll_covers_only_reads_refused_before_it_began() -> None:
     inquiry = Inquiry()
     first = inquiry.refused("record", "record", "record")
     second = inquiry.refused("record", "record", "record")
@@ -131,7 +130,9 @@ def test_a_question_is_about_what_was_refused_before_it_began() -> None:
         (),
     ],
 )
-def test_an_owner_in_doubt_keeps_everything(replicas: tuple[dict[str, Any], ...]) -> None:
+def test_session_is_kept_if_an_owner_is_unproven_or_did_not_answer(
+    replicas: tuple[dict[str, Any], ...],
+) -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
     (witness,) = inquiry.losses.on_hints(are_kept=False)
@@ -140,7 +141,7 @@ def test_an_owner_in_doubt_keeps_everything(replicas: tuple[dict[str, Any], ...]
     assert inquiry.session.recall("default", b"k", 0) == (SEEN, b"")
 
 
-def test_a_read_of_all_owners_that_fails_keeps_everything() -> None:
+def test_session_is_kept_if_the_verification_read_fails() -> None:
     inquiry = Inquiry()
     inquiry.refused("record", "record", "record")
     (witness,) = inquiry.losses.on_hints(are_kept=False)
@@ -149,7 +150,7 @@ def test_a_read_of_all_owners_that_fails_keeps_everything() -> None:
     assert inquiry.losses.take_found() == []
 
 
-def test_what_was_seen_meanwhile_stays_and_the_read_begins_anew_by_that() -> None:
+def test_context_seen_during_verification_is_kept_and_the_read_restarts() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "record", "record")
     (witness,) = inquiry.losses.on_hints(are_kept=False)
@@ -161,17 +162,17 @@ def test_what_was_seen_meanwhile_stays_and_the_read_begins_anew_by_that() -> Non
     assert inquiry.lost == []
 
 
-def test_a_read_that_was_begun_anew_is_not_looked_into_again() -> None:
+def test_restarted_read_is_not_verified_again() -> None:
     inquiry = Inquiry()
     get = inquiry.refused("record", "record", "record")
     (first,) = inquiry.losses.on_hints(are_kept=False)
-    for _ in range(2):  # it is refused again, before that is known
+    for _ in range(2):  # it is refused again before the verification ends
         inquiry.losses.on_refusal(get, REFUSED, OWNERS)
     (second,) = inquiry.losses.on_hints(are_kept=False)
     answer(first, {}, {}, {})
     assert inquiry.losses.take_found() == [get]
     inquiry.losses.on_refusal(get, REFUSED, OWNERS)
-    get.id = 99  # as of one that is begun anew
+    get.id = 99  # a restarted read gets a new id
     assert second.waiter is not None
     assert second.waiter.done()
     assert inquiry.losses.on_hints(are_kept=False) == []

@@ -1,4 +1,4 @@
-"""The laws of a lane: when a frame leaves, and what is in it."""
+"""Tests of `NodeConnection`: when a frame is sent, and what it contains."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvclient.bounds import Bounds
 FLUSH_S = 0.004
 
 
-def lane_of(**bounds: float) -> NodeConnection:
+def connection_with(**bounds: float) -> NodeConnection:
     return NodeConnection("n1", wake=lambda: None, dial=lambda: None, bounds=Bounds(**bounds))  # type: ignore[arg-type]
 
 
@@ -26,15 +26,15 @@ def queue(
     return operations
 
 
-def test_an_idle_lane_sends_at_once() -> None:
-    connection = lane_of()
+def test_idle_connection_sends_at_once() -> None:
+    connection = connection_with()
     assert connection.wait_s(0.0) is None
     queue(connection, 1)
     assert connection.wait_s(0.0) == 0.0
 
 
-def test_a_frame_waits_until_it_is_half_of_all_in_flight() -> None:
-    connection = lane_of()
+def test_frame_waits_until_it_holds_half_of_the_operations_in_flight() -> None:
+    connection = connection_with()
     queue(connection, 4)
     connection.take()
     queue(connection, 3, now=1.0)
@@ -44,7 +44,7 @@ def test_a_frame_waits_until_it_is_half_of_all_in_flight() -> None:
 
 
 def test_a_frame_waits_no_longer_than_the_flush_time_of_its_first_operation() -> None:
-    connection = lane_of()
+    connection = connection_with()
     queue(connection, 4)
     connection.take()
     queue(connection, 1, now=1.0)
@@ -52,8 +52,8 @@ def test_a_frame_waits_no_longer_than_the_flush_time_of_its_first_operation() ->
     assert connection.wait_s(1.0 + FLUSH_S) == 0.0
 
 
-def test_company_is_worth_half_of_what_answers_take_and_no_more_than_its_bound() -> None:
-    connection = lane_of(flush_share=0.5, flush_most_ms=25)
+def test_flush_delay_is_half_the_latency_within_its_bounds() -> None:
+    connection = connection_with(flush_share=0.5, flush_most_ms=25)
     queue(connection, 4)
     connection.take()
     queue(connection, 1, now=1.0)
@@ -64,7 +64,7 @@ def test_company_is_worth_half_of_what_answers_take_and_no_more_than_its_bound()
 
 
 def test_a_frame_is_bounded_in_operations_and_bytes() -> None:
-    connection = lane_of(frame_operations=3, frame_bytes=1000)
+    connection = connection_with(frame_operations=3, frame_bytes=1000)
     queue(connection, 5)
     assert len(connection.take()) == 3
     assert len(connection.take()) == 2
@@ -72,31 +72,31 @@ def test_a_frame_is_bounded_in_operations_and_bytes() -> None:
     assert len(connection.take()) == 2
 
 
-def test_a_value_larger_than_a_frame_travels_alone() -> None:
-    connection = lane_of(frame_bytes=1000)
+def test_value_larger_than_a_frame_is_sent_alone() -> None:
+    connection = connection_with(frame_bytes=1000)
     queue(connection, 2, size=5000)
     assert len(connection.take()) == 1
     assert len(connection.take()) == 1
 
 
-def test_what_was_finished_in_the_outbox_does_not_leave() -> None:
-    connection = lane_of()
+def test_finished_operation_in_the_outbox_is_not_sent() -> None:
+    connection = connection_with()
     first, second = queue(connection, 2)
     first.is_done = True
     assert connection.take() == [second]
     assert first.id not in connection.unanswered
 
 
-def test_a_node_that_owes_nothing_is_not_silent() -> None:
-    connection = lane_of(silence_ms=200.0)
+def test_node_without_outstanding_requests_is_not_silent() -> None:
+    connection = connection_with(silence_ms=200.0)
     assert not connection.is_silent(100.0)
     queue(connection, 1, now=100.0)
     assert not connection.is_silent(100.1)
     assert connection.is_silent(100.3)
 
 
-def test_a_large_operation_passes_no_small_one_and_delays_none() -> None:
-    connection = lane_of(bulk_bytes=1_000)
+def test_large_and_small_operations_use_separate_queues() -> None:
+    connection = connection_with(bulk_bytes=1_000)
     small, large = queue(connection, 1), queue(connection, 2, size=2_000)
     assert connection.take() == small
     assert connection.take() == []
@@ -107,8 +107,8 @@ def test_a_large_operation_passes_no_small_one_and_delays_none() -> None:
     assert connection.unanswered.keys() == {small[0].id, large[0].id}
 
 
-def test_a_small_operation_waits_for_no_company_from_large_ones() -> None:
-    connection = lane_of(bulk_bytes=1_000)
+def test_large_operations_in_flight_do_not_delay_a_small_frame() -> None:
+    connection = connection_with(bulk_bytes=1_000)
     queue(connection, 3, size=2_000)
     while connection.take_bulk():
         pass
@@ -120,15 +120,15 @@ def test_a_small_operation_waits_for_no_company_from_large_ones() -> None:
     assert connection.wait_s(1.0) == 0.0
 
 
-def test_where_there_is_no_second_stream_large_operations_leave_on_the_first() -> None:
-    connection = lane_of(bulk_bytes=1_000)
+def test_large_operations_use_the_main_stream_without_a_bulk_stream() -> None:
+    connection = connection_with(bulk_bytes=1_000)
     connection.has_bulk_stream = False
     large = queue(connection, 1, size=2_000)
     assert connection.take() == large
 
 
-def test_what_is_taken_back_leaves_no_more() -> None:
-    connection = lane_of(bulk_bytes=1_000)
+def test_take_queued_empties_both_queues() -> None:
+    connection = connection_with(bulk_bytes=1_000)
     small, large = queue(connection, 1), queue(connection, 1, size=2_000)
     assert connection.take_queued() == small + large
     assert (connection.take(), connection.take_bulk(), connection.has_outstanding) == (
@@ -138,8 +138,8 @@ def test_what_is_taken_back_leaves_no_more() -> None:
     )
 
 
-def test_what_is_overdue_is_told_once() -> None:
-    connection = lane_of()
+def test_overdue_operations_are_returned_once() -> None:
+    connection = connection_with()
     early, late = queue(connection, 2), queue(connection, 1, now=1.0)
     for operation in late:
         operation.sent_at = 1.0

@@ -1,4 +1,4 @@
-"""The laws of kvclient._routing.retry."""
+"""Tests of which refusals are retried, and of the errors for those that are not."""
 
 from __future__ import annotations
 
@@ -33,14 +33,16 @@ def verdict(operation: Operation, code: Code, retry_after_ms: int = 0) -> errors
         (Code.PERMISSION_DENIED, errors.PermissionDenied),
     ],
 )
-def test_what_every_node_would_say_is_said_at_once(code: Code, error: type[errors.KVError]) -> None:
+def test_final_refusals_fail_at_once_as_not_applied(
+    code: Code, error: type[errors.KVError]
+) -> None:
     found = verdict(put(), code)
     assert type(found) is error
     assert found.outcome == "not applied"
     assert not found.retry_safe
 
 
-def test_a_refusal_is_not_the_last_word_of_a_put_that_a_silent_node_may_have_taken() -> None:
+def test_final_refusal_is_uncertain_while_another_attempt_is_unanswered() -> None:
     operation = put()
     operation.others = tuple(Bench().connections[:1])
     found = verdict(operation, Code.INVALID_REQUEST)
@@ -59,7 +61,7 @@ def test_a_refusal_is_not_the_last_word_of_a_put_that_a_silent_node_may_have_tak
         Code.STALE_EPOCH,
     ],
 )
-def test_what_another_node_may_do_better_is_tried_again(code: Code) -> None:
+def test_transient_refusals_are_retried(code: Code) -> None:
     assert verdict(put(), code) is None
 
 
@@ -67,7 +69,7 @@ def test_what_another_node_may_do_better_is_tried_again(code: Code) -> None:
     ("code", "error"),
     [(Code.STORAGE_FULL, errors.StorageFull), (Code.CORRUPT_DATA, errors.CorruptData)],
 )
-def test_what_one_node_cannot_do_fails_once_every_node_has_refused_it(
+def test_node_specific_refusals_fail_once_every_node_has_refused(
     code: Code, error: type[errors.KVError]
 ) -> None:
     operation, connections = put(), tuple(Bench().connections)
@@ -81,7 +83,7 @@ def test_what_one_node_cannot_do_fails_once_every_node_has_refused_it(
     assert found.outcome == "not applied"
 
 
-def test_after_an_uncertain_attempt_no_refusal_is_not_applied() -> None:
+def test_refusal_after_an_uncertain_attempt_is_never_not_applied() -> None:
     operation = put()
     operation.may_have_applied = True
     assert isinstance(verdict(operation, Code.INVALID_REQUEST), errors.Uncertain)
@@ -91,7 +93,7 @@ def test_after_an_uncertain_attempt_no_refusal_is_not_applied() -> None:
     assert verdict(operation, Code.OVERLOADED) is None
 
 
-def test_overload_past_the_deadline_is_said_at_once_with_the_time_to_wait() -> None:
+def test_overload_fails_at_once_if_retry_after_is_past_the_deadline() -> None:
     found = verdict(put(), Code.OVERLOADED, 20_000)
     assert isinstance(found, errors.Overloaded)
     assert found.retry_after == 20.0
@@ -114,7 +116,7 @@ def test_backoff_stays_under_a_doubling_cap() -> None:
         (Code.CORRUPT_DATA, errors.CorruptData),
     ],
 )
-def test_at_the_deadline_the_last_refusal_decides_if_nothing_can_have_happened(
+def test_last_refusal_is_the_deadline_error_unless_the_put_may_have_applied(
     code: Code, error: type[errors.KVError]
 ) -> None:
     operation = put()
@@ -125,7 +127,7 @@ def test_at_the_deadline_the_last_refusal_decides_if_nothing_can_have_happened(
     assert type(error_at_deadline(operation)) is errors.Uncertain
 
 
-def test_what_waits_for_its_turn_when_time_is_up_blames_no_node() -> None:
+def test_deadline_error_of_an_unsent_operation_depends_on_the_connection_state() -> None:
     connection, get = Bench().connections[0], Operation("default", b"k", is_put=False)
     for operation, error in ((put(), errors.Unavailable), (get, errors.Timeout)):
         operation.connection = connection

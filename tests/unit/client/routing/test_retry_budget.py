@@ -1,4 +1,4 @@
-"""The laws of kvclient._routing.retry_budget."""
+"""Tests of the token bucket that limits retries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvclient._routing.retry_budget import RetryBudget
 
 
 @given(st.integers(1, 20), st.floats(1, 50), st.lists(st.booleans(), max_size=400))
-def test_what_is_spent_stays_within_the_share_of_what_began_and_what_was_saved(
+def test_spending_stays_within_the_share_plus_the_burst(
     part: int, most: float, spends: list[bool]
 ) -> None:
     budget = RetryBudget(1 / part, most)
@@ -23,7 +23,7 @@ def test_what_is_spent_stays_within_the_share_of_what_began_and_what_was_saved(
         assert spent <= most + begun / part + 1e-6
 
 
-def test_a_budget_that_is_used_up_fills_again_as_operations_begin() -> None:
+def test_empty_budget_refills_as_operations_start() -> None:
     budget = RetryBudget(0.25, 1.0)
     assert budget.spend()
     assert not budget.spend()
@@ -33,7 +33,7 @@ def test_a_budget_that_is_used_up_fills_again_as_operations_begin() -> None:
     assert not budget.spend()
 
 
-def test_what_had_to_be_made_beyond_it_is_earned_back_first() -> None:
+def test_debt_is_repaid_before_the_budget_can_be_spent_again() -> None:
     budget = RetryBudget(0.5, 2.0)
     assert budget.spend()
     assert budget.spend()

@@ -1,4 +1,4 @@
-"""The laws of kvclient._routing.router."""
+"""Tests of how the router chooses a node, and of parsing seeds."""
 
 from __future__ import annotations
 
@@ -16,31 +16,31 @@ from kvclient.errors import InvalidRequest
 from tests.unit.client.fakes import Bench
 
 
-def test_the_first_owner_that_is_ready_is_asked(bench: Bench) -> None:
+def test_first_ready_owner_is_chosen(bench: Bench) -> None:
     bench.connections[0].state = ConnectionState.SUSPECTED
     assert bench.get().connection is bench.connections[1]
 
 
-def test_an_owner_never_dialled_is_dialled_while_a_ready_one_is_asked(bench: Bench) -> None:
+def test_idle_owner_starts_connecting_while_a_ready_one_is_chosen(bench: Bench) -> None:
     bench.connections[0].state = ConnectionState.IDLE
     assert bench.get().connection is bench.connections[1]
     assert bench.dialled == ["n1"]
 
 
-def test_with_nobody_ready_a_node_being_dialled_is_better_than_a_silent_one(bench: Bench) -> None:
+def test_connecting_node_is_preferred_to_a_suspected_one(bench: Bench) -> None:
     states = (ConnectionState.SUSPECTED, ConnectionState.DOWN, ConnectionState.CONNECTING)
     for connection, state in zip(bench.connections, states, strict=True):
         connection.state = state
     assert bench.get().connection is bench.connections[2]
 
 
-def test_with_every_node_down_nobody_is_asked(bench: Bench) -> None:
+def test_no_node_is_chosen_when_all_are_down(bench: Bench) -> None:
     for connection in bench.connections:
         connection.state = ConnectionState.DOWN
     assert bench.get().connection is None
 
 
-def test_a_node_that_refused_is_asked_again_only_after_the_others(bench: Bench) -> None:
+def test_node_that_refused_is_retried_only_after_the_others(bench: Bench) -> None:
     operation = bench.get()
     operation.refused = (bench.connections[0],)
     operation.attempts = 1
@@ -50,27 +50,27 @@ def test_a_node_that_refused_is_asked_again_only_after_the_others(bench: Bench) 
     assert operation.refused == ()
 
 
-def test_a_node_that_owes_the_answer_is_not_asked_twice(bench: Bench) -> None:
+def test_node_with_an_unanswered_attempt_is_not_chosen_again(bench: Bench) -> None:
     operation = bench.get()
     operation.attempts = 1
     operation.others = tuple(bench.connections)
     assert bench.engine.router.choose(operation, bench.now) is None
 
 
-# ---- who is avoided ------------------------------------------------------------------------------
+# ---- avoided nodes ----
 
 CUT_OFF = Refusal(Code.UNAVAILABLE, "1 of 2 owners can be reached")
 
 
 def refuse(bench: Bench, operation: Operation, refusal: Refusal) -> None:
-    """Have the node that was asked take the operation, and refuse it."""
+    """Send the operation to its chosen node, which refuses it."""
     connection = bench.holder(operation)
     connection.take()
     del connection.unanswered[operation.id]
     bench.engine.on_refusal(connection, operation, refusal, bench.now)
 
 
-def test_who_cannot_reach_enough_owners_is_asked_last_for_a_while() -> None:
+def test_node_that_cannot_reach_a_quorum_is_avoided_for_a_while() -> None:
     bench = Bench(bounds=Bounds(avoid_ms=1_000.0))
     first, second, third = bench.connections
     refuse(bench, bench.get(), CUT_OFF)
@@ -81,7 +81,7 @@ def test_who_cannot_reach_enough_owners_is_asked_last_for_a_while() -> None:
     assert bench.get().connection is first
 
 
-def test_where_all_are_avoided_none_is() -> None:
+def test_normal_order_applies_when_all_nodes_are_avoided() -> None:
     bench = Bench()
     for connection in bench.connections:
         bench.engine.router.avoid(0, connection, bench.now)
@@ -97,7 +97,7 @@ def test_a_node_is_avoided_for_one_partition_and_not_for_others() -> None:
     assert [send(router, key) for key in (b"b", b"a", b"c")] == ["n2", "n2", "n4"]
 
 
-def test_a_newer_topology_makes_nobody_forget_who_is_avoided() -> None:
+def test_avoided_nodes_stay_avoided_after_a_topology_change() -> None:
     router, connections = company(company_operations=0)
     router.avoid(list(OWNERS).index(b"a"), connections[1], 0.0)
     assert router.topology is not None
@@ -110,21 +110,21 @@ def test_a_newer_topology_makes_nobody_forget_who_is_avoided() -> None:
     }
 
 
-def test_other_partitions_keep_their_company_while_one_is_avoided() -> None:
+def test_avoiding_a_node_for_one_partition_keeps_frame_sharing_for_others() -> None:
     router, connections = company()
     router.avoid(list(OWNERS).index(b"b"), connections[2], 0.0)
     assert [send(router, key) for key in (b"a", b"c")] == ["n1", "n1"]
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.TIMEOUT, Code.CORRUPT_DATA])
-def test_who_refuses_for_another_reason_is_not_avoided(code: Code) -> None:
+def test_other_refusals_do_not_make_a_node_avoided(code: Code) -> None:
     bench = Bench()
     refuse(bench, bench.get(), Refusal(code, "no"))
     assert bench.get().connection is bench.connections[0]
 
 
-def test_a_node_that_serves_few_partitions_costs_no_retries_once_it_is_known() -> None:
-    """Halves of a network: the client speaks with both, and each refuses what it cannot do."""
+def test_cut_off_node_causes_only_one_retry() -> None:
+    """In a network partition the client reaches both sides, but only one has a quorum."""
     bench = Bench()
     for _ in range(1_000):
         operation = bench.get()
@@ -137,10 +137,10 @@ def test_a_node_that_serves_few_partitions_costs_no_retries_once_it_is_known() -
 # ---- a new topology ------------------------------------------------------------------------------
 
 
-def test_a_topology_is_followed_without_putting_all_nodes_in_order(
+def test_installing_a_topology_does_not_order_all_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # For 1,000 nodes that held up every operation of a client for seconds.
+    # With 1,000 nodes, ordering them all would block the client for seconds.
     ordered: list[int] = []
     put_in_order = routing._order
 
@@ -158,14 +158,14 @@ def test_a_topology_is_followed_without_putting_all_nodes_in_order(
     assert ordered == [3, 0]
 
 
-# ---- company -----------------------------------------------------------------------------------
+# ---- sharing frames ----
 
 OWNERS = {b"a": (1, 2, 3), b"b": (2, 3, 1), b"c": (4, 1, 2)}
-"""By key: who owns it, in order."""
+"""The preference list of each key."""
 
 
 def company(**bounds: int) -> tuple[Router, dict[int, NodeConnection]]:
-    """Return a router of four nodes over two copies of each key, and the nodes' lanes."""
+    """Return a router for four nodes with n = 2, and its connections."""
     limits = Bounds(**bounds)
     connections = {
         number: NodeConnection(f"n{number}", number=number, wake=lambda: None, dial=lambda: None)
@@ -184,7 +184,7 @@ def company(**bounds: int) -> tuple[Router, dict[int, NodeConnection]]:
 
 
 def send(router: Router, key: bytes, *, attempts: int = 0) -> str:
-    """Queue an operation where it belongs; return which node that is."""
+    """Route and queue an operation, and return the chosen node."""
     operation = Operation("default", key, is_put=False)
     operation.partition = list(OWNERS).index(key)
     operation.attempts = attempts
@@ -194,7 +194,7 @@ def send(router: Router, key: bytes, *, attempts: int = 0) -> str:
     return connection.node
 
 
-def test_what_begins_together_leaves_together_where_owners_allow() -> None:
+def test_operation_joins_the_waiting_frame_of_any_of_its_owners() -> None:
     router, connections = company()
     assert [send(router, key) for key in (b"a", b"b", b"a")] == ["n1", "n2", "n1"]
     assert send(router, b"c") == "n1", "its second owner has company"
@@ -202,13 +202,13 @@ def test_what_begins_together_leaves_together_where_owners_allow() -> None:
     assert send(router, b"a") == "n2", "what has left is no company any more"
 
 
-def test_with_no_owner_about_to_send_the_first_is_asked() -> None:
+def test_first_owner_is_chosen_when_no_owner_has_a_waiting_frame() -> None:
     router, _ = company()
     assert [send(router, key) for key in (b"b", b"c")] == ["n2", "n4"]
     assert send(router, b"a") == "n2"
 
 
-def test_a_keyspaces_n_says_who_is_an_owner() -> None:
+def test_frames_are_shared_only_among_the_first_n_nodes() -> None:
     router, _ = company()
     assert send(router, b"c") == "n4"
     assert send(router, b"b") == "n2", "n1 holds no copy of it here, and n4 never"
@@ -216,14 +216,14 @@ def test_a_keyspaces_n_says_who_is_an_owner() -> None:
     assert [send(router, b"a"), send(router, b"b")] == ["n1", "n2"]
 
 
-def test_company_is_bounded_and_may_be_forgone() -> None:
+def test_company_operations_limits_or_disables_frame_sharing() -> None:
     router, _ = company(company_operations=2)
     assert [send(router, key) for key in (b"a", b"c", b"c")] == ["n1", "n1", "n4"]
     router, _ = company(company_operations=0)
     assert [send(router, key) for key in (b"a", b"c")] == ["n1", "n4"]
 
 
-def test_no_company_is_sought_with_a_silent_node_nor_by_a_second_attempt() -> None:
+def test_frames_are_not_shared_by_retries_or_with_suspected_nodes() -> None:
     router, connections = company()
     assert send(router, b"a") == "n1"
     assert send(router, b"c", attempts=1) == "n4"
@@ -257,11 +257,11 @@ def test_seeds_are_one_address_a_comma_list_or_an_iterable(
         ("https://a:1", "'https://a:1': the scheme https is not supported: write host:port"),
     ],
 )
-def test_a_seed_that_is_no_address_is_named(seeds: str, message: str) -> None:
+def test_invalid_seed_is_named_in_the_error(seeds: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message):
         parse_seeds(seeds)
 
 
-def test_a_seed_of_another_type_is_named() -> None:
+def test_seed_of_the_wrong_type_raises_type_error() -> None:
     with pytest.raises(TypeError, match="must be a str of the form host:port, got int"):
         parse_seeds(("127.0.0.1", 7001))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""The laws of kvclient._sessions.session."""
+"""Tests of sessions: contexts, watermarks and tokens."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def remember(session: Session, key: bytes, context: bytes, *, partition: int = 0
     session.remember("default", key, partition, context=context, sent=sent)
 
 
-def test_what_was_returned_last_is_sent_next() -> None:
+def test_latest_context_of_a_key_is_recalled() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 1)))
     remember(session, b"k", context_of((1, 2)))
@@ -38,21 +38,21 @@ def test_what_was_returned_last_is_sent_next() -> None:
     assert session.recall("other", b"k", 0) == (b"", b"")
 
 
-def test_an_absent_answer_forgets_nothing() -> None:
+def test_empty_context_does_not_replace_a_known_one() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 1)))
     remember(session, b"k", b"")
     assert session.recall("default", b"k", 0)[0] == context_of((1, 1))
 
 
-def test_an_older_answer_that_comes_late_changes_nothing() -> None:
+def test_late_older_response_changes_nothing() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 5), (2, 2)))
     session.remember("default", b"k", 0, context=context_of((1, 3)), sent=b"")
     assert session.recall("default", b"k", 0) == (context_of((1, 5), (2, 2)), b"")
 
 
-def test_concurrent_answers_are_both_covered_by_what_is_sent() -> None:
+def test_recall_covers_both_of_two_concurrent_responses() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 5)))
     session.remember("default", b"k", 0, context=context_of((2, 7)), sent=b"")
@@ -61,8 +61,8 @@ def test_concurrent_answers_are_both_covered_by_what_is_sent() -> None:
     assert extra_pairs == pack_pairs([(1, 5)])
 
 
-def test_a_single_dot_of_a_later_answer_does_not_stand_for_all_below_it() -> None:
-    # A put with an old explicit context: its answer covers that context and the put, no more.
+def test_single_dot_does_not_cover_lower_counters() -> None:
+    # The response to a put with an old explicit context covers only that context and the put.
     session = session_of()
     remember(session, b"k", context_of((1, 7)))
     session.remember(
@@ -73,15 +73,15 @@ def test_a_single_dot_of_a_later_answer_does_not_stand_for_all_below_it() -> Non
     assert extra_pairs == pack_pairs([(1, 7)])
 
 
-def test_a_single_dot_that_both_answers_have_is_not_asked_for_again() -> None:
+def test_dot_in_both_responses_needs_no_extra_pair() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 1), (2, 9), dots=1))
     session.remember("default", b"k", 0, context=context_of((1, 2), (2, 9), dots=1), sent=b"")
     assert session.recall("default", b"k", 0) == (context_of((1, 2), (2, 9), dots=1), b"")
 
 
-def test_of_answers_that_crossed_the_one_with_single_dots_leads() -> None:
-    # Beside the other they would stand for all below them, which may never have been anywhere.
+def test_context_with_single_dots_is_kept_when_responses_are_concurrent() -> None:
+    # As extra pairs, the dots would require all lower counters, which may never have existed.
     session = session_of()
     remember(session, b"k", context_of((1, 1), (1, 10), dots=1))
     session.remember("default", b"k", 0, context=context_of((1, 1), (2, 5)), sent=b"")
@@ -90,14 +90,14 @@ def test_of_answers_that_crossed_the_one_with_single_dots_leads() -> None:
     assert extra_pairs == pack_pairs([(2, 5)])
 
 
-def test_what_finds_no_room_beside_a_context_is_counted_as_forgotten() -> None:
+def test_extra_pairs_beyond_the_limit_are_counted_as_forgotten() -> None:
     session = session_of(session_partition_pairs=1)
     remember(session, b"k", context_of((1, 5), (2, 5)))
     session.remember("default", b"k", 0, context=context_of((3, 7)), sent=b"")
     assert session.forgotten == 1
 
 
-def test_an_answer_that_covers_what_stood_beside_clears_it() -> None:
+def test_response_that_covers_the_extra_pairs_clears_them() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 5)))
     session.remember("default", b"k", 0, context=context_of((2, 7)), sent=b"")
@@ -105,7 +105,7 @@ def test_an_answer_that_covers_what_stood_beside_clears_it() -> None:
     assert session.recall("default", b"k", 0) == (context_of((1, 5), (2, 8)), b"")
 
 
-def test_an_evicted_context_lives_on_in_the_watermark_of_its_partition() -> None:
+def test_evicted_context_moves_into_its_partitions_watermark() -> None:
     session = session_of(session_keys=1)
     remember(session, b"a", context_of((1, 5)), partition=3)
     remember(session, b"b", context_of((1, 9)), partition=3)
@@ -114,7 +114,7 @@ def test_an_evicted_context_lives_on_in_the_watermark_of_its_partition() -> None
     assert session.recall("default", b"b", 3) == (context_of((1, 9)), b"")
 
 
-def test_the_key_that_was_not_used_for_longest_is_evicted() -> None:
+def test_least_recently_used_key_is_evicted() -> None:
     session = session_of(session_keys=2)
     for key in (b"a", b"b", b"a", b"c"):
         remember(session, key, context_of((1, 1)))
@@ -122,7 +122,7 @@ def test_the_key_that_was_not_used_for_longest_is_evicted() -> None:
     assert not session.recall("default", b"b", 0)[0]
 
 
-def test_past_its_bound_a_watermark_drops_the_stalest_actor_and_counts_it() -> None:
+def test_full_watermark_drops_and_counts_the_least_recently_updated_actor() -> None:
     session = session_of(session_keys=1, session_partition_pairs=2)
     for actor, counter in ((1, 1), (2, 1), (1, 2), (3, 1)):
         remember(session, b"k%d" % actor, context_of((actor, counter)))
@@ -131,9 +131,10 @@ def test_past_its_bound_a_watermark_drops_the_stalest_actor_and_counts_it() -> N
     assert session.forgotten == 1
 
 
-def test_of_one_key_a_watermark_drops_the_oldest_lives() -> None:
+def test_full_watermark_drops_the_oldest_actors_of_a_key_first() -> None:
     session = session_of(session_keys=1, session_partition_pairs=2)
-    remember(session, b"k", context_of((4, 1), (1, 9), (2, 9), (3, 9)))  # the latest writer leads
+    # the latest writer is first
+    remember(session, b"k", context_of((4, 1), (1, 9), (2, 9), (3, 9)))
     remember(session, b"last", context_of((9, 1)))
     assert session.recall("default", b"new", 0)[1] == pack_pairs([(3, 9), (4, 1)])
     assert session.forgotten == 2
@@ -148,7 +149,7 @@ def test_the_watermarks_of_all_partitions_are_bounded_together() -> None:
     assert session.forgotten == 6
 
 
-def test_a_context_of_an_unknown_format_is_sent_back_as_it_is() -> None:
+def test_context_of_an_unknown_format_is_recalled_unchanged() -> None:
     session = session_of(session_keys=1)
     remember(session, b"a", b"\x02odd")
     remember(session, b"a", b"\x02odder")
@@ -157,7 +158,7 @@ def test_a_context_of_an_unknown_format_is_sent_back_as_it_is() -> None:
     assert session.forgotten == 1
 
 
-def test_an_export_resumed_sends_the_same() -> None:
+def test_resumed_session_recalls_the_same_contexts() -> None:
     session = session_of(session_keys=2)
     for number in range(5):
         key = b"k%d" % number
@@ -171,7 +172,7 @@ def test_an_export_resumed_sends_the_same() -> None:
     assert resumed.export() == session.export()
 
 
-def test_a_key_in_a_collection_is_remembered_apart_and_travels_with_it() -> None:
+def test_collection_keys_are_exported_in_token_format_2() -> None:
     session = session_of()
     remember(session, b"k", context_of((1, 3)))
     plain = session.export()
@@ -184,10 +185,10 @@ def test_a_key_in_a_collection_is_remembered_apart_and_travels_with_it() -> None
     with_one, without = (
         zlib.decompress(base64.urlsafe_b64decode(each)) for each in (session.export(), plain)
     )
-    assert (with_one[0], without[0]) == (2, 1)  # 1 is what older clients take
+    assert (with_one[0], without[0]) == (2, 1)  # older clients read only format 1
 
 
-def test_a_watermark_is_resumed_in_its_order() -> None:
+def test_resumed_watermark_keeps_its_order() -> None:
     bounds = {"session_keys": 1, "session_partition_pairs": 2}
     session = session_of(**bounds)
     for key, actor in ((b"a", 5), (b"b", 3), (b"last", 9)):
@@ -197,7 +198,7 @@ def test_a_watermark_is_resumed_in_its_order() -> None:
     assert resumed.recall("default", b"x", 0)[1] == pack_pairs([(5, 1), (3, 1)])
 
 
-def test_an_export_is_never_longer_than_a_resumption_takes() -> None:
+def test_export_evicts_keys_to_fit_the_token_size_limit() -> None:
     session = session_of(session_token_bytes=600)
     for number in range(20):
         remember(session, b"k%d" % number, context_of((1, number + 1)))
@@ -232,7 +233,7 @@ def test_a_damaged_token_is_an_invalid_request(token: str) -> None:
         Session(token)
 
 
-def test_a_token_that_unpacks_to_too_much_is_refused() -> None:
+def test_token_that_decompresses_beyond_the_limit_is_refused() -> None:
     bomb = base64.urlsafe_b64encode(zlib.compress(b"\0" * 10**7)).decode()
     with pytest.raises(InvalidRequest):
         Session(bomb, bounds=Bounds(session_token_bytes=1000))
@@ -256,7 +257,7 @@ PAIRS = st.dictionaries(st.integers(1, 4), st.integers(1, 9), min_size=1)
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"a", b"b", b"c"]), PAIRS), max_size=30))
-def test_what_is_sent_covers_all_that_was_returned(
+def test_recall_covers_every_remembered_context(
     answers: list[tuple[bytes, dict[int, int]]],
 ) -> None:
     session = session_of(session_keys=2)
@@ -274,7 +275,7 @@ def test_what_is_sent_covers_all_that_was_returned(
         assert all(covered[actor] >= counter for actor, counter in expected.items())
 
 
-def test_what_was_never_there_is_remembered_as_that_until_it_is_forgotten() -> None:
+def test_key_verified_as_absent_skips_the_watermark_until_it_is_evicted() -> None:
     session = Session(bounds=Bounds(session_keys=1))
     session.remember("default", b"old", 0, context=context_of((7, 5)), sent=b"")
     session.remember("default", b"k", 0, context=context_of((7, 9)), sent=b"")  # old is evicted
@@ -287,7 +288,7 @@ def test_what_was_never_there_is_remembered_as_that_until_it_is_forgotten() -> N
     assert (session.lost, session.forgotten) == (0, 0)
 
 
-def test_only_what_was_seen_of_the_key_itself_counts_as_lost() -> None:
+def test_renounce_counts_a_loss_only_if_the_keys_context_is_not_covered() -> None:
     session = Session()
     for at, (seen, found) in enumerate((((7, 5), (7, 5)), ((7, 5), (7, 4)), ((7, 5), (8, 9)))):
         key = b"k%d" % at

@@ -1,4 +1,4 @@
-"""What becomes of operations once no node will have their client."""
+"""Tests of pending operations when the nodes reject the client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvclient._transport.auth_check import Rejection
 
 @dataclass
 class FakeEngine:
-    """Operations that wait, and lanes."""
+    """An engine with pending operations and connections in fixed states."""
 
     states: tuple[ConnectionState, ...]
     pending: dict[int, SimpleNamespace] = field(default_factory=dict)
@@ -33,7 +33,7 @@ def operation(number: int, *, may_have_applied: bool = False) -> SimpleNamespace
     )
 
 
-def test_who_is_refused_everywhere_hears_so_at_once():
+def test_rejection_fails_pending_operations_when_no_node_is_ready():
     engine = FakeEngine((ConnectionState.DOWN, ConnectionState.DOWN))
     engine.pending = {1: operation(1), 2: operation(2, may_have_applied=True)}
     rejection = Rejection(engine)
@@ -41,13 +41,13 @@ def test_who_is_refused_everywhere_hears_so_at_once():
     assert engine.ended == {}
     rejection.refused("wrong name or password")
     assert isinstance(engine.ended[1], kvclient.Unauthenticated)
-    assert 2 in engine.pending  # it may have had an effect: what became of it is not known
+    assert 2 in engine.pending  # it may have been applied, so it must not fail as not applied
     engine.pending[3] = operation(3)
     rejection.fail_pending()
     assert 3 in engine.ended
 
 
-def test_while_any_node_takes_them_operations_go_on():
+def test_rejection_is_ignored_while_any_node_is_ready():
     engine = FakeEngine((ConnectionState.DOWN, ConnectionState.READY), {1: operation(1)})
     rejection = Rejection(engine)
     rejection.refused("unknown")

@@ -1,4 +1,4 @@
-"""Large values travel on a stream of their own; without one, on the first."""
+"""Tests that large values use the bulk stream, or the main stream if the node refuses one."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LARGE = bytes(100_000)
 
 
 class Streams:
-    """Notes on which stream of a pair each operation came."""
+    """Records which stream each operation arrived on."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster = cluster
@@ -54,7 +54,7 @@ def single() -> Iterator[FakeCluster]:
     cluster.close()
 
 
-def test_a_large_put_travels_apart_from_small_operations_of_the_same_pair(
+def test_large_puts_use_the_bulk_stream_and_small_operations_the_main_stream(
     single: FakeCluster,
 ) -> None:
     streams = Streams(single)
@@ -75,7 +75,7 @@ def test_a_large_put_travels_apart_from_small_operations_of_the_same_pair(
 
 
 class Held(bytes):
-    """Bytes that are counted for as long as somebody holds them."""
+    """Bytes that count their live instances."""
 
     held = 0
     changed = threading.Condition()
@@ -91,7 +91,7 @@ class Held(bytes):
 
 
 @pytest.mark.parametrize("value", [b"v", LARGE], ids=["small", "large"])
-def test_an_idle_stream_holds_nothing_of_what_it_carried_last(
+def test_idle_stream_does_not_keep_its_last_frame_in_memory(
     single: FakeCluster, monkeypatch: pytest.MonkeyPatch, value: bytes
 ) -> None:
     encode, read = codec.encode_frame, ClientEnd.read
@@ -115,7 +115,7 @@ def test_a_client_without_large_values_opens_no_second_stream(single: FakeCluste
     assert {bulk for _, bulk, _, _ in streams.came} == {False}
 
 
-def test_a_small_operation_passes_large_ones_that_are_held_up(single: FakeCluster) -> None:
+def test_small_operation_is_not_blocked_by_a_stalled_large_one(single: FakeCluster) -> None:
     def script(row: Row) -> Any:
         return Hold() if len(row.value) > 1 else None
 
@@ -132,7 +132,7 @@ def test_a_small_operation_passes_large_ones_that_are_held_up(single: FakeCluste
         assert not thread.is_alive()
 
 
-def test_a_node_that_refuses_the_second_stream_gets_large_values_on_the_first(
+def test_large_values_use_the_main_stream_if_the_bulk_stream_is_refused(
     single: FakeCluster,
 ) -> None:
     node = single.nodes[0]
@@ -157,7 +157,7 @@ def test_a_node_that_refuses_the_second_stream_gets_large_values_on_the_first(
     assert len(refused) == 1
 
 
-def test_a_node_that_died_over_a_large_value_gets_the_next_apart_again(
+def test_bulk_stream_is_reopened_after_a_node_restarts(
     single: FakeCluster,
 ) -> None:
     streams = Streams(single)
@@ -176,7 +176,7 @@ def test_a_node_that_died_over_a_large_value_gets_the_next_apart_again(
     assert {is_bulk for _, is_bulk, _, _ in streams.came} == {True}
 
 
-def test_how_many_operations_wait_at_busy_nodes_is_told(single: FakeCluster) -> None:
+def test_metrics_report_the_operations_queued_on_nodes(single: FakeCluster) -> None:
     node = single.nodes[0]
     with kvclient.Client(single.seeds) as db:
         node.waiting = 7

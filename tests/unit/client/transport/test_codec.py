@@ -1,4 +1,4 @@
-"""The laws of kvclient._transport.codec."""
+"""Tests of encoding and decoding pipeline frames."""
 
 from __future__ import annotations
 
@@ -64,11 +64,11 @@ def test_a_column_is_empty_or_as_long_as_id(rows: list[tuple[bool, str, int]]) -
 @pytest.mark.parametrize(
     ("left_s", "expected_ms"), [(5.0, 4980), (0.1, 90), (0.0005, 1), (-1.0, 1)]
 )
-def test_a_node_gets_a_little_less_time_than_is_left(left_s: float, expected_ms: int) -> None:
+def test_node_timeout_is_slightly_below_the_time_left(left_s: float, expected_ms: int) -> None:
     assert codec.time_left_ms(left_s) == expected_ms
 
 
-def test_empty_columns_of_an_answer_stand_for_defaults() -> None:
+def test_empty_response_columns_decode_as_defaults() -> None:
     waiting = {1: get(1), 2: get(2)}
     answered = codec.read_gets(pb.GetResults(id=[1, 2], value=[b"a", b""]), waiting)
     assert [operation.value for operation in answered] == [b"a", b""]
@@ -81,12 +81,12 @@ def test_an_absent_key_is_not_an_empty_value() -> None:
     assert (first.value, second.value) == (b"", None)
 
 
-def test_an_answer_that_nobody_waits_for_is_left_alone() -> None:
+def test_response_to_an_unknown_id_is_ignored() -> None:
     assert codec.read_gets(pb.GetResults(id=[9], value=[b"x"]), {}) == []
     assert codec.read_puts(pb.PutResults(id=[9]), {}) == []
 
 
-def test_an_answer_that_contradicts_itself_is_refused() -> None:
+def test_inconsistent_response_raises_and_completes_no_operation() -> None:
     unanswered = {1: get(1), 2: get(2), 3: put(3), 4: put(4)}
     with pytest.raises(codec.DECODE_ERRORS):
         codec.read_gets(pb.GetResults(id=[1, 2], value=[b"x"]), unanswered)
@@ -95,7 +95,7 @@ def test_an_answer_that_contradicts_itself_is_refused() -> None:
     assert list(unanswered) == [1, 2, 3, 4], "else nobody would ask again"
 
 
-def test_a_record_tells_siblings_votes_and_confidence() -> None:
+def test_record_includes_siblings_votes_and_confidence() -> None:
     operation = get(1, flags=GET_EXPLAIN)
     results = pb.GetResults(id=[1], value=[b"a"], confidence=[pb.VOTED])
     detail = results.details.add(id=1, repair_failed=True)
@@ -119,7 +119,7 @@ def test_a_record_tells_siblings_votes_and_confidence() -> None:
 
 
 def siblings(*found: pb.Sibling) -> Operation:
-    """Return a get that was answered with what a keyspace leaves to its clients."""
+    """Return a get whose response has siblings for the client to merge."""
     operation = get(1)
     results = pb.GetResults(id=[1], value=[b"the winner's"], confidence=[pb.SIBLINGS])
     results.details.add(id=1, siblings=found)
@@ -127,7 +127,7 @@ def siblings(*found: pb.Sibling) -> Operation:
     return operation
 
 
-def test_a_deletion_beside_a_value_is_told_and_nothing_to_merge() -> None:
+def test_tombstone_sibling_is_reported_but_needs_no_merge() -> None:
     operation = siblings(pb.Sibling(value=b"the winner's"), pb.Sibling(tombstone=True))
     assert codec.live_values(operation) == ()
     record = codec.record_of(operation)
@@ -135,18 +135,18 @@ def test_a_deletion_beside_a_value_is_told_and_nothing_to_merge() -> None:
     assert [one.value for one in record.siblings] == [b"the winner's", None]
 
 
-def test_a_value_that_was_left_out_is_not_an_empty_one() -> None:
+def test_omitted_sibling_value_is_none_and_not_empty() -> None:
     found = [codec.sibling_of(pb.Sibling(left_out=is_left_out)) for is_left_out in (True, False)]
     assert [(one.value, one.is_tombstone) for one in found] == [(None, False), (b"", False)]
 
 
-def test_values_to_merge_come_once_each_and_the_newest_first() -> None:
+def test_values_to_merge_are_distinct_and_newest_first() -> None:
     found = [pb.Sibling(value=value, timestamp=at) for at, value in enumerate((b"a", b"b", b"a"))]
     assert codec.live_values(siblings(*found)) == (b"a", b"b")
     assert codec.live_values(siblings(found[0], found[2])) == ()
 
 
-def test_an_owner_that_accepted_one_version_after_another_counts_for_the_newer() -> None:
+def test_owner_with_several_votes_counts_for_the_newest_version() -> None:
     versions = [(3, 9, 5), (1, 10, 5), (1, 9, 5), (2, 1, 4)]
     siblings = [
         codec.sibling_of(pb.Sibling(actor=actor, counter=counter, timestamp=stamp))
@@ -159,7 +159,7 @@ def test_an_owner_that_accepted_one_version_after_another_counts_for_the_newer()
     assert codec.votes_of(votes, siblings) == {n: actor + dot for n, dot in newest.items()}
 
 
-def test_acknowledging_nodes_are_numbers_of_two_bytes() -> None:
+def test_acked_node_numbers_decode_from_two_bytes_each() -> None:
     assert codec.acked_numbers(b"\x01\x00\x00\x01") == (1, 256)
 
 
@@ -170,29 +170,29 @@ def test_a_failure_of_an_unknown_code_counts_as_internal() -> None:
 
 
 def read_of(*siblings: pb.Sibling, context: bytes = b"shown", merged: bytes = b"") -> Operation:
-    """Return an answered get of the first sibling's value."""
+    """Return a finished get whose value is that of the first sibling."""
     detail = pb.Detail(id=1, siblings=siblings, merged=merged)
     results = pb.GetResults(id=[1], value=[siblings[0].value], context=[context], details=[detail])
     (operation,) = codec.read_gets(results, {1: get(1)})
     return operation
 
 
-def test_a_record_tells_what_its_value_covers_apart_from_what_all_siblings_do() -> None:
+def test_record_has_separate_contexts_for_its_value_and_for_all_siblings() -> None:
     operation = read_of(pb.Sibling(value=b"a"), pb.Sibling(value=b"b"), merged=b"all")
     record = codec.record_of(operation)
     assert record is not None
     assert (record.context, record.merged) == (b"shown", b"all")
-    assert operation.seen == b"all"  # what its session has to find again
+    assert operation.seen == b"all"  # the session records the context of all siblings
 
 
-def test_nobody_has_merged_a_sibling_that_was_not_told() -> None:
+def test_merged_context_does_not_cover_an_omitted_sibling() -> None:
     operation = read_of(pb.Sibling(value=b"a"), pb.Sibling(left_out=True), merged=b"all")
     record = codec.record_of(operation)
     assert record is not None
     assert record.merged == record.context == b"shown"
 
 
-def test_one_context_does_for_both_where_nothing_is_hidden_and_with_an_older_node() -> None:
+def test_merged_context_defaults_to_the_records_context() -> None:
     for operation in (get(1), read_of(pb.Sibling(value=b"a"), pb.Sibling(value=b"b"))):
         if not operation.value:
             results = pb.GetResults(id=[1], value=[b"a"], context=[b"shown"])

@@ -1,4 +1,4 @@
-"""What nodes list of conflicts becomes one list, whatever the order of nodes and pages."""
+"""Tests that the nodes' conflict lists merge into one, in any order of nodes and pages."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def dots(conflict: Conflict) -> list[str]:
     return [one.dot[-1] for one in conflict.siblings]
 
 
-def test_open_ones_come_first_each_key_once_with_what_all_hold() -> None:
+def test_open_conflicts_come_first_and_are_merged_by_key() -> None:
     pages = [
         [opened(b"b", 1, 2, votes="n1=0")],
         [settled(b"a", 9), opened(b"b", 2, 3, votes="n2=1")],
@@ -47,14 +47,14 @@ def test_open_ones_come_first_each_key_once_with_what_all_hold() -> None:
     assert (second.key, second.is_open, second.settled_ms) == (b"a", False, 5)
 
 
-def test_an_owners_vote_is_for_the_newest_that_it_voted_for_on_whichever_page() -> None:
+def test_owners_vote_counts_for_its_newest_version_across_pages() -> None:
     pages = [[opened(b"b", 2, 3, votes="n1=0")], [opened(b"b", 1, 3, votes="n1=0 n1=1 n2=1")]]
     for order in itertools.permutations(pages):
         (found,) = merged_conflicts(order)
         assert {node: dot[-1] for node, dot in found.votes.items()} == {"n1": "1", "n2": "3"}
 
 
-def test_of_two_that_lead_somewhere_the_one_with_most_votes_leads() -> None:
+def test_combined_votes_decide_when_nodes_name_different_leaders() -> None:
     behind, ahead = opened(b"b", 1, 2, votes="n1=1"), opened(b"b", 1, 2, votes="n1=0 n2=0 n3=1")
     behind.siblings[1].won = ahead.siblings[0].won = True
     for order in itertools.permutations([[behind], [ahead]]):
@@ -62,7 +62,7 @@ def test_of_two_that_lead_somewhere_the_one_with_most_votes_leads() -> None:
         assert [one.has_won for one in found.siblings] == [True, False]
 
 
-def test_who_leads_at_some_node_leads_in_whatever_order_nodes_are_asked() -> None:
+def test_leader_named_by_one_node_is_kept_in_any_order() -> None:
     leads = opened(b"b", 1, 2)
     leads.siblings[0].won = True
     for order in itertools.permutations([[leads], [opened(b"b", 1, 2)]]):
@@ -78,19 +78,19 @@ def test_the_losers_of_one_settlement_are_one_conflict() -> None:
     assert (found.winner.value, found.winner.has_won) == (b"v1", True)
 
 
-def test_a_version_that_was_logged_again_is_listed_as_of_the_first_time() -> None:
+def test_version_logged_several_times_has_the_earliest_time() -> None:
     pages = [[settled(b"a", 8, ms=9)], [settled(b"a", 8, ms=5)], [settled(b"a", 8, ms=7)]]
     for order in itertools.permutations(pages):
         (found,) = merged_conflicts(order)
         assert found.settled_ms == 5
 
 
-def test_what_another_node_still_holds_is_open_alone() -> None:
+def test_conflict_still_open_on_one_node_is_not_listed_as_settled() -> None:
     (found,) = merged_conflicts([[settled(b"a", 2)], [opened(b"a", 1, 2)]])
     assert found.is_open
 
 
-def test_whoever_still_holds_the_winner_tells_its_value() -> None:
+def test_winners_value_comes_from_any_node_that_still_has_it() -> None:
     pages = [[settled(b"a", 2, is_held=False)], [settled(b"a", 3)]]
     for order in itertools.permutations(pages):
         (found,) = merged_conflicts(order)

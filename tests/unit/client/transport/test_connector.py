@@ -1,5 +1,4 @@
-"""The laws of kvclient._transport.connector: who shares an attempt to connect, and how long each
-waits."""
+"""Tests of how callers share the first connection attempt, and how long each waits."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from kvclient.bounds import BOUNDS
 
 
 class FakeCluster(ClusterConnection):
-    """A connection, of which only the end matters."""
+    """A connection that only records whether it was closed."""
 
     def __init__(self) -> None:
         self.is_closed = False
@@ -26,7 +25,7 @@ class FakeCluster(ClusterConnection):
 
 
 class Attempts:
-    """Attempts to connect: each ends as the test says."""
+    """Replaces `connect` with attempts whose results the test sets."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.made: list[asyncio.Future[Any]] = []
@@ -49,7 +48,7 @@ def after(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
-def test_all_share_one_attempt_and_leave_it_when_their_own_time_is_over(
+def test_callers_share_one_attempt_and_each_times_out_separately(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -68,7 +67,7 @@ def test_all_share_one_attempt_and_leave_it_when_their_own_time_is_over(
     asyncio.run(test())
 
 
-def test_an_attempt_that_nobody_waits_for_is_given_up(
+def test_attempt_is_cancelled_when_no_caller_waits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -81,7 +80,7 @@ def test_an_attempt_that_nobody_waits_for_is_given_up(
     asyncio.run(test())
 
 
-def test_what_an_attempt_met_is_told_to_all_and_the_next_call_makes_another(
+def test_failed_attempt_fails_all_callers_and_the_next_call_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -100,7 +99,7 @@ def test_what_an_attempt_met_is_told_to_all_and_the_next_call_makes_another(
     asyncio.run(test())
 
 
-def test_who_has_time_left_when_an_attempt_has_none_makes_another(
+def test_caller_with_time_left_starts_a_new_attempt_after_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -118,7 +117,7 @@ def test_who_has_time_left_when_an_attempt_has_none_makes_another(
     asyncio.run(test())
 
 
-def test_the_loop_of_the_first_attempt_is_the_only_one_unless_that_fails(
+def test_connector_belongs_to_the_first_event_loop_unless_its_attempt_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def foreign(calls: Connector) -> None:
@@ -147,7 +146,9 @@ def test_the_loop_of_the_first_attempt_is_the_only_one_unless_that_fails(
     asyncio.run(test())
 
 
-def test_it_is_closed_in_its_own_loop_or_when_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_from_another_loop_works_only_after_the_own_loop_has_closed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def connected() -> Connector:
         attempts, calls = Attempts(monkeypatch), new()
         waiting = asyncio.create_task(calls.until(after(60)))
@@ -166,7 +167,7 @@ def test_it_is_closed_in_its_own_loop_or_when_that_is_gone(monkeypatch: pytest.M
         asyncio.run(calls.until(0))
 
 
-def test_after_close_nobody_waits_and_no_connection_comes_into_being(
+def test_close_cancels_the_attempt_and_fails_waiting_callers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:
@@ -183,7 +184,7 @@ def test_after_close_nobody_waits_and_no_connection_comes_into_being(
     asyncio.run(test())
 
 
-def test_a_connection_that_was_made_is_closed_and_no_longer_given_to_anybody(
+def test_close_closes_the_connection_and_rejects_later_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:

@@ -1,4 +1,4 @@
-"""What a client shows, by its caller's words or the environment."""
+"""Tests of how a client chooses its credentials from its arguments and the environment."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.delenv(name, raising=False)
 
 
-def test_without_a_word_all_is_said_in_clear():
+def test_plaintext_is_the_default():
     assert make_tls(None, None, None) is None
 
 
-def test_a_folder_has_the_administrators_certificate_or_a_users(monkeypatch):
+def test_certificate_directory_supplies_the_admin_or_the_named_user(monkeypatch):
     assert [file.name for file in make_tls("c", None, None).files] == [
         "ca.crt",
         "admin.crt",
@@ -41,7 +41,7 @@ def test_a_folder_has_the_administrators_certificate_or_a_users(monkeypatch):
     assert str(make_tls("c", None, None).files[1]) == "c/admin.crt"
 
 
-def test_what_contradicts_itself_is_refused():
+def test_contradictory_or_incomplete_arguments_are_refused():
     tls = kvclient.TLS("c/ca.crt")
     assert make_tls(tls, None, None) is tls
     with pytest.raises(kvclient.InvalidRequest, match="omit user= and password="):
@@ -81,7 +81,7 @@ def test_a_kubernetes_secret_is_used_only_if_no_user_is_named():
         make_tls("c", "shop", None)
 
 
-def test_with_a_password_the_authoritys_certificate_is_enough():
+def test_password_login_needs_only_the_ca_certificate():
     tls = make_tls("c", "ada", "secret")
     assert [file.name for file in tls.files] == ["ca.crt"]
     assert tls.authorization == "Basic YWRhOnNlY3JldA=="

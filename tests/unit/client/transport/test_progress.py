@@ -1,4 +1,4 @@
-"""The laws of kvclient._transport.progress, and whom a stream asks whether he is there."""
+"""Tests of progress tracking for large messages, and of the pings that accompany it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LARGE = bytes(100_000)
 
 
 class FakeConnection:
-    """Keeps what is written until the test has it taken."""
+    """A stream whose written bytes stay unaccepted until the test lowers `kept`."""
 
     def __init__(self) -> None:
         self.heard_at = 0.0
@@ -45,7 +45,7 @@ def written(stream: FakeConnection, *messages: bytes) -> TransferProgress:
     return signs
 
 
-def test_a_large_message_gives_signs_as_long_as_it_is_being_taken() -> None:
+def test_accepted_bytes_of_a_large_message_count_as_activity() -> None:
     stream = FakeConnection()
     signs = written(stream, LARGE)
     assert signs.last_at(1.0) == 0.0
@@ -55,14 +55,14 @@ def test_a_large_message_gives_signs_as_long_as_it_is_being_taken() -> None:
     assert signs.last_at(5.0) == 4.0
 
 
-def test_whoever_takes_nothing_more_gives_no_sign() -> None:
+def test_stalled_large_message_shows_no_new_activity() -> None:
     stream = FakeConnection()
     signs = written(stream, LARGE)
     stream.kept = 60_000
     assert [signs.last_at(float(now)) for now in range(1, 4)] == [1.0, 1.0, 1.0]
 
 
-def test_that_small_messages_are_taken_is_no_sign() -> None:
+def test_accepted_bytes_of_small_messages_do_not_count_as_activity() -> None:
     stream = FakeConnection()
     signs = written(stream, b"small", b"small")
     stream.kept = 0
@@ -74,14 +74,14 @@ def test_that_small_messages_are_taken_is_no_sign() -> None:
     assert signs.last_at(3.0) == 2.0
 
 
-def test_whatever_comes_is_a_sign() -> None:
+def test_received_bytes_count_as_activity() -> None:
     stream = FakeConnection()
     signs = written(stream)
     stream.heard_at = 7.0
     assert signs.last_at(9.0) == 7.0
 
 
-def test_a_node_that_need_not_speak_by_itself_is_asked_whether_it_is_there() -> None:
+def test_main_stream_is_pinged_while_only_the_bulk_stream_is_active() -> None:
     async def test() -> None:
         owner: Any = SimpleNamespace(engine=None)
         stream = NodeStream(owner, "n1", number=1, address="n1:1", bounds=BOUNDS)
@@ -91,7 +91,7 @@ def test_a_node_that_need_not_speak_by_itself_is_asked_whether_it_is_there() -> 
         stream._bulk = SimpleNamespace(last_sign_at=lambda _: beside.heard_at)  # type: ignore[assignment]
         connection.queue(Operation("default", b"k", is_put=False), 1.0)
         connection.listen(1.15)
-        assert first.nudges == 0  # it owes an answer, and says by itself that it lives
+        assert first.nudges == 0  # with a small request outstanding, the node sends heartbeats
         beside.heard_at = 1.2
         assert connection.listen(1.21) == (0.0, 1.2)
         connection.listen(1.25)
@@ -106,7 +106,7 @@ def test_a_node_that_need_not_speak_by_itself_is_asked_whether_it_is_there() -> 
 
 
 @pytest.mark.parametrize("comes", [True, False])
-def test_an_answer_to_an_earlier_question_counts_too(comes: bool) -> None:
+def test_probe_accepts_the_reply_to_an_earlier_ping(comes: bool) -> None:
     class Slow(FakeConnection):
         async def ping(self) -> None:
             self.heard_at += comes

@@ -1,4 +1,4 @@
-"""What nodes say of their cluster, as values."""
+"""Tests of decoding the `Topology` message."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from kvproto import kv_pb2 as pb
     ],
     ids=["not-a-power-of-two", "none", "short-walk"],
 )
-def test_a_topology_that_contradicts_itself_is_refused(message: pb.Topology) -> None:
+def test_inconsistent_topology_is_refused(message: pb.Topology) -> None:
     with pytest.raises(ValueError, match="partitions"):
         topology_of(message)
 
 
-def test_a_topology_names_each_partitions_nodes_in_order() -> None:
+def test_topology_has_a_preference_list_per_partition() -> None:
     message = pb.Topology(partitions=2, walk_length=2, walk=[1, 2, 2, 1], epoch=4)
     topology = topology_of(message)
     assert topology.walks == ((1, 2), (2, 1))
