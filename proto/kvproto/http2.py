@@ -348,7 +348,7 @@ class Connection:
                 self._take_headers(kind, flags, payload)
             case Kind.RST_STREAM:
                 code = _RESET_CODES.get(number(payload), Code.INTERNAL)
-                self._set_status(Status(code, "the peer reset the stream"))
+                self._set_status(Status(code, "the peer aborted the stream"))
             case Kind.SETTINGS if not flags & ACK:
                 self._take_settings(settings(payload))
             case Kind.PING:
