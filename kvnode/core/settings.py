@@ -1,6 +1,6 @@
-"""The bounds of a node that an operator may set, under `[limits]` in cluster.toml.
+"""The node settings that an operator can change under `[limits]` in cluster.toml.
 
-All others are in kvnode.core.constants. Test: tests/unit/core/test_constants.py.
+Limits that cannot be changed are in kvnode.core.constants.
 """
 
 from __future__ import annotations
@@ -18,375 +18,405 @@ def _limit(default: float, *, unit: str, low: float, high: float, doc: str) -> A
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The settable bounds and times of a node, `[limits]` in cluster.toml."""
+    """A node's configurable sizes, rates and timeouts: the `[limits]` table of cluster.toml."""
 
     value_bytes: int = _limit(
         1 << 20,
         unit="bytes",
         low=1,
         high=16 << 20,
-        doc="Largest value. Raising it makes one operation hold memory and links for longer.",
+        doc="Maximum size of a value. With a higher limit, a single operation can occupy "
+        "memory and connections for longer.",
     )
     timeout_ms: int = _limit(
         5_000,
         unit="ms",
         low=10,
         high=CLIENT_TIMEOUT_MS_MAX,
-        doc="Deadline of a request that names none.",
+        doc="Timeout for a request that does not specify one.",
     )
     max_skew_ms: int = _limit(
         60_000,
         unit="ms",
         low=100,
         high=3_600_000,
-        doc="A client's write stamped further ahead than this is refused, and no frame raises a "
-        "node's clock beyond it. A node that differs by more from most of its reachable peers "
-        "stops coordinating. Tombstones are kept for at least as long.",
+        doc="Maximum clock skew. A write whose timestamp is further in the future is "
+        "refused, and no message advances a node's clock by more. A node whose clock "
+        "differs by more than this from most of its reachable peers stops coordinating "
+        "requests. Tombstones are kept for at least this long.",
     )
     repair_wait_ms: int = _limit(
         50,
         unit="ms",
         low=0,
         high=10_000,
-        doc="How long a read waits for stale replicas to be mended before it answers. 0: never "
-        "wait, and give up monotonic quorum reads.",
+        doc="How long a read waits for read repair before it returns. With 0, reads never "
+        "wait, and quorum reads are no longer monotonic.",
     )
     widen_after_ms: int = _limit(
         100,
         unit="ms",
         low=1,
         high=60_000,
-        doc="A read asks one more owner when those it asked take longer than usual, and after this "
-        "long in any case, if `hedge_share` allows it. Lower: less tail latency, more load.",
+        doc="Longest delay before a speculative read. A read contacts one more replica when "
+        "the others are slower than usual, and at the latest after this time, if "
+        "`hedge_share` allows it. A lower value reduces tail latency and adds load.",
     )
     hedge_share: float = _limit(
         0.05,
         unit="share",
         low=0,
         high=1,
-        doc="Extra requests that reads may spend on owners that are later than usual, as a share "
-        "of all reads. Higher: less tail latency, more load. 0: wait for them.",
+        doc="Budget for speculative reads, as a fraction of all reads. A higher value "
+        "reduces tail latency and adds load. With 0, reads wait for slow replicas.",
     )
     conflict_wait_ms: int = _limit(
         300,
         unit="ms",
         low=1,
         high=60_000,
-        doc="How long a read of concurrent versions waits for silent owners before it answers "
-        "provisionally.",
+        doc="How long a read that finds concurrent versions waits for the remaining replicas "
+        "before it returns a provisional result.",
     )
     operations_in_flight: int = _limit(
         65_536,
         unit="operations",
         low=16,
         high=1 << 22,
-        doc="Operations that one node coordinates at a time; beyond it clients get Overloaded.",
+        doc="Maximum number of operations that a node coordinates at once. Further requests "
+        "fail with Overloaded.",
     )
     operations_running: int = _limit(
         1_024,
         unit="operations",
         low=1,
         high=1 << 20,
-        doc="Clients' operations that a node works on at a time; others wait. Higher: larger "
-        "batches, and each takes longer. Past about a thousand nothing more is done a second.",
+        doc="Number of client operations that a node processes at once; the others wait in a "
+        "queue. A higher value gives larger batches and higher latency. Throughput does "
+        "not improve beyond about 1,000.",
     )
     operations_waiting: int = _limit(
         32_768,
         unit="operations",
         low=0,
         high=1 << 20,
-        doc="Operations that wait for their turn at a node; one client may hold half of what is "
-        "free. Beyond it they get Overloaded at once.",
+        doc="Size of a node's queue of waiting operations. One client can use half of the "
+        "free space. When the queue is full, requests fail immediately with Overloaded.",
     )
     waiting_target_ms: int = _limit(
         500,
         unit="ms",
         low=1,
         high=60_000,
-        doc="While what waits would take longer than this, for longer than this, a node lets in "
-        "only what it can begin within it. Higher: larger bursts are taken; under overload all "
-        "wait longer. Keep it well below the time-outs of clients.",
+        doc="Target for queueing delay. When the expected delay has exceeded the target for "
+        "this long, the node admits only the requests that it can start within the "
+        "target. A higher value absorbs larger bursts, but increases latency under "
+        "overload. Keep it well below the clients' timeouts.",
     )
     bulk_running: int = _limit(
         16,
         unit="operations",
         low=1,
         high=65_536,
-        doc="Writes of values above `bulk_bytes` that a node works on at a time while there are no "
-        "small operations (else it is one at a time); as many times 64 wait. No more than, with "
-        "`value_bytes` each, fill half of `outbox_bytes`.",
+        doc="Number of writes larger than `bulk_bytes` that a node processes at once. While "
+        "there are also small operations, it processes one at a time. Up to 64 times as "
+        "many can wait. The number is capped so that values of `value_bytes` fill at "
+        "most half of `outbox_bytes`.",
     )
     operations_per_client: int = _limit(
         16_384,
         unit="operations",
         low=1,
         high=1 << 20,
-        doc="Unanswered operations of one client stream; beyond it that client gets Overloaded.",
+        doc="Maximum number of outstanding operations on one client stream. Further requests "
+        "from that client fail with Overloaded.",
     )
     client_bytes: int = _limit(
         128 << 20,
         unit="bytes",
         low=4 << 20,
         high=1 << 40,
-        doc="Frames of one client stream that are not answered yet; beyond it that client gets "
-        "Overloaded. Counted by the frame, and given back as its operations are answered.",
+        doc="Maximum size of the outstanding requests on one client stream. Further requests "
+        "from that client fail with Overloaded. The size is counted per frame, and "
+        "released as the frame's operations complete.",
     )
     clients_bytes: int = _limit(
         256 << 20,
         unit="bytes",
         low=64 << 20,
         high=1 << 40,
-        doc="Requests of all clients that are not answered yet, and as much again of answers that "
-        "they have not read yet. One client may have as much of each as is left free; beyond it "
-        "that client gets Overloaded. Besides, each stream may have one answer of any size. "
-        "Partly received messages may take as much again; beyond that a connection is closed.",
+        doc="Memory for the outstanding requests of all clients together. The same amount is "
+        "allowed for responses that clients have not read yet. One client can use as "
+        "much of each as remains free, and then gets Overloaded; each stream can always "
+        "hold one response of any size. Partly received messages have a third budget of "
+        "this size, and exceeding it closes a connection.",
     )
     client_beat_ms: int = _limit(
         50,
         unit="ms",
         low=5,
         high=1_000,
-        doc="A client that waits for an answer hears from its node in every second of these "
-        "periods at least. Higher: fewer frames; above 80 clients may take a busy node for dead.",
+        doc="Heartbeat interval towards clients. A client with outstanding requests receives "
+        "a frame at least every two intervals. A higher value sends fewer frames, but "
+        "above 80 ms clients may consider a busy node dead.",
     )
     client_streams: int = _limit(
         1_024,
         unit="streams",
         low=1,
         high=65_536,
-        doc="Pipeline streams that one node serves; one more is refused.",
+        doc="Maximum number of client Pipeline streams on one node. Further streams are refused.",
     )
     outbox_bytes: int = _limit(
         64 << 20,
         unit="bytes",
         low=1 << 20,
         high=1 << 32,
-        doc="Unsent bytes towards one peer or one client. Past three quarters of it reads are "
-        "refused; beyond it that peer counts as unreachable for new operations, and that "
-        "client's stream is ended.",
+        doc="Size of the send buffer for each peer or client. Above three quarters of it, "
+        "reads are refused. When it is full, a peer counts as unreachable for new "
+        "operations, and a client's stream is closed.",
     )
     frame_operations: int = _limit(
         1_024,
         unit="operations",
         low=1,
         high=FRAME_OPERATIONS_MAX,
-        doc="Operations in one frame that this node sends.",
+        doc="Maximum number of operations in a frame that this node sends.",
     )
     frame_bytes: int = _limit(
         4 << 20,
         unit="bytes",
         low=64 << 10,
         high=32 << 20,
-        doc="Payload of one frame that this node sends; a larger value travels alone.",
+        doc="Maximum payload of a frame that this node sends. A larger value is sent in a "
+        "frame of its own.",
     )
     bulk_bytes: int = _limit(
         64 << 10,
         unit="bytes",
         low=1 << 10,
         high=16 << 20,
-        doc="Values above this travel on the bulk stream, so that they never delay small ones.",
+        doc="Values larger than this are sent on a separate bulk stream, so that they do not "
+        "delay small operations.",
     )
     flush_after_ms: float = _limit(
         4,
         unit="ms",
         low=0,
         high=100,
-        doc="How long an operation may wait in an outbox for company, or half as long as answers "
-        "take on the stream just now, up to 25 ms, if that is longer. It leaves at once when the "
-        "outbox holds half of all that is in flight.",
+        doc="How long an operation can wait in a send buffer to be batched with others. If "
+        "half of the stream's current response time is longer, that applies instead, up "
+        "to 25 ms. The buffer is sent immediately when it holds half of the operations "
+        "in flight.",
     )
     heartbeat_ms: int = _limit(
         200,
         unit="ms",
         low=10,
         high=10_000,
-        doc="Between heartbeats on an idle link. Lower: silence is noticed sooner, more frames.",
+        doc="Heartbeat interval on an idle connection between nodes. A lower value detects "
+        "failures sooner and sends more frames.",
     )
     silence_ms: int = _limit(
         1_000,
         unit="ms",
         low=50,
         high=60_000,
-        doc="A peer from which no answer came for this long counts as unreachable; on a link that "
-        "often loses or delays frames up to 1.75 times as long.",
+        doc="A peer that has not responded for this long counts as unreachable. On a "
+        "connection that often loses or delays frames, the timeout grows by a factor of "
+        "up to 1.75.",
     )
     failover_ms: int = _limit(
         200,
         unit="ms",
         low=10,
         high=60_000,
-        doc="A peer that owes answers and says nothing for this long (more on a link that is often "
-        "late) is gone around at once; a node whose store takes nothing for this long sees to it "
-        "itself. Lower: pauses cost less, more requests are sent twice.",
+        doc="Requests are rerouted around a peer that has outstanding requests and has sent "
+        "nothing for this long (longer on a connection that is often slow). A node also "
+        "routes around itself when its storage stalls for this long. A lower value hides "
+        "pauses better, but sends more requests twice.",
     )
     reconnect_ms: int = _limit(
         200,
         unit="ms",
         low=10,
         high=200,
-        doc="Longest pause between two attempts to reach a peer.",
+        doc="Maximum delay between attempts to reconnect to a peer.",
     )
     hint_bytes: int = _limit(
         1 << 30,
         unit="bytes",
         low=0,
         high=1 << 44,
-        doc="Hints that this node keeps for owners that are away. Full: it stands in for nobody, "
-        "and what the owners miss is left to anti-entropy. 0: no hints.",
+        doc="Disk space for hints that this node stores for unreachable replicas. When it is "
+        "full, the node stops acting as a fallback, and anti-entropy repairs the missed "
+        "writes. A value of 0 disables hinted handoff.",
     )
     hint_age_ms: int = _limit(
         10_800_000,
         unit="ms",
         low=1_000,
         high=1 << 40,
-        doc="After this long a hint is given up, once w owners are found to hold it.",
+        doc="A hint older than this is dropped, once w replicas are confirmed to have the write.",
     )
     hint_rate: int = _limit(
         2_000,
         unit="hints/s",
         low=1,
         high=1_000_000,
-        doc="Hints that this node delivers in a second while it also serves clients; an idle node "
-        "delivers four times as many.",
+        doc="Rate of hint delivery while the node serves clients. An idle node delivers "
+        "hints four times as fast.",
     )
     hint_window: int = _limit(
         128,
         unit="hints",
         low=1,
         high=4_096,
-        doc="Hints on their way to one owner at a time; a quarter of it while clients are served.",
+        doc="Maximum number of hints in flight to one replica. While the node serves "
+        "clients, the limit is a quarter of this.",
     )
     exchange_interval_ms: int = _limit(
         10_000,
         unit="ms",
         low=100,
         high=86_400_000,
-        doc="Between two comparisons of all partitions with one peer. Lower: what hints and reads "
-        "did not mend is found sooner; one line of some 30 bytes for each partition each time.",
+        doc="Interval between anti-entropy rounds with each peer. A lower value finds "
+        "differences sooner that hints and read repair have missed. Each round sends "
+        "about 30 bytes per partition.",
     )
     exchange_grace_ms: int = _limit(
         1_000,
         unit="ms",
         low=0,
         high=60_000,
-        doc="How long keys must differ without a change before they are mended, so that writes "
-        "under way are left alone. Lower: sooner equal, more needless repairs under load.",
+        doc="How long keys must differ, without changing, before anti-entropy repairs them. "
+        "The delay avoids repairing writes that are still in flight. A lower value "
+        "converges sooner, but causes more needless repairs under load.",
     )
     exchange_keys_per_s: int = _limit(
         2_000,
         unit="keys/s",
         low=1,
         high=1_000_000,
-        doc="Keys that one node mends in a second for exchanges that it asked for. Higher: sooner "
-        "equal after an absence, and slower clients meanwhile.",
+        doc="Rate at which a node repairs keys in the anti-entropy exchanges that it starts. "
+        "A higher value converges sooner after an outage, but slows down clients in the "
+        "meantime.",
     )
     exchange_window: int = _limit(
         128,
         unit="keys",
         low=1,
         high=65_536,
-        doc="Keys that one node mends at a time for exchanges that it asked for.",
+        doc="Number of keys that a node repairs at once in the anti-entropy exchanges that "
+        "it starts.",
     )
     transfer_bytes_per_s: int = _limit(
         32 << 20,
         unit="bytes/s",
         low=1 << 10,
         high=1 << 40,
-        doc="Whole records that one node takes in a second for partitions of which it has hardly "
-        "anything: as a newcomer, or after its disk was lost. While clients are served it is far "
-        "less, whatever this says.",
+        doc="Maximum rate at which a node receives streamed partitions, when it joins or "
+        "after it has lost its disk. While the node serves clients, the actual rate is "
+        "much lower.",
     )
     scrub_bytes_per_s: int = _limit(
         1 << 20,
         unit="bytes/s",
         low=0,
         high=1 << 40,
-        doc="Records that are read in the background to verify their checksums, and the blocks of "
-        "the disk under them. Higher: rot is found sooner, more reads of the disk. 0: never.",
+        doc="Rate at which the background scrub reads records to verify their checksums and "
+        "disk blocks. A higher value finds corruption sooner and reads the disk more. A "
+        "value of 0 disables the scrub.",
     )
     settle_after_ms: int = _limit(
         10_000,
         unit="ms",
         low=100,
         high=86_400_000,
-        doc="How long all owners must report the same concurrent versions and votes before the "
-        "losers go to the conflict log. Keep it above the deadlines of clients: a write that is "
-        "under way for longer may still bring a vote that could have decided otherwise.",
+        doc="How long all replicas must report the same concurrent versions and votes before "
+        "the losing versions move to the conflict log. Keep it above the clients' "
+        "timeouts, because a write that is still in flight could add a vote that changes "
+        "the outcome.",
     )
     settle_keys_per_s: int = _limit(
         500,
         unit="keys/s",
         low=1,
         high=1_000_000,
-        doc="Open conflicts that one node looks at in a second; a quarter while clients are "
-        "served. Higher: sooner settled after many conflicts, and slower clients meanwhile.",
+        doc="Rate at which a node examines open conflicts; a quarter of this while it serves "
+        "clients. A higher value settles a backlog of conflicts sooner, but slows down "
+        "clients in the meantime.",
     )
     settle_window: int = _limit(
         32,
         unit="keys",
         low=1,
         high=1_024,
-        doc="Conflicts that one node is settling at a time. Each may hold a whole record in "
-        "memory, as many times as it has owners that differ.",
+        doc="Number of conflicts that a node settles at once. Each can hold one whole record "
+        "in memory for every replica that differs.",
     )
     conflict_log_ms: int = _limit(
         604_800_000,
         unit="ms",
         low=60_000,
         high=1 << 40,
-        doc="How long a version that lost a conflict can be looked up: seven days.",
+        doc="How long the conflict log keeps a version that lost a conflict. The default is "
+        "seven days.",
     )
     conflict_log_bytes: int = _limit(
         256 << 20,
         unit="bytes",
         low=0,
         high=1 << 44,
-        doc="Versions that one node keeps in its conflict log. Nearly full: the oldest go after an "
-        "hour. Full: no conflict of its keys is settled; nothing is lost. 0: none ever is.",
+        doc="Size of a node's conflict log. When the log is nearly full, its oldest entries "
+        "are removed after an hour. When it is full, conflicts on the node's keys stay "
+        "open, so nothing is lost. With 0, conflicts are never settled.",
     )
     drain_ms: int = _limit(
         5_000,
         unit="ms",
         low=0,
         high=600_000,
-        doc="How long a stopping node waits for what is in flight.",
+        doc="How long a node that is shutting down waits for the operations in flight.",
     )
     periodic_sync_ms: int = _limit(
         200,
         unit="ms",
         low=1,
         high=60_000,
-        doc='Between syncs of the log for keyspaces with durability = "periodic": what a power '
-        "cut may cost them.",
+        doc="Interval between syncs of the write-ahead log for keyspaces with durability = "
+        '"periodic". A power failure can lose the writes of one interval.',
     )
     explain_bytes: int = _limit(
         1 << 20,
         unit="bytes",
         low=1 << 10,
         high=16 << 20,
-        doc="Siblings' values in one answer; the rest is listed without. Who is to merge gets all.",
+        doc="Maximum total size of the sibling values in one response. Further siblings are "
+        "listed without their values, unless the client has to merge them.",
     )
     log_bytes: int = _limit(
         16 << 20,
         unit="bytes",
         low=64 << 10,
         high=1 << 32,
-        doc="Size at which a node's log file is rotated; five are kept.",
+        doc="Size at which a node's log file is rotated. Five files are kept.",
     )
     min_free_bytes: int = _limit(
         MIN_FREE_BYTES,
         unit="bytes",
         low=1 << 20,
         high=1 << 44,
-        doc="Free space on a node's disk below which it refuses puts; deletes pass until half of "
-        "it is used too. The store needs it to merge its files. At most a quarter of the disk.",
+        doc="A node refuses puts when its disk has less free space than this, and deletes "
+        "when it has less than half as much. Compaction needs the reserve. It is capped "
+        "at a quarter of the disk.",
     )
     block_cache_bytes: int = _limit(
         64 << 20,
         unit="bytes",
         low=1 << 20,
         high=1 << 40,
-        doc="Memory for blocks of the store that were read recently.",
+        doc="Size of the storage engine's block cache.",
     )
 
     def overrides(self) -> dict[str, float]:

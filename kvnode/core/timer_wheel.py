@@ -1,8 +1,8 @@
-"""A coarse wheel of instants: when which operation wants to be woken.
+"""A coarse timer wheel that wakes operations at their deadlines.
 
-Adding costs O(1). Instants are rounded up to 4.096 ms; an operation that ended meanwhile wakes
-nobody, or is simply not found by whoever asked. Never early, at most one notch late.
-Tests: tests/unit/core/test_timer_wheel.py.
+Adding a timer costs O(1). Times are rounded up to a slot of 4.096 ms, so a timer never fires early
+and fires at most one slot late. Timers are not cancelled: the timer of a finished operation is
+either skipped, or ignored by the caller.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ _COARSE_BITS = 14
 
 
 def earliest(*instants: Instant | None) -> Instant | None:
-    """Return the first of several instants at which something is to be done; None: never.
+    """Return the earliest of the given times, or None if all are None.
 
-    Asked several times a turn: a loop, for `min` of a generator takes three times as long.
+    This runs several times per turn. The loop is three times as fast as `min` over a generator.
     """
     first = None
     for at in instants:
@@ -29,13 +29,15 @@ def earliest(*instants: Instant | None) -> Instant | None:
 
 
 def at_common_instant(at: int, *, now: Instant) -> Instant:
-    """Return `at`, or if that is more than 66 ms off an instant up to 16 ms later that many share:
-    an idle node is then woken for many operations at once."""
+    """Round `at` up by as much as 16 ms if it is more than 66 ms away.
+
+    Many timers then share one deadline, so an idle node wakes up less often.
+    """
     return Instant(at | (1 << _COARSE_BITS) - 1 if at - now > _NEAR_US else at)
 
 
 class TimerWheel:
-    """Operations by the notch at which they are due."""
+    """Operation ids, grouped by the time slot in which they are due."""
 
     __slots__ = ("_next", "_notches")
 
@@ -44,7 +46,7 @@ class TimerWheel:
         self._next: int | None = None
 
     def add(self, at: Instant, op_id: int) -> None:
-        """Wake `op_id` at `at` or up to a notch later."""
+        """Wake `op_id` at time `at`, or up to one slot later."""
         notch = (at >> _NOTCH_BITS) + 1
         queue = self._notches.get(notch)
         if queue is not None:
@@ -55,9 +57,11 @@ class TimerWheel:
             self._next = notch
 
     def next_due(self, live: Container[int]) -> Instant | None:
-        """Return the earliest instant at which an operation is due that is in `live`; those before
-        it that are not are forgotten: a node is not woken for what has ended. Cost: amortised O(1)
-        for each that was added, and a look at every notch for each notch that has ended."""
+        """Return the earliest deadline of an operation in `live`.
+
+        Earlier timers of finished operations are discarded, so they do not wake the node. The cost
+        is amortised O(1) per timer, plus one scan of all slots for each slot that empties.
+        """
         while self._next is not None:
             queue = self._notches[self._next]
             while queue and queue[-1] not in live:
@@ -69,7 +73,7 @@ class TimerWheel:
         return None
 
     def take_due(self, now: Instant) -> list[int]:
-        """Remove and return what is due, in order. Costs a look at every notch that is held."""
+        """Remove and return the due operations in order. This scans all slots."""
         limit = now >> _NOTCH_BITS
         if self._next is None or self._next > limit:
             return []

@@ -1,8 +1,11 @@
-"""Who may use a cluster, and what for: a part of what its members agree on.
+"""Users and their rights, which are stored in the agreed topology.
 
-Laws: a right holds where it was given, and nowhere else; a name that is given away again is another
-user (`since`). Tests: tests/unit/core/ring/test_users.py. Source: docs/security.md. Left out: how
-users change (kvnode.core.ring.user_changes), who is calling (kvnode.runtime.access).
+Invariants:
+- A right applies only to the keyspace and key prefix for which it was granted.
+- A user who is created with a deleted user's name is a different user (see `User.since`).
+
+kvnode.core.ring.user_changes changes users, and kvnode.runtime.access authenticates callers. See
+docs/security.md.
 """
 
 from __future__ import annotations
@@ -14,25 +17,29 @@ from typing import Final, NamedTuple
 
 
 class Role(StrEnum):
-    """What somebody may do. The names are part of the wire."""
+    """A kind of access. The names are part of the wire protocol."""
 
     READ = "read"
     WRITE = "write"
     ADMIN = "admin"
-    """Change the cluster, or a keyspace; and read and write there, which he could allow himself."""
+    """Change the cluster or a keyspace. It includes read and write access, which an administrator
+    could grant to themselves anyway.
+    """
 
 
 class Right(NamedTuple):
-    """One role, and where it holds."""
+    """A role, together with the keys that it applies to."""
 
     role: Role
     keyspace: str = ""
-    """Empty: in all, also in those to come."""
+    """An empty name means all keyspaces, including future ones."""
     prefix: bytes = b""
-    """How keys begin, and the names of collections."""
+    """The prefix of the keys and collection names that the right applies to."""
 
     def covers(self, role: Role, keyspace: str, prefix: bytes) -> bool:
-        """Say whether it holds for all that begins so; without a keyspace: for all there is."""
+        """Return whether the right grants `role` for all keys with this prefix. An empty keyspace
+        means all keyspaces.
+        """
         return (
             self.role in (role, Role.ADMIN)
             and self.keyspace in ("", keyspace)
@@ -42,17 +49,17 @@ class Right(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class User:
-    """Somebody who may use the cluster."""
+    """A user of the cluster."""
 
     name: str
     password: str = ""
-    """Its slow hash; empty: a certificate alone says who is calling."""
+    """The password's hash. If it is empty, the user can authenticate only with a certificate."""
     rights: tuple[Right, ...] = ()
     since: int = 0
-    """The epoch that made the user."""
+    """The topology epoch in which the user was created."""
 
     def may(self, role: Role, keyspace: str = "", prefix: bytes = b"") -> bool:
-        """Say whether the user may do this with every key that begins so."""
+        """Return whether the user has `role` for every key with this prefix."""
         return any(right.covers(role, keyspace, prefix) for right in self.rights)
 
     def may_somewhere(self, role: Role, keyspace: str = "") -> bool:
@@ -63,7 +70,7 @@ class User:
 
 
 ADMINISTRATOR: Final = User(name="admin", rights=(Right(Role.ADMIN),))
-"""There from the start, by certificate."""
+"""The built-in administrator, who authenticates with a certificate."""
 
 
 def everybody(users: Sequence[User]) -> dict[str, User]:

@@ -1,1 +1,3 @@
-"""What is known of one key: its siblings, what they have seen, and which of them a reader gets."""
+"""The state of one key: its versions, their causal context, and the choice of the version that a
+read returns.
+"""

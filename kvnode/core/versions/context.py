@@ -1,14 +1,14 @@
-"""Contexts that clients hold: opaque to them, and sealed, so that a forged one masks nothing.
+"""The opaque causal contexts that clients hold. They are signed, so a forged context cannot
+supersede a write.
 
     u8 format | u16 single dots | entries and single dots (16 bytes each) | 16 MAC
 
-The MAC is a keyed BLAKE2b under the cluster's key, over the storage key, with its length before it,
-and the rest: a context says nothing about another key, nor in another cluster. A watermark (what a
-session remembers of keys that it no longer tracks) is bare pairs without a MAC: it can only make a
-read ask for more.
+The MAC is a BLAKE2b hash (RFC 7693) keyed with the cluster key. It covers the length of the storage
+key, the storage key and the context, so a context is valid only for one key in one cluster. A
+watermark, which summarises the keys that a session no longer tracks, consists of pairs without a
+MAC. It needs none, because it can only make a read stricter.
 
-Tests: tests/unit/core/versions/test_context.py. Source: docs/internals/read-path.md; RFC 7693 for
-the keyed hash.
+See docs/internals/read-path.md.
 """
 
 from __future__ import annotations
@@ -34,32 +34,32 @@ _sealed, _opened = compiled("sealed"), compiled("opened")
 
 
 class ForgedContext(Exception):
-    """This cluster has not given out these bytes as a context of this key."""
+    """The bytes are not a context that this cluster issued for this key."""
 
 
 def seal_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes:
-    """Return the opaque form of a context of `key`. Costs about 2 microseconds."""
+    """Encode and sign a context of `key`. This takes about 2 microseconds."""
     body = _HEAD.pack(FORMAT, len(context.dots)) + encode_pairs(context)
     return body + _mac(cluster_key, key, body)
 
 
 def seal_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
-    """Return what `seal_context` does for a context without single dots, as a record has it."""
+    """Like `seal_context`, for a version vector without single dots in its record encoding."""
     sealed: bytes | None = _sealed(cluster_key, key, vector)
     return seal_by_text(cluster_key, key, vector) if sealed is None else sealed
 
 
 def seal_by_text(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
-    """Return what `seal_vector` does."""
+    """The Python implementation of `seal_vector`."""
     body = _NO_DOTS + vector
     return body + _mac(cluster_key, key, body)
 
 
 def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
-    """Return the context that `seal_context` was given; empty bytes are an empty context.
+    """Verify and decode a signed context. Empty bytes give the empty context.
 
     Raises:
-        ForgedContext: with a reason that may be shown.
+        ForgedContext: The context is invalid. The message can be shown to the client.
     """
     if not data:
         return NOTHING_SEEN
@@ -70,7 +70,7 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
 
 
 def open_by_text(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
-    """Return what `open_context` does of bytes that are not empty, or raise it."""
+    """The Python implementation of `open_context`, for data that is not empty."""
     pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, _PAIR.size)
     dots = int.from_bytes(data[1 : _HEAD.size], "little")
     if pairs < dots or rest or data[0] != FORMAT:
@@ -84,10 +84,10 @@ def open_by_text(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
 
 
 def open_watermark(data: bytes) -> Mapping[int, int]:
-    """Return actor -> counter.
+    """Decode a watermark into a mapping from actor to counter.
 
     Raises:
-        ForgedContext: not whole pairs, or too many.
+        ForgedContext: The data contains a partial pair, or too many pairs.
     """
     if len(data) % _PAIR.size or len(data) > WATERMARK_ENTRIES_MAX * _PAIR.size:
         raise ForgedContext(
@@ -98,10 +98,11 @@ def open_watermark(data: bytes) -> Mapping[int, int]:
 
 
 def widen_watermark(data: bytes, seen: Context) -> bytes:
-    """Return a watermark for all of `seen` beside what this one is for, without the oldest lives if
-    it has no room for them: contexts forget them, too.
+    """Return the watermark extended to cover `seen`.
 
-    For single dots it asks for all below them too: more than was seen, never less.
+    If the result is too large, the oldest actors are dropped, as they are in contexts. A single dot
+    is widened to all earlier dots of its actor, so the watermark may demand more than the session
+    saw, but never less.
     """
     pairs = dict(open_watermark(data))
     for actor, counter in (*sorted(seen.vector.items()), *sorted(seen.dots)):
@@ -110,7 +111,7 @@ def widen_watermark(data: bytes, seen: Context) -> bytes:
 
 
 def _mac(cluster_key: bytes, key: StorageKey, body: bytes) -> bytes:
-    # The key's length first: no two (key, body) give the same input.
+    # The length prefix keeps different (key, body) pairs from giving the same input.
     mac = _keyed(cluster_key).copy()
     mac.update(len(key).to_bytes(4, "little") + key + body)
     return mac.digest()
@@ -118,5 +119,5 @@ def _mac(cluster_key: bytes, key: StorageKey, body: bytes) -> bytes:
 
 @lru_cache(maxsize=8)
 def _keyed(cluster_key: bytes) -> blake2b:
-    """Return the hash that has taken in its key: a third of what a MAC costs."""
+    """Return a hash object initialised with the key. Caching it saves a third of a MAC's cost."""
     return blake2b(key=cluster_key, digest_size=MAC_BYTES)

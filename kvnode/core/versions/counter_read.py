@@ -1,14 +1,13 @@
-"""A record that is a counter: what its versions come to together.
+"""Computes a counter's value from the versions in its record.
 
-Each increment is one more version, under a dot of its coordinator, whose value is all that this one
-knew of the counter (kvnode.core.versions.counter_state) with the new total. Such versions are
-superseded by content alone: kvnode.core.versions.dvvset keeps each that says something which no
-other does, whatever contexts, stamps, votes or verdicts have it. So none of these can lose an
-increment, and concurrent ones are no conflict: a reader gets their join. Their write id is their
-dot.
+Each increment adds a version under a dot of its coordinator. The version's value is the
+coordinator's whole counter state (kvnode.core.versions.counter_state), including the new total. A
+counter version is superseded only when another version's state includes it, never by contexts,
+timestamps, votes or conflict settlement, so none of those can lose an increment. Concurrent counter
+versions do not conflict: a read returns their join. Their write id is their dot.
 
-A put that had not heard of the counter stands beside, as an ordinary version: it is a base, too.
-Tests: tests/unit/core/versions/test_counter_read.py, tests/property/test_counter_histories.py.
+A put whose coordinator did not know of the counter remains as an ordinary sibling, and acts as a
+base value.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from kvnode.core.versions.dvvset import Record, Version
 
 
 def is_counter(record: Record) -> bool:
-    """Say whether somebody has counted in this key, ever."""
+    """Return whether the record contains a counter version."""
     for version in record.versions:  # noqa: SIM110 (for each read; half the time of `any`)
         if version.type_tag == TYPE:
             return True
@@ -28,19 +27,19 @@ def is_counter(record: Record) -> bool:
 
 
 def count_of(record: Record) -> CounterState:
-    """Return what is held, as a counter: of any key."""
+    """Return any record's versions merged into one counter state."""
     return reduce(merge, map(_state, record.versions), CounterState())
 
 
 def is_absence(record: Record, now_ms: int) -> bool:
-    """Say whether a reader finds nothing in a record, of whatever kind."""
+    """Return whether a read finds no value in the record, whether or not it is a counter."""
     if is_counter(record):
         return count_of(record).shown(now_ms) is None
     return all(version.is_absence(now_ms) for version in record.versions)
 
 
 def shown(record: Record, now_ms: int) -> Version:
-    """Return the version that a reader of a counter is shown: nobody has written it as it is."""
+    """Return a synthetic version that holds the counter's current value, for a read."""
     count = count_of(record)
     value, expires_ms = count.shown(now_ms), count.base.expires_ms if count.base else 0
     newest = max(record.versions, key=lambda version: (version.timestamp, version.dot))

@@ -1,8 +1,9 @@
-"""What a counter is: totals of writers on top of a base. And its bytes, the value of its versions.
+"""The counter CRDT and its encoding: a total for each writer, on top of a base value.
 
-A *writer* is one life of whoever issues increments. It sends its new total, never "+1", with a
-number that grows: so any attempt may arrive anywhere, any number of times. The *base* is what the
-key was last put to (or that it was deleted), with a *cut*: the totals that this put had seen.
+A *writer* is one incarnation of a client or node that issues increments. It sends its new total
+with a sequence number rather than a delta, so a request can be retried on any node any number of
+times. The *base* is the last put or delete of the key. Its *cut* holds the totals that this put had
+seen.
 
     number = base + all totals - all totals of the cut
 
@@ -11,17 +12,16 @@ key was last put to (or that it was deleted), with a *cut*: the totals that this
     cut:  u64 horizon, 16 folded | u32 writers | (u64 writer, u64 number, i64 total), by writer
     u32 writers | likewise
 
-Little-endian. A writer's name begins with the minute of its birth. All below the *horizon* are long
-gone: `folded` is what they came to.
+Integers are little-endian. A writer id starts with the minute of its creation. Writers below the
+*horizon* have expired, and `folded` is the sum of their totals.
 
-Laws: `merge` is commutative, associative and idempotent, and loses no total: of each writer the
-greatest number counts, whatever the stamps. Of two puts the newer is the base. Of one put that was
-tried at several coordinators the cut of who had asked r owners counts; of several such only what
-all of them had seen: a late one may have seen increments that were made after the first was
-acknowledged.
-Tests: tests/unit/core/versions/test_counter_state.py, tests/property/test_counter_laws.py; with
-cuts, lost disks and retries: tests/property/test_counter_histories.py.
-Left out: which versions a record keeps of it (kvnode.core.versions.counter_read).
+Invariants:
+- `merge` is commutative, associative and idempotent.
+- No total is lost: each writer's highest sequence number wins, regardless of timestamps.
+- The newer of two puts is the base.
+- If a put was retried at several coordinators, a cut that was read from r replicas wins. Several
+  such cuts are intersected, because a late attempt may have seen increments made after the first
+  attempt was acknowledged.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, TypeVar
 from kvnode.core.constants import COUNTER_WRITERS_MAX
 
 TYPE = 1
-"""Of the versions whose value is a counter's state."""
+"""The type tag of a version whose value is a counter state."""
 FORMAT = 1
 _BASE, _VALUE, _CUT, _SURE = 1, 2, 4, 8
 _HEAD = struct.Struct("<BB")
@@ -47,32 +47,32 @@ Name = TypeVar("Name")
 
 
 class NotCountable(Exception):
-    """An increment cannot be made, whoever tries; the text says why."""
+    """An increment is impossible, and a retry cannot succeed. The message gives the reason."""
 
 
 class WriterTotal(NamedTuple):
-    """What one writer has added so far."""
+    """The sum of one writer's increments so far."""
 
     number: int
-    """Of its increments, from 1; not each need have been heard of."""
+    """The sequence number of the writer's latest increment, from 1. Numbers can be skipped."""
     total: int
 
 
 class WriterTotals(NamedTuple):
-    """What all writers have added."""
+    """The totals of all writers."""
 
     of: Mapping[int, WriterTotal]
-    """By writer."""
+    """The totals by writer id."""
     horizon: int = 0
-    """Writers below it are folded."""
+    """The totals of writers with lower ids have been added to `folded`."""
     folded: int = 0
 
     def sum(self) -> int:
-        """Return all of it."""
+        """Return the sum of all totals."""
         return self.folded + sum(each.total for each in self.of.values())
 
     def fold(self, horizon: int) -> WriterTotals:
-        """Return the same with all writers below a horizon as one sum."""
+        """Return these totals with all writers below `horizon` folded into one sum."""
         gone = sum(each.total for writer, each in self.of.items() if writer < horizon)
         of = {writer: each for writer, each in self.of.items() if writer >= horizon}
         return WriterTotals(of, max(horizon, self.horizon), self.folded + gone)
@@ -82,23 +82,28 @@ NO_TOTALS = WriterTotals({})
 
 
 class CounterBase(NamedTuple):
-    """What a put or a delete has set the counter to."""
+    """The value that the last put or delete gave the counter."""
 
     stamp: int
     write_id: bytes
     value: bytes | None
-    """None: deleted."""
+    """None means that the counter was deleted."""
     expires_ms: int = 0
     cut: WriterTotals | None = None
-    """None: the put had not heard of any counter."""
+    """The totals that the put had seen, or None if it did not know of a counter."""
     is_sure: bool = False
-    """r owners were asked for the cut: it has all that was acknowledged before the put began."""
+    """Whether the cut was read from r replicas, and so includes every increment acknowledged before
+    the put began.
+    """
     touched: int = 0
-    """The stamp of the touch that gave it this expiry; 0: none."""
+    """The timestamp of the touch that set the expiry, or 0."""
 
     def rank(self) -> int:
-        """Return how much the cut of this attempt is worth beside that of another one. Where nobody
-        had heard of a counter there was none, or the coordinator could have known."""
+        """Rank this attempt's cut against other attempts of the same put.
+
+        A cut read from r replicas ranks highest. No cut at all ranks next, because then no counter
+        was known to exist.
+        """
         return 2 if self.is_sure else self.cut is None
 
 
@@ -106,14 +111,15 @@ _NO_BASE = CounterBase(0, bytes(16), None)
 
 
 class CounterState(NamedTuple):
-    """The state of a counter at one holder. Never mutated."""
+    """The immutable state of a counter on one replica."""
 
     base: CounterBase | None = None
     totals: WriterTotals = NO_TOTALS
 
     def shown(self, now_ms: int) -> bytes | None:
-        """Return what a reader gets: digits, or the base itself if it is no number. None: it is
-        absent."""
+        """Return the value that a read sees: the number in decimal, the base value if that is not a
+        number, or None if the key is absent.
+        """
         base = self.base
         if base is None:
             return b"%d" % self.number()
@@ -126,45 +132,53 @@ class CounterState(NamedTuple):
         return b"%d" % self.number() if is_number else base.value
 
     def number(self) -> int:
-        """Return what the counter has come to; a base that is no number counts as 0."""
+        """Return the counter's value. A base that is not a number counts as 0."""
         base = self.base or _NO_BASE
         start = _number(base.value) if base.value else 0
         return (start or 0) + self.totals.sum() - (base.cut or NO_TOTALS).sum()
 
     def is_over(self, now_ms: int) -> bool:
-        """Say whether it had expired by cluster time `now_ms`."""
+        """Return whether the counter has expired at cluster time `now_ms`."""
         return self.base is not None and 0 < self.base.expires_ms <= now_ms
 
     def add(self, writer: int, total: WriterTotal) -> CounterState:
-        """Return the state with a writer's new total; the same if that is known. Raises:
-        NotCountable."""
+        """Return the state with a writer's new total, or unchanged if it already includes it.
+
+        Raises:
+            NotCountable: The value is not an integer, the writer has expired, or the key has too
+                many writers.
+        """
         base, totals = self.base, self.totals
         if base is not None and base.value is not None and _number(base.value) is None:
-            raise NotCountable("the key holds a value that is no whole number")
+            raise NotCountable("the key's value is not an integer")
         if writer < totals.horizon:
-            raise NotCountable("this writer began so long ago that it does not count any more")
+            raise NotCountable("the counter writer id has expired; retry with a new one")
         known = totals.of.get(writer)
         if known is None and len(totals.of) >= COUNTER_WRITERS_MAX:
-            text = f"{len(totals.of):,} writers have counted in this key lately, and no more may"
-            raise NotCountable(f"{text}: have fewer processes count, or nodes for them (Increment)")
+            text = f"the counter has reached its limit of {len(totals.of):,} recent writers"
+            raise NotCountable(
+                f"{text}; increment it from fewer processes, or use the Increment RPC"
+            )
         if known is not None and known.number >= total.number:
             return self
         return CounterState(base, totals._replace(of={**totals.of, writer: total}))
 
     def put(self, base: CounterBase) -> CounterState:
-        """Return the state after a put or delete, which has seen all of this one."""
+        """Return the state after a put or delete that has seen all totals of this state."""
         return merge(self, CounterState(base._replace(cut=self.totals), self.totals))
 
     def touch(self, stamp: int, expires_ms: int) -> CounterState:
-        """Return the same with another expiry, unless it was put or touched later."""
+        """Return the state with a new expiry, unless it has a later put or touch."""
         base = self.base or _NO_BASE
         if max(base.stamp, base.touched) >= stamp:
             return self
         return CounterState(base._replace(expires_ms=expires_ms, touched=stamp), self.totals)
 
     def fold(self, horizon: int) -> CounterState:
-        """Return the same with all writers below a horizon as one sum. They must be gone, and this
-        must be all that is held of them anywhere."""
+        """Return the state with all writers below `horizon` folded into one sum.
+
+        Those writers must have expired, and this state must include their final totals.
+        """
         base = self.base
         if base is not None and base.cut is not None:
             base = base._replace(cut=base.cut.fold(horizon))
@@ -172,21 +186,22 @@ class CounterState(NamedTuple):
 
 
 class RemoteCounterState(NamedTuple):
-    """What other owners hold of a counter that is to be put."""
+    """The counter state that a put has read from the other replicas."""
 
     held: CounterState
     is_sure: bool
-    """r of them have answered."""
+    """Whether r replicas responded."""
 
 
 def merge(left: CounterState, right: CounterState) -> CounterState:
-    """Return the least state that has all of both."""
+    """Return the join of two states."""
     return CounterState(_newer(left.base, right.base), _join(left.totals, right.totals))
 
 
 def outdone(states: Mapping[Name, bytes]) -> list[Name]:
-    """Return which of these encoded states say nothing that another one does not; of equal ones all
-    but the one whose name is greatest."""
+    """Return the names of the encoded states that another state includes. Among equal states, only
+    the one with the greatest name is omitted from the result.
+    """
     if len(states) < 2:
         return []
     counts = {name: decode(data) for name, data in states.items()}
@@ -204,12 +219,12 @@ def _is_within(name: Any, count: CounterState, other: Any, beside: CounterState)
 
 
 def born_at(minute: int) -> int:
-    """Return what the names of writers begin with that are born in a minute since 1970."""
+    """Return the lowest writer id for the given minute since 1970."""
     return minute << _BIRTH_SHIFT
 
 
 def encode(count: CounterState) -> bytes:
-    """Return the bytes: one state has one encoding."""
+    """Return the canonical encoding of a state."""
     base, parts = count.base, [b""]
     has = 0
     if base is not None:
@@ -224,9 +239,9 @@ def encode(count: CounterState) -> bytes:
 
 
 def decode(data: bytes) -> CounterState:
-    """Return what `encode` was given. `data` is of a record whose checksums were compared."""
+    """Decode a state. The caller must have verified the record's checksums."""
     form, has = _HEAD.unpack_from(data)
-    assert form == FORMAT, "a newer format comes with a newer type"
+    assert form == FORMAT, "a newer format must use a new type tag"
     at, base = _HEAD.size, None
     if has & _BASE:
         stamp, write_id, expires_ms, touched, size = _PUT.unpack_from(data, at)
@@ -244,7 +259,7 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
         return left or right
     if left[:2] != right[:2]:
         return max(left, right, key=lambda base: base[:2])
-    # The one touched last; of equal ones each may have begun it anew.
+    # The latest touch wins. Without a touch, each attempt may have restarted the TTL.
     touched, expires_ms = max((base.touched, base.expires_ms) for base in (left, right))
     kept, cut = max(left, right, key=CounterBase.rank), left.cut
     if left.rank() != right.rank():
@@ -255,7 +270,7 @@ def _newer(left: CounterBase | None, right: CounterBase | None) -> CounterBase |
 
 
 def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
-    """What both know together."""
+    """Return the latest total of every writer on either side."""
     if left.horizon < right.horizon:
         left, right = right, left
     of = dict(left.of)
@@ -266,7 +281,7 @@ def _join(left: WriterTotals, right: WriterTotals) -> WriterTotals:
 
 
 def _meet(left: WriterTotals, right: WriterTotals) -> WriterTotals:
-    """What each of two attempts of one put had seen."""
+    """Return the totals that both attempts of one put had seen."""
     if left.horizon != right.horizon:
         return max(left, right, key=lambda cut: cut.horizon)
     both = left.of.keys() & right.of.keys()
@@ -295,6 +310,6 @@ def _unpack(data: bytes, at: int) -> tuple[WriterTotals, int]:
 
 
 def _number(value: bytes) -> int | None:
-    """Return the whole number that these digits are; None if they are none."""
+    """Parse a decimal integer, or return None if the value is not one."""
     digits = value[1:] if value[:1] in (b"-", b"+") else value
     return int(value) if digits.isdigit() and len(digits) <= _DIGITS_MAX else None

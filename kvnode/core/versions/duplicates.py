@@ -1,29 +1,29 @@
-"""Duplicates, and what else is superseded although no dot says so.
+"""Supersedes versions by write id, in the cases that dots cannot express.
 
-Duplicates are versions of one write under several dots, because it was tried at several
-coordinators. They are one write: superseding one supersedes all. And the plain puts of one client
-are in order: a later one supersedes every earlier one, wherever they meet, also a duplicate of it
-that was stuck on the other side of a partition. Dots cannot tell, so write ids do: their first
-eight bytes name the client, and as bytes the ids of one client grow.
+A write that is retried at several coordinators gets several dots. These duplicates are one write,
+so superseding one of them supersedes all. In addition, the plain puts (puts without an explicit
+context) of one client are ordered: a later one supersedes every earlier one, even a duplicate that
+was delayed by a network partition. Write ids carry both facts. Their first eight bytes identify the
+client, and one client's ids increase in byte order.
 
-A version that replaces another client's writes remembers them in its extension: of the newest few
-clients the last plain put, which stands for all before it, and the newest few explicit puts, which
-stand for themselves alone (an explicit put leaves what its context does not cover). A duplicate
-that comes late finds that it is replaced. And where a merge finds one version superseded, its
-duplicates and what it stood for go with it. What goes is covered by its dot, so that from then on
-every merge agrees, whichever order it has.
+A version records the writes of other clients that it replaced in its extension. It keeps the last
+plain put of a few recent clients, which implies all their earlier puts, and a few recent explicit
+puts, which imply nothing else. A duplicate that arrives late is then recognised as replaced. When a
+merge finds a superseded version, it also drops that version's duplicates and the writes that it
+implies. Their dots are added to the context, so all later merges agree in any order.
 
-    extension   u8 = 2 | u8 count | write ids, 16 bytes each: that many of plain puts, the rest of
-                explicit ones. Any other is kept as it came.
+    extension   u8 = 2 | u8 count | write ids, 16 bytes each: `count` plain puts, then explicit
+                puts. Extensions with another tag are preserved.
 
-Laws: a version is buried only beside another write, which survives; burying twice changes nothing;
-what is buried stays covered; among the plain puts of one client only the last survives. A client
-sends all attempts of a write with the context of the first, which cannot cover them: so no
-duplicate covers another. One that gave way to a touch (kvnode.core.versions.touch_note) was not
-superseded. Tests: tests/unit/core/versions/test_duplicates.py,
-tests/sim/test_duplicates.py. Source: docs/internals/write-path.md;
-docs/decisions/0011-puts-of-one-client-are-in-order.md. Left out: a duplicate that comes when more
-clients, or more explicit puts, have been here than are remembered.
+Invariants:
+- A version is dropped only if another write survives.
+- Dropping is idempotent, and the context keeps covering a dropped version.
+- Only the last of one client's plain puts survives.
+- No duplicate covers another, because a client sends every attempt with the context of the first.
+- A version that a touch replaced (kvnode.core.versions.touch_note) does not count as superseded.
+
+A duplicate is not recognised if it arrives after more clients or explicit puts than the extension
+holds. See docs/internals/write-path.md and docs/decisions/0011-puts-of-one-client-are-in-order.md.
 """
 
 from __future__ import annotations
@@ -36,27 +36,27 @@ from kvnode.core.versions.dvvset import Context, Record, Version, covers, find_w
 from kvnode.core.versions.touch_note import is_touched, without_note
 
 CLIENTS_MAX = 4
-"""How many clients' plain puts a version remembers to have replaced."""
+"""The number of clients whose last replaced plain put a version records."""
 EXPLICIT_MAX = 4
-"""How many explicit puts."""
+"""The number of replaced explicit puts that a version records."""
 CLIENT_BYTES = 8
-"""Of a write id: they name the client."""
+"""The length of the write id prefix that identifies the client."""
 _ID = 16
 _TAG = 2
 _HEAD_BYTES = 2
 _AND_ITSELF = b"\0"
-"""Appended to an id: a bound that the id itself is below."""
+"""Appending this to a write id gives an exclusive upper bound that includes the id."""
 
 
 class WriteIdentity(NamedTuple):
-    """A write as far as its place in its client's order goes."""
+    """The fields that determine a write's place in its client's order."""
 
     write_id: bytes
     is_explicit: bool
 
 
 class ReplacedWrites(NamedTuple):
-    """What a version remembers to have replaced, newest first."""
+    """The writes that a version has replaced, newest first."""
 
     plain: tuple[bytes, ...] = ()
     """The last plain put of each client."""
@@ -69,12 +69,12 @@ _NOTHING = ReplacedWrites()
 def remember(
     new: WriteIdentity, replaced: Iterable[WriteIdentity], older: Iterable[bytes]
 ) -> bytes:
-    """Return the extension of a version that replaces others.
+    """Return the extension for a version that replaces other versions.
 
     Args:
-        new: the version's own write.
-        replaced: what it replaces, newest first.
-        older: the extensions of these: what they replaced is replaced, too.
+        new: The new version's write.
+        replaced: The writes that it replaces, newest first.
+        older: The extensions of the replaced versions, whose entries are inherited.
     """
     plain: dict[bytes, bytes] = {}
     explicit: dict[bytes, None] = {}
@@ -85,13 +85,15 @@ def remember(
             _note(plain, explicit, write_id, is_explicit=False)
         explicit.update(dict.fromkeys(memory.explicit))
     if not new.is_explicit:
-        plain.pop(new.write_id[:CLIENT_BYTES], None)  # it stands for them by its own id
+        plain.pop(new.write_id[:CLIENT_BYTES], None)  # the version's own id implies these puts
     return _pack(list(plain.values())[:CLIENTS_MAX], list(explicit)[:EXPLICIT_MAX])
 
 
 def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> bytes:
-    """What `remember` returns for one that is replaced, which nearly every put meets (measured: a
-    third of its time); without a write id nothing is."""
+    """Like `remember`, for the common case of one replaced version, in a third of the time.
+
+    An empty write id in `held` means that nothing is replaced.
+    """
     if not held.write_id:
         return b""
     is_plain = not (new.is_explicit or held.is_explicit)
@@ -109,7 +111,7 @@ def remember_one(new: WriteIdentity, held: WriteIdentity, extension: bytes) -> b
 
 
 def read_memory(extension: bytes) -> ReplacedWrites:
-    """Return what an extension says; nothing if it is none of ours."""
+    """Decode the replaced writes in an extension. An unknown extension has none."""
     extension = without_note(extension)
     if extension[:1] != bytes((_TAG,)) or len(extension) % _ID != _HEAD_BYTES:
         return _NOTHING
@@ -118,8 +120,9 @@ def read_memory(extension: bytes) -> ReplacedWrites:
 
 
 def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bool:
-    """Say whether a version that is held, with this extension, has replaced a write or a later one
-    of its client."""
+    """Return whether the stored version `held`, with this extension, has replaced `write` or a
+    later write of the same client.
+    """
     if not (write.is_explicit or held.is_explicit) and _is_earlier(write, held.write_id):
         return True
     client = write.write_id[:CLIENT_BYTES]
@@ -132,12 +135,14 @@ def is_behind(write: WriteIdentity, held: WriteIdentity, extension: bytes) -> bo
 
 
 def has_replaced(record: Record, write: WriteIdentity) -> bool:
-    """Say whether a survivor has replaced that write, or a later one of its client."""
+    """Return whether a version in the record has replaced `write` or a later write of the same
+    client.
+    """
     return any(is_behind(write, named(held), held.extension) for held in record.versions)
 
 
 def latest_of(record: Record, write: WriteIdentity) -> int:
-    """Return the number, which grows, of the last plain put known of a write's client; 0: none."""
+    """Return the sequence number of the latest known plain put by this write's client, or 0."""
     client = write.write_id[:CLIENT_BYTES]
     known = [held.write_id for held in record.versions if not held.is_explicit]
     for held in record.versions:
@@ -147,12 +152,12 @@ def latest_of(record: Record, write: WriteIdentity) -> int:
 
 
 def named(version: Version) -> WriteIdentity:
-    """Return the write that a version is of."""
+    """Return the identity of the write that created a version."""
     return WriteIdentity(version.write_id, version.is_explicit)
 
 
 def drop_duplicates(merged: Record, *sources: Record) -> Record:
-    """Return what is left of a merge of `sources` once what is superseded by name is gone."""
+    """Remove the versions that are superseded by write id from the merge of `sources`."""
     alive = {version.dot for version in merged.versions}
     touched = {one.write_id for one in merged.versions if is_touched(one.extension)}
     bounds: dict[bytes, bytes] = {}
@@ -173,7 +178,7 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
         )
     )
     if not gone or len(gone) == len(alive):
-        return merged  # nothing is left that could have replaced it
+        return merged  # at least one write must survive
     return Record(
         join(merged.context, Context({}, gone)),
         tuple(version for version in merged.versions if version.dot not in gone),
@@ -182,7 +187,7 @@ def drop_duplicates(merged: Record, *sources: Record) -> Record:
 
 
 def _has_replaced(source: Record, version: Version) -> bool:
-    """Say whether a state has seen a version, and holds nothing of its write."""
+    """Return whether `source` has seen the version but holds no version of its write."""
     is_seen = covers(source.context, version.dot)
     return is_seen and find_write(source, version.write_id) is None
 
@@ -190,8 +195,11 @@ def _has_replaced(source: Record, version: Version) -> bool:
 def _bury_behind(
     version: Version, is_alive: bool, bounds: dict[bytes, bytes], explicit: set[bytes]
 ) -> None:
-    """Raise the bound below which a client's plain puts are superseded, by what one version says,
-    and name the explicit puts that are."""
+    """Record which writes one version proves to be superseded.
+
+    `bounds` holds, for each client, the id below which its plain puts are superseded. `explicit`
+    collects the superseded explicit puts.
+    """
     memory = read_memory(version.extension) if version.extension else _NOTHING
     ends: Sequence[bytes] = [last + _AND_ITSELF for last in memory.plain]
     explicit.update(memory.explicit)

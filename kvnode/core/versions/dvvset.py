@@ -1,29 +1,32 @@
-"""What a key *is*: a set of siblings under one context (a dotted version vector set).
+"""The state of a key as a dotted version vector set: siblings under one causal context.
 
-Each version has a dot, (actor, counter): the name of one write. A context maps an actor to the
-highest of its counters that was seen of this key, and may name single dots beside. Every state
-that travels is whole: all the siblings of its holder with the context they stand under. So an
-entry (a, c) means that *every* dot of `a` up to `c` for this key was seen, and a dot that is
-covered but absent is superseded. Single dots are what a writer knows of its own write when
-siblings stand beside it: without them its next write would bury what it never saw.
+Each version has a dot, (actor, counter), which identifies one write. A context maps each actor to
+its highest counter seen for this key, and can also list single dots. Nodes always exchange whole
+states, with all siblings and their context. An entry (a, c) therefore means that every dot of `a`
+up to `c` was seen for this key, and a dot that is covered but absent has been superseded. Single
+dots let a writer refer to its own write when siblings exist. Without them, its next write would
+supersede siblings that it never saw.
 
-A key that has been written in more lives of nodes than a context may name forgets the oldest. Every
-holder forgets the same ones, so repairs end. What a forgotten entry covered is known by the floors
-(kvnode.core.replica.node_clock); a reader may see it again from a node that was away for all those
-lives.
+If a key has more actors than a context can hold, the oldest are pruned. Every replica prunes the
+same entries, so repair terminates. The node clock (kvnode.core.replica.node_clock) still covers the
+pruned writes, but a read can see one again from a node that was down during all the later
+incarnations.
 
-Versions of a counter (kvnode.core.versions.counter_state) go by what they say and by nothing else:
-one is superseded once another says all of it. What a touch makes (kvnode.core.versions.touch_note)
-lives and dies with what it renewed.
+A counter version (kvnode.core.versions.counter_state) is superseded only when another version's
+state includes it. A version created by a touch (kvnode.core.versions.touch_note) is superseded
+together with the version that it renewed.
 
-Laws: `sync` is commutative, associative and idempotent; what is covered never shrinks; a dot
-that both cover and one of them no longer holds does not come back; the survivors of a put are
-those that it neither saw nor (plain put) postdates. Votes are facts that travel along: `sync`
-joins them and nothing here makes one but `accept`.
-Tests: tests/unit/core/versions/test_dvvset.py, tests/property/test_version_laws.py.
-Sources: Preguiça et al., "Dotted Version Vectors" (arXiv:1011.5808), the set form of section 5;
-Gonçalves et al., "DottedDB" (SRDS 2017).
-Left out: encoding (kvnode.core.versions.record), which sibling wins (kvnode.core.versions.resolve).
+Invariants:
+- `sync` is commutative, associative and idempotent.
+- The set of covered dots never shrinks, apart from pruning.
+- A dot that both sides cover and one side no longer holds does not come back.
+- A put keeps the versions that it has not seen, except that a plain put also supersedes older
+  timestamps.
+- `sync` merges votes, but never creates one.
+
+See Preguiça et al., "Dotted Version Vectors" (arXiv:1011.5808), section 5, and Gonçalves et al.,
+"DottedDB" (SRDS 2017). kvnode.core.versions.record has the encoding, and
+kvnode.core.versions.resolve chooses among siblings.
 """
 
 from __future__ import annotations
@@ -40,52 +43,59 @@ from kvnode.core.versions.touch_note import is_touched, leave_latest, note_of
 
 
 class Dot(NamedTuple):
-    """The name of one write: `actor` is one life of a node, `counter` its n-th write (from 1)
-    in the partition."""
+    """Identifies one write. `actor` is one incarnation of a node, and `counter` numbers its writes
+    to the partition from 1.
+    """
 
     actor: int
     counter: int
 
 
 class Context(NamedTuple):
-    """What was seen of a key. Never mutated."""
+    """The immutable set of writes that have been seen for a key."""
 
     vector: Mapping[int, int]
-    """actor -> highest counter; all below it are seen too."""
+    """Maps each actor to its highest counter seen. All lower counters have been seen too."""
     dots: frozenset[Dot] = frozenset()
     """Single dots above the vector."""
 
 
 class Version(NamedTuple):
-    """One write's payload. A tuple, not a frozen dataclass: it is made twice or thrice for each
-    operation, and a dataclass of ten fields takes four times as long (measured: 2.1 against 0.5
-    microseconds)."""
+    """One write's value and metadata.
+
+    This is a tuple because each operation creates two or three, and a frozen dataclass takes four
+    times as long to build (2.1 against 0.5 microseconds).
+    """
 
     dot: Dot
     timestamp: Timestamp
     write_id: bytes
     expires_ms: int
-    """Absolute, ms since 1970 in cluster time; 0: never."""
+    """The expiry in milliseconds since 1970, in cluster time, or 0 for none."""
     is_tombstone: bool
     is_explicit: bool
-    """Written with a context that its caller gave: it supersedes exactly what that covers."""
+    """Whether the caller supplied a context. The write then supersedes exactly what that context
+    covers.
+    """
     type_tag: int
-    """0: blob; 1: what a counter has come to."""
+    """0 for an ordinary value, and 1 for a counter state."""
     compression: int
-    """0: none."""
+    """Always 0, which means no compression."""
     extension: bytes
-    """Fields of later formats, kept as they came."""
+    """Additional fields. Unknown ones are preserved."""
     checksum: int
-    """Over the key and all of the above and below: see kvnode.core.versions.record.seal."""
+    """Covers the key and all other fields. See kvnode.core.versions.record.seal."""
     value: bytes
 
     def is_absence(self, now_ms: int) -> bool:
-        """Say whether a reader sees nothing: deleted, or expired by cluster time `now_ms`."""
+        """Return whether the version is a tombstone, or has expired at cluster time `now_ms`."""
         return self.is_tombstone or 0 < self.expires_ms <= now_ms
 
 
 class Vote(NamedTuple):
-    """The fact that an owner accepted this dot directly from its coordinator, in time."""
+    """Records that a replica accepted this dot directly from its coordinator, before the
+    deadline.
+    """
 
     owner: int
     """The member's number in the topology."""
@@ -93,7 +103,7 @@ class Vote(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The state of one key at one holder: siblings in order of their dots, and sorted votes."""
+    """The state of one key on one replica. Versions are sorted by dot, and votes are sorted too."""
 
     context: Context
     versions: tuple[Version, ...]
@@ -105,14 +115,16 @@ EMPTY = Record(NOTHING_SEEN, (), ())
 
 
 def covers(context: Context, dot: Dot) -> bool:
-    """Say whether `context` has seen `dot`."""
+    """Return whether `context` has seen `dot`."""
     return context.vector.get(dot.actor, 0) >= dot.counter or dot in context.dots
 
 
 def covers_all(context: Context, other: Context) -> bool:
-    """Say whether `context` has seen all that `other` has, and says so in no weaker form: an entry
-    is covered by an entry alone, never by single dots, whatever they add up to (`join` keeps the
-    stronger form, whichever side it is on)."""
+    """Return whether `context` covers everything in `other`.
+
+    A vector entry can be covered only by another entry, never by single dots, so that `join` keeps
+    the entry whichever side has it.
+    """
     vector = context.vector
     for actor, counter in other.vector.items():
         if vector.get(actor, 0) < counter:
@@ -135,8 +147,10 @@ def join(left: Context, right: Context) -> Context:
 
 
 def youngest(context: Context, live: Collection[Dot]) -> Context:
-    """Return the context with no more entries than one may have: without those of the oldest lives
-    (actors grow with time, see kvnode.core.replica.dots), but with all that covers `live`."""
+    """Prune the oldest actors until the context fits, but keep covering the dots in `live`.
+
+    Actor ids increase with time; see kvnode.core.replica.dots.
+    """
     excess = len(context.vector) + len(context.dots) - CONTEXT_ENTRIES_MAX
     if excess <= 0:
         return context
@@ -148,17 +162,17 @@ def youngest(context: Context, live: Collection[Dot]) -> Context:
 
 
 def leave_out(context: Context, hidden: Collection[Dot], *, shown: Collection[Dot]) -> Context:
-    """Return what somebody has seen who was shown some siblings of a state, and not the others.
+    """Return the context for a client that was shown only some of a record's siblings.
 
-    It covers the shown ones and what is superseded, but none of the hidden. Counters run through a
-    whole partition, so nobody knows which of those between a hidden dot and the end of its range
-    are writes of this key: the range ends below the first hidden dot, and what is shown after it
-    stands as single dots. What was superseded there and is not named is known by the records.
+    The result covers the shown siblings and none of the hidden ones. Counters are shared by a whole
+    partition, so it is unknown which counters after a hidden dot belong to this key. Each actor's
+    entry therefore ends below its first hidden dot, and later shown siblings become single dots.
+    The replicas' own contexts still cover the superseded writes that this omits.
 
     Args:
-        context: of the state, which covers all its siblings.
-        hidden: the dots of siblings that were not shown; none of `shown`.
-        shown: the dots of the others.
+        context: The record's context, which covers all its siblings.
+        hidden: The dots of the siblings that were not shown.
+        shown: The dots of the other siblings.
     """
     vector = dict(context.vector)
     for actor, counter in hidden:
@@ -171,15 +185,16 @@ def leave_out(context: Context, hidden: Collection[Dot], *, shown: Collection[Do
 
 
 def is_same_state(left: Record, right: Record) -> bool:
-    """Say whether two holders need no repair of one another (votes do not matter)."""
+    """Return whether two replicas have the same state, ignoring votes, and so need no repair."""
     return left.context == right.context and _dots(left) == _dots(right)
 
 
 def sync(left: Record, right: Record) -> Record:
-    """Return the join of two states: what neither has superseded, under both contexts.
+    """Return the join of two states: the versions that neither has superseded, under the joined
+    context.
 
-    Where both hold one dot with different payloads, which nothing but damage or a broken peer
-    can bring about (see `clashes`), the greater one is kept, so that order never matters.
+    If one dot has two different payloads, which only corruption or a faulty peer can cause (see
+    `clashes`), the greater payload is kept so that the order of merges does not matter.
     """
     kept = {version.dot: version for version in left.versions if _lives(version, right)}
     for version in right.versions:
@@ -194,7 +209,9 @@ def sync(left: Record, right: Record) -> Record:
 
 
 def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
-    """Return the dots that name two payloads: always empty, or the alarm of invariant 3."""
+    """Return the dots that have different payloads in the two records. Any result indicates
+    corruption.
+    """
     theirs = {version.dot: version.checksum for version in right.versions}
     return tuple(
         version.dot
@@ -204,16 +221,16 @@ def clashes(left: Record, right: Record) -> tuple[Dot, ...]:
 
 
 def put(record: Record, version: Version, *, seen: Context, holds_all: bool = True) -> Record:
-    """Return the state after a client's write at its coordinator.
+    """Return the coordinator's state after a client's write.
 
     Args:
-        record: what the coordinator holds.
-        version: the write, under a new dot of the coordinator.
-        seen: what the writer had seen: its session's or an explicit context.
-        holds_all: every earlier write of this key under that actor is held here or superseded by
-            this one, as it is for owners; a stand-in may have handed some over.
+        record: The coordinator's current state.
+        version: The write, with a new dot from the coordinator.
+        seen: The writer's session context or explicit context.
+        holds_all: Whether every earlier write of this key by this actor is stored here or
+            superseded. That is true on a replica, but a fallback node may have handed some off.
     """
-    # An entry for the whole range, where the issuer of an actor's dots has seen all of them.
+    # The coordinator can claim its whole range of dots only if it has seen them all.
     dot = version.dot
     own = Context({dot.actor: dot.counter}) if holds_all else Context({}, frozenset((dot,)))
     context = join(join(record.context, seen), own)
@@ -229,7 +246,7 @@ def put(record: Record, version: Version, *, seen: Context, holds_all: bool = Tr
 def replaced_at_put(
     record: Record, timestamp: Timestamp, *, seen: Context, is_explicit: bool
 ) -> list[Version]:
-    """Return what a client's write supersedes at its coordinator, newest first."""
+    """Return the versions that a client's write supersedes at its coordinator, newest first."""
     replaced = [
         old
         for old in record.versions
@@ -239,10 +256,10 @@ def replaced_at_put(
 
 
 def accept(mine: Record, theirs: Record, written: Dot) -> Record:
-    """Return the state of an owner after it took a write straight from its coordinator.
+    """Return a replica's state after it receives a write directly from the coordinator.
 
-    The join, and: a plain put supersedes whatever is older than it here. The dots of what it
-    supersedes stay covered, so the state that the acknowledgement brings back spreads this.
+    The states are joined, and a plain put also supersedes all older versions on this replica. Their
+    dots stay covered, so the state returned with the acknowledgement spreads the result.
     """
     merged = sync(mine, theirs)
     version = standing(merged, find(theirs, written))
@@ -254,11 +271,11 @@ def accept(mine: Record, theirs: Record, written: Dot) -> Record:
 
 
 def take_over(mine: Record, theirs: Record) -> Record:
-    """Return the state of an owner, or of a reader, after a stand-in's hint came in.
+    """Merge a hint from a fallback node into the state of a replica or a read.
 
-    The join, and: a plain put among the hint supersedes whatever is older than it, as it would
-    have done here had it come in time. Else a write that only stand-ins took would lose to a value
-    that had been acknowledged long before it began.
+    The states are joined, and a plain put in the hint supersedes older versions, as it would have
+    if it had arrived directly. Otherwise a write that reached only fallback nodes would lose to a
+    value that was acknowledged long before it began.
     """
     merged = sync(mine, theirs)
     if len(merged.versions) < 2:
@@ -275,8 +292,9 @@ def take_over(mine: Record, theirs: Record) -> Record:
 
 
 def prune(record: Record, losers: Container[Dot]) -> Record:
-    """Return the record without versions that lost a settled conflict. Their dots stay covered, so
-    no hint, repair or late frame brings them back."""
+    """Remove the losers of a settled conflict. Their dots stay covered, so no hint, repair or
+    delayed message restores them.
+    """
     kept = {version.dot: version for version in record.versions if version.dot not in losers}
     _keep_undominated_counters(kept, record.versions)
     assert kept, "settling keeps the winner"
@@ -284,8 +302,11 @@ def prune(record: Record, losers: Container[Dot]) -> Record:
 
 
 def with_forgotten(merged: Record, theirs: Record) -> Record:
-    """Return a merge as who sent `theirs` is told of it: it covers besides what of that did not
-    survive, which perhaps a floor alone still knows, as the context forgot that life."""
+    """Return the merged record to send back to the sender of `theirs`.
+
+    Its context is extended to cover the sender's superseded versions. If their actor was pruned
+    from the context, only the node clock would otherwise know of them.
+    """
     alive = _dots(merged)
     known = [version.dot for version in theirs.versions if version.dot not in alive]
     if all(covers(merged.context, dot) for dot in known):
@@ -295,14 +316,14 @@ def with_forgotten(merged: Record, theirs: Record) -> Record:
 
 
 def with_vote(record: Record, vote: Vote) -> Record:
-    """Return the record with one more fact, if the voted version survives."""
+    """Add a vote to the record, if the record still has the version."""
     if vote in record.votes or find(record, vote.dot) is None:
         return record
     return record._replace(votes=tuple(sorted((*record.votes, vote))))
 
 
 def find(record: Record, dot: Dot) -> Version | None:
-    """Return the surviving version of that name."""
+    """Return the version with this dot, or None."""
     for version in record.versions:
         if version.dot == dot:
             return version
@@ -310,7 +331,7 @@ def find(record: Record, dot: Dot) -> Version | None:
 
 
 def find_write(record: Record, write_id: bytes) -> Version | None:
-    """Return a surviving version of that client's write: an earlier attempt of a retry."""
+    """Return a version with this write id, such as an earlier attempt of a retried write."""
     for version in record.versions:
         if version.write_id == write_id:
             return version
@@ -318,7 +339,7 @@ def find_write(record: Record, write_id: bytes) -> Version | None:
 
 
 def standing(record: Record, version: Version | None) -> Version | None:
-    """Return a version as it survives: itself, or the touch that has its place."""
+    """Return the version if it survives in the record, or the touched version that replaced it."""
     if version is None:
         return None
     same = (one for one in record.versions if one.write_id == version.write_id)
@@ -326,9 +347,11 @@ def standing(record: Record, version: Version | None) -> Version | None:
 
 
 def newest_rival(record: Record, written: Version) -> Timestamp:
-    """Return the greatest timestamp of a survivor that is no older than `written` and is another
-    write, or 0. Not 0: a write acknowledged before this one began may outlive it. So does a counter
-    that a put had not heard of, whatever its stamp."""
+    """Return the highest timestamp of another write that is not older than `written`, or 0.
+
+    A nonzero result means that a write acknowledged earlier may outlive this one. A counter version
+    that the put had not seen counts as such a write, whatever its timestamp.
+    """
     return max(
         (
             max(other.timestamp, written.timestamp)
@@ -343,22 +366,24 @@ def newest_rival(record: Record, written: Version) -> Timestamp:
 def check(record: Record) -> None:
     """Assert every invariant of a record."""
     dots = _dots(record)
-    assert list(dots) == sorted(set(dots)), "versions are in order and each dot is held once"
-    assert all(covers(record.context, dot) for dot in dots), "a holder has seen what it holds"
+    assert list(dots) == sorted(set(dots)), "versions must be sorted and have distinct dots"
+    assert all(covers(record.context, dot) for dot in dots), "the context must cover every version"
     assert all(counter > 0 for counter in record.context.vector.values())
     vector = Context(record.context.vector)
-    assert not any(covers(vector, dot) for dot in record.context.dots), "nothing is said twice"
+    assert not any(covers(vector, dot) for dot in record.context.dots), (
+        "single dots must lie above the vector"
+    )
     assert list(record.votes) == sorted(set(record.votes))
-    assert all(vote.dot in dots for vote in record.votes), "votes are for survivors only"
+    assert all(vote.dot in dots for vote in record.votes), "every vote must refer to a version"
 
 
 def _postdates(version: Version, old: Version) -> bool:
-    """A plain put supersedes what is older by HLC; an explicit one only what it covers."""
+    """Return whether `version` supersedes `old` by timestamp, which only a plain put does."""
     return not version.is_explicit and old.timestamp < version.timestamp
 
 
 def has_seen(context: Context, version: Version) -> bool:
-    """Say whether `context` has seen a version, or what that renewed."""
+    """Return whether `context` covers the version or, for a touch, the version that it renewed."""
     return covers(context, version.dot) or (
         is_touched(version.extension) and covers(context, Dot(*note_of(version.extension)[:2]))
     )
@@ -368,15 +393,18 @@ def _lives(version: Version, other: Record) -> bool:
     # A dot that the other side covers but no longer holds was superseded there.
     if covers(other.context, version.dot):
         return find(other, version.dot) is not None
-    # So was what this one renewed, unless that side holds it, or another touch of it.
+    # The same applies to the version that a touch renewed, unless the other side still holds that
+    # write.
     return not has_seen(other.context, version) or find_write(other, version.write_id) is not None
 
 
 def _keep_undominated_counters(kept: dict[Dot, Version], held: tuple[Version, ...]) -> None:
-    """Of a counter's versions keep those, and only those, that say what no other says."""
+    """Keep each counter version unless another version's state includes it. Contexts and timestamps
+    never supersede one.
+    """
     counted = {one.dot: kept.get(one.dot, one) for one in held if one.type_tag == COUNTER}
     if not counted:
-        return  # nearly always
+        return  # the common case
     counted |= {one.dot: one for one in kept.values() if one.type_tag == COUNTER}
     kept.update(counted)
     for dot in outdone({dot: one.value for dot, one in counted.items()}):

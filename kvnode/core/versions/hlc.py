@@ -1,14 +1,13 @@
-"""Hybrid logical clocks: one number that follows physical time and never runs backwards.
+"""A hybrid logical clock (HLC), which follows physical time and never runs backwards.
 
-A timestamp is 64 bits: milliseconds since 1970 in the upper 48, a logical count in the lower 16,
-so timestamps compare as integers. It orders *concurrent* versions and nothing else: causality
-is in the dots (kvnode.core.versions.record).
+A timestamp has 64 bits: milliseconds since 1970 in the upper 48, and a logical counter in the lower
+16. Timestamps order only concurrent versions; dots track causality.
 
-Laws: each `tick` is greater than everything ticked or observed before, but for what is further
-than `max_skew_ms` ahead of physical time. That is of a clock that is wrong: another's drags nobody
-along, and what the node's own said is forgotten once physical time was set right.
-Tests: tests/unit/core/versions/test_hlc.py, tests/property/test_hlc_laws.py.
-Source: Kulkarni et al., "Logical Physical Clocks" (2014), figure 5, with the bound of section 4.
+Each `tick` is greater than every timestamp issued or observed before, except timestamps more than
+`max_skew_ms` ahead of physical time. Those come from a wrong clock. The node ignores them from
+peers, and forgets its own once its physical clock is corrected.
+
+See Kulkarni et al., "Logical Physical Clocks" (2014), figure 5 and section 4.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ def wall_ms(stamp: Timestamp) -> int:
 
 
 class HybridClock:
-    """The hybrid clock of one node. Physical time is an argument, in ms since 1970."""
+    """One node's hybrid logical clock. Callers pass in physical time, in ms since 1970."""
 
     __slots__ = ("_last", "_max_skew_ms")
 
@@ -42,7 +41,7 @@ class HybridClock:
 
     @property
     def last(self) -> Timestamp:
-        """The greatest timestamp ticked or observed."""
+        """The greatest timestamp issued or observed."""
         return self._last
 
     def tick(self, now_ms: int) -> Timestamp:
@@ -54,30 +53,32 @@ class HybridClock:
         return self._last
 
     def read(self, now_ms: int) -> Timestamp:
-        """Return the current time without claiming it: what frames carry."""
+        """Return the current time, for an outgoing frame, without advancing the clock."""
         self._last = self._known(now_ms)
         return Timestamp(max(self._last, now_ms << LOGICAL_BITS))
 
     def observe(self, stamp: Timestamp, now_ms: int) -> None:
-        """Take note of another's timestamp, unless it is too far ahead."""
-        # `_known` and `is_too_far`, written out: each write comes here at each of its owners.
+        """Advance the clock to a received timestamp, unless that is too far ahead."""
+        # `_known` and `is_too_far` are inlined, because this runs for every write on every replica.
         latest_ms = now_ms + self._max_skew_ms
         known = self._last if self._last >> LOGICAL_BITS <= latest_ms else 0
         if stamp > known and stamp >> LOGICAL_BITS <= latest_ms:
             self._last = stamp
 
     def _known(self, now_ms: int) -> Timestamp:
-        """Return the last timestamp, unless physical time was set back far below it since."""
+        """Return the last timestamp, or 0 if the physical clock has since been set far back."""
         return Timestamp(0) if self.is_too_far(self._last, now_ms) else self._last
 
     def past_ms(self, now_ms: int) -> int:
-        """Return the latest physical time that is over by every clock that is allowed."""
+        """Return the latest time that has passed on every clock within the allowed skew."""
         return now_ms - self._max_skew_ms
 
     def latest_ms(self, now_ms: int) -> int:
-        """Return the first physical time that no timestamp may have yet."""
+        """Return the earliest physical time that is too far ahead for a timestamp."""
         return now_ms + self._max_skew_ms + 1
 
     def is_too_far(self, stamp: Timestamp, now_ms: int) -> bool:
-        """Say whether a timestamp is of a wrong clock: a client's write with it is refused."""
+        """Return whether a timestamp exceeds the allowed skew. A client's write with such a
+        timestamp is refused.
+        """
         return stamp >> LOGICAL_BITS > now_ms + self._max_skew_ms

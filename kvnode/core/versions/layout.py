@@ -1,7 +1,4 @@
-"""Where what lies in the bytes of a record; kvnode.core.versions.record tells what it is.
-
-Tests: tests/unit/core/versions/test_layout.py.
-"""
+"""The binary layout of a record. kvnode.core.versions.record describes the format."""
 
 from __future__ import annotations
 
@@ -17,26 +14,26 @@ TOMBSTONE, EXPLICIT, COMPRESSION_SHIFT = 1, 2, 4
 HEAD = struct.Struct("<BBHH")
 META = struct.Struct("<QQQ16sQIBBHQ")
 SEALED = struct.Struct("<QQQ16sQIBBH")
-"""A META as far as its version's checksum is over it."""
+"""The part of META that the version's checksum covers."""
 LAST = struct.Struct("<QQQ16sQIBBHQQH")
-"""The last META, and the VOTE_HEAD behind it."""
+"""The last META, followed by VOTE_HEAD."""
 VOTE_HEAD = struct.Struct("<QH")
 VOTE = struct.Struct("<IB")
 _PAIRS = tuple(struct.Struct(f"<{2 * count}Q") for count in range(9))
 
 
 def pairs_of(entries: int) -> struct.Struct:
-    """Return what reads a context of so many entries and single dots."""
+    """Return the struct for a context with this many entries and single dots in total."""
     return _PAIRS[entries] if entries < len(_PAIRS) else struct.Struct(f"<{2 * entries}Q")
 
 
 def core_end(data: bytes) -> int:
-    """Return where a record's core ends."""
-    # By single bytes: half the time of a struct, and asked for several times for each write.
+    """Return the offset at which a record's metadata (its core) ends."""
+    # Indexing bytes is twice as fast as a struct, and this runs several times per write.
     pairs = data[2] + data[4] + (data[3] + data[5] << 8)
     return 6 + 16 * pairs + 64 * data[1]
 
 
 def owner_of(vote: Any) -> int:
-    """Return whose vote these bytes are."""
+    """Return the member number in an encoded vote."""
     return int.from_bytes(vote[:4], "little")

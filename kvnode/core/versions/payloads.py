@@ -1,8 +1,7 @@
-"""One dot that names different bytes in several records: which of them count.
+"""Chooses a payload when replicas hold different bytes under the same dot.
 
-The bytes that most records hold win, and of equally many the greater ones, so that the end is the
-same whoever asks, and in any order. When that happens, and what is done about it:
-kvnode.core.integrity.disputes. Tests: tests/unit/core/integrity/test_disputes.py.
+The payload that most replicas hold wins, and a tie goes to the greater payload, so every node
+reaches the same result in any order. kvnode.core.integrity.disputes explains how this can happen.
 """
 
 from __future__ import annotations
@@ -27,6 +26,6 @@ def prevailing(records: Sequence[Record]) -> dict[Dot, Version]:
 
 
 def with_payloads(record: Record, chosen: Mapping[Dot, Version]) -> Record:
-    """Return the record with these bytes under their dots, where it holds those dots."""
+    """Return the record with its versions replaced by the chosen ones that have the same dots."""
     versions = tuple(chosen.get(version.dot, version) for version in record.versions)
     return record._replace(versions=versions)

@@ -1,22 +1,24 @@
-"""The bytes of a record: on disk, between nodes, and the same in both.
+"""The encoding of a record, which is the same on disk and between nodes.
 
     core     u8 format | u8 versions | u16 context entries | u16 single dots
              context: (u64 actor, u64 counter), by actor; then single dots likewise
              versions, by dot: u64 actor | u64 counter | u64 timestamp | 16 write id |
-               u64 expires ms | u32 value bytes | u8 flags | u8 type | u16 extension bytes |
-               u64 checksum
+             u64 expires ms | u32 value bytes | u8 flags | u8 type | u16 extension bytes |
+             u64 checksum
     tail     u64 head checksum | u16 votes | votes: (u32 owner, u8 index of the version)
     payload  for each version: extension, value
 
-Little-endian throughout. Two checksums, both MurmurHash3 and bound to the key: a version's own
-(made once by `seal`, over everything that never changes) and the head's (over core and votes).
-So no flipped bit and no record under a foreign key passes for sound; who can write to the folder
-can forge records, though. Equal cores mean equal states: a reader leaves votes and payloads alone.
+Integers are little-endian. There are two kinds of MurmurHash3 checksum, and both include the key.
+Each version has one over its immutable fields, computed once by `seal`. The head checksum covers
+the core and the votes. They detect flipped bits and records stored under the wrong key, but not
+deliberate forgery by someone who can write to the data directory.
 
-Laws: decode inverts encode; encoding is canonical; any single flipped byte is refused.
-Tests: tests/unit/core/versions/test_record.py, tests/property/test_record_laws.py.
-Left out: compression (0 so far); type 1 (kvnode.core.versions.counter_state); extensions
-(.duplicates).
+The core is the record's metadata. Equal cores mean equal states, so a read can compare replicas
+without looking at votes or values.
+
+Invariants:
+- `decode` inverts `encode`, and each record has exactly one encoding.
+- Any single changed byte is detected.
 """
 
 from __future__ import annotations
@@ -52,30 +54,34 @@ Encoded = NewType("Encoded", bytes)
 """An encoded record."""
 
 DELETED, UNDECIDED, FOREVER = 0, 1, EXPIRES_MS_MAX
-"""What `lasts_until` says beside instants."""
+"""Special results of `lasts_until`."""
 _digest = mmh3.mmh3_x64_128_uintdigest  # the fastest of mmh3's calls that give the same bits
-_new = tuple.__new__  # makes a named tuple in half the time of its own name
+_new = tuple.__new__  # builds a named tuple twice as fast as its constructor
 _LONE = bytes((FORMAT, 1))
 _NO_DOTS = b"\x00\x00"
 _NO_SINGLE_DOTS: frozenset[Dot] = frozenset()
 _LENGTHS = struct.Struct("<IxxHQ")
-_LENGTHS_AT = 48  # of the value's length within META
-_STAMP_MS_BACK, _EXPIRES_BACK, _FLAGS_BACK, _TYPE_BACK = 46, 24, 12, 11  # from a META's end
+_LENGTHS_AT = 48  # the offset of the value's length within META
+# offsets from the end of a META
+_STAMP_MS_BACK, _EXPIRES_BACK, _FLAGS_BACK, _TYPE_BACK = 46, 24, 12, 11
 _NEVER = bytes(8)
 _DIGEST_SEED = 0x64696765  # "dige"
 
 
 try:
     from kvnode.core.versions import _fast_record
-except ImportError:  # there was no compiler
+except ImportError:  # the extension was not built
     _fast_record = None  # type: ignore[assignment]
 HAS_EXTENSION = _fast_record is not None
 """Whether the C extension is loaded."""
 
 
 def compiled(name: str) -> Any:
-    """Return what _fast_record.c has by this name; without it what leaves all to the Python
-    text."""
+    """Return a function of the C extension.
+
+    Without the extension, return a stub whose result of None makes callers use the Python
+    implementation.
+    """
     return getattr(_fast_record, name, lambda *_: None)
 
 
@@ -83,7 +89,7 @@ _is_sound, _told, _sound_digest = compiled("is_sound"), compiled("told"), compil
 
 
 class DamagedRecord(Exception):
-    """These bytes are not what was written under this key. Never "not found"."""
+    """The stored bytes are corrupt. This must never be treated as a missing key."""
 
 
 def seal(
@@ -125,10 +131,10 @@ def encode(key: StorageKey, record: Record) -> Encoded:
 
 
 def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record:
-    """Return the record of these bytes; `is_verified`: their checksums were compared just now.
+    """Decode a record. Pass `is_verified` to skip checksums that were just verified.
 
     Raises:
-        DamagedRecord: a checksum, a length or the format is wrong.
+        DamagedRecord: A checksum, a length or the format is wrong.
     """
     try:
         is_verified = is_verified or _is_sound(key, data, CONTEXT_ENTRIES_MAX)
@@ -138,13 +144,13 @@ def decode(key: StorageKey, data: bytes, *, is_verified: bool = False) -> Record
 
 
 def verify(key: StorageKey, data: bytes) -> None:
-    """Check all checksums, without building the record.
+    """Verify all checksums without decoding the record.
 
     Raises:
-        DamagedRecord: as `decode`.
+        DamagedRecord: A checksum, a length or the format is wrong.
     """
     if _is_sound(key, data, CONTEXT_ENTRIES_MAX):
-        return  # nearly always
+        return  # the common case
     try:
         _, start, count, _, votes_end = _check_head(key, data)
         _check_payload(key, data, start, count, votes_end)
@@ -153,32 +159,34 @@ def verify(key: StorageKey, data: bytes) -> None:
 
 
 def core_of(data: bytes) -> bytes:
-    """Return the core: equal cores are equal states. Costs one slice; `data` must be sound."""
+    """Return the metadata of a verified record. Equal metadata means equal states."""
     return data[: core_end(data)]
 
 
 class VisibleValue(NamedTuple):
-    """What readers are told of a value that is shown as it lies in its record."""
+    """The fields that a read returns from a record with a single version."""
 
     value: bytes
     timestamp: int
     expires_ms: int
     is_tombstone: bool
     vector: bytes
-    """The context, which has no single dots, as it lies in the record."""
+    """The encoded context, which has no single dots."""
     digest: int
-    """As `digest_of`."""
+    """The record's digest; see `digest_of`."""
 
 
 def told(key: StorageKey, data: bytes) -> VisibleValue | None:
-    """Return what is to be told of a record with sound checksums and one version, a blob, under a
-    context without single dots; None of any other. Costs a tenth of `decode`."""
+    """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
+
+    Return None if the record is corrupt, is a counter, or has siblings or single dots.
+    """
     found = _told(key, data, CONTEXT_ENTRIES_MAX)
     return told_by_text(key, data) if found is None else _new(VisibleValue, found)
 
 
 def told_by_text(key: StorageKey, data: bytes) -> VisibleValue | None:
-    """Return what `told` does."""
+    """The Python implementation of `visible_value`."""
     if data[:2] != _LONE or data[4:6] != _NO_DOTS:
         return None
     try:
@@ -196,38 +204,42 @@ def told_by_text(key: StorageKey, data: bytes) -> VisibleValue | None:
 
 
 def digest_of(data: bytes) -> int:
-    """Return what sound records of equal states have in common, votes aside, and others have
-    not."""
+    """Return a hash of a verified record's state, excluding its votes."""
     digest: int = _digest(core_of(data), _DIGEST_SEED) & MASK
     return digest
 
 
 def sound_digest(key: StorageKey, data: bytes) -> int | None:
-    """Return the digest of a record with sound checksums; None: it may have others, and `verify`
-    tells."""
+    """Verify a record with the C extension and return its digest.
+
+    None means that the record was not verified, and the caller must use `verify`.
+    """
     found: int | None = _sound_digest(key, data, CONTEXT_ENTRIES_MAX)
     return found
 
 
 def context_in(data: bytes) -> Context:
-    """Return the context of a sound record."""
+    """Return the context of a verified record."""
     _, _, entries, dots = HEAD.unpack_from(data)
     return decode_pairs(data, HEAD.size, entries, dots)
 
 
 def vector_of(data: bytes) -> bytes:
-    """Return the context of a sound record without single dots, as it lies in it."""
+    """Return the encoded version vector of a verified record that has no single dots."""
     return data[HEAD.size : HEAD.size + 16 * (data[2] | data[3] << 8)]
 
 
 def is_core(data: bytes) -> bool:
-    """Say whether this is the core of a record and nothing else."""
+    """Return whether `data` holds only a record's metadata."""
     return len(data) > HEAD.size and len(data) == core_end(data)
 
 
 def absent_from(data: bytes) -> int | None:
-    """Return from when on a sound record is nothing but absence, ms since 1970: the last stamp of
-    its versions or expiry of its values; None: never, for one of them does not expire."""
+    """Return the time from which a verified record has only tombstones and expired values.
+
+    The result is the latest timestamp or expiry among its versions, in ms since 1970, or None if a
+    value never expires.
+    """
     end = core_end(data)
     due = 0
     for at in range(end, end - data[1] * META.size, -META.size):
@@ -242,8 +254,11 @@ def absent_from(data: bytes) -> int | None:
 
 
 def lasts_until(data: bytes) -> int:
-    """Return until when a reader sees the value of a sound record, ms since 1970: DELETED, FOREVER,
-    or UNDECIDED if several versions have to be weighed, or a counter's."""
+    """Return the expiry of a verified record's value, in ms since 1970.
+
+    The result is DELETED for a tombstone, FOREVER without a TTL, and UNDECIDED for a counter or a
+    record with siblings.
+    """
     end = core_end(data)
     if data[1] != 1 or data[end - _TYPE_BACK]:
         return UNDECIDED

@@ -1,7 +1,4 @@
-"""How much one record may hold: only what fits can be encoded (kvnode.core.versions.record).
-
-Tests: tests/unit/core/versions/test_record.py.
-"""
+"""The size limits of a record. Only a record within them can be encoded."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from kvnode.core.versions.dvvset import Record
 
 
 def fits(record: Record) -> bool:
-    """Say whether a record keeps within its bounds: only then can it be encoded."""
+    """Return whether a record is within the size limits."""
     versions = record.versions
     if len(versions) > 1 and sum(len(one.value) for one in versions) > RECORD_BYTES_MAX:
         return False
@@ -23,7 +20,7 @@ def fits(record: Record) -> bool:
 
 
 def measure(record: Record) -> str:
-    """Return a record's sizes in words, for whoever is told that it does not fit."""
+    """Describe a record's size for an error message."""
     entries = len(record.context.vector) + len(record.context.dots)
     size = sum(len(version.value) for version in record.versions)
     return f"{len(record.versions)} siblings, {entries} context entries, {size:,} bytes"

@@ -1,22 +1,23 @@
-"""Which sibling a reader gets: the value that most owners voted for.
+"""Chooses the sibling that a read returns: by default, the value that most replicas voted for.
 
-Only concurrent versions come here; causal order has been applied before. Those of a counter do not
-compete: they are one value (kvnode.core.versions.counter_read). Of others the rules are, in order
-(docs/internals/read-path.md):
+Only concurrent versions reach this module, because causal order has already been applied. Counter
+versions do not compete, but are merged (kvnode.core.versions.counter_read). For other versions,
+these rules apply in order (see docs/internals/read-path.md):
 
-1. Equal bytes are one value; tombstones and expired versions together are absence. One value
-   left: no conflict.
-2. Each owner counts once, for the newest (by HLC, then dot) survivor that it voted for, unless that
-   is older than the newest of all by more than any write takes: then the one began long after the
-   other was there, and was to replace what its writer was shown of it.
-3. Most votes win. A tie goes to the value of the newest version that got a vote; with no votes
-   at all, to the newest version.
-4. If the leader's lead is not greater than the number of owners unheard, it is provisional.
+- Versions with equal bytes count as one value, and so do all tombstones and expired versions. If
+  only one value remains, there is no conflict.
+- Each replica has one vote, for the newest surviving version (by timestamp, then dot) that it
+  accepted. The vote is ignored if that version is older than the newest version by more than any
+  write can take, because the newer write was then meant to replace it.
+- The value with the most votes wins. A tie goes to the newest version that has a vote. Without any
+  votes, the newest version wins.
+- The result is provisional if the replicas that have not responded could cancel the winner's lead.
 
-Laws: the outcome is a function of survivors, votes, owners heard and the instant; neither the
-order of repair nor who holds which copy changes it. Of two verdicts on one record, whenever they
-were given, one's losers are among the other's; so what both leave holds the answer.
-Tests: tests/unit/core/versions/test_resolve.py, tests/property/test_vote_rules.py.
+Invariants:
+- The result depends only on the versions, the votes, the number of responses and the time. It does
+  not depend on the order of repairs.
+- Of any two settlements of one record, one's losers are a subset of the other's, so applying both
+  keeps the winner.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from kvnode.core.versions.dvvset import Dot, Record, Version
 from kvnode.core.versions.hlc import timestamp, wall_ms
 
 AT_A_TIME_MS = 10_000
-"""Of writes whose stamps differ by more one was over before the other began."""
+"""If two timestamps differ by more than this, one write finished before the other began."""
 _ABSENCE = None
 Value = bytes | None
-"""What a reader would get: bytes, or None for absence."""
+"""The result of a read: bytes, or None for an absent key."""
 
 
 class Confidence(IntEnum):
-    """How an answer came about. The numbers are those of the wire (kvnode.v1.Confidence)."""
+    """How a read's result was chosen. The numbers match kvnode.v1.Confidence."""
 
     AGREED = 0
     VOTED = 1
@@ -57,7 +58,7 @@ class Decision:
     """The newest version of the winning value; None if there is no version at all."""
     confidence: Confidence
     rule: str
-    """One line for people: which rule decided."""
+    """A one-line explanation of the rule that decided."""
 
 
 class SettlementDecision(NamedTuple):
@@ -65,20 +66,21 @@ class SettlementDecision(NamedTuple):
 
     winner: Version
     losers: tuple[Dot, ...]
-    """In order: the versions of other values than the winner's."""
+    """The sorted dots of the versions whose value differs from the winner's."""
     rule: str
 
 
 def is_conflict(record: Record, now_ms: int) -> bool:
-    """Say whether readers could see more than one value."""
+    """Return whether the record has more than one distinct value at time `now_ms`."""
     if len(record.versions) < 2 or is_counter(record):
         return False
     return len({_value(version, now_ms) for version in record.versions}) > 1
 
 
 def is_open(record: Record) -> bool:
-    """Say whether a record belongs into the index of open conflicts: whether readers could see more
-    than one value, now or once some have expired, which is judged by who looks, not by who wrote.
+    """Return whether a record belongs in the index of open conflicts.
+
+    It does if it has more than one distinct value now, or will have once some versions expire.
     """
     if len(record.versions) < 2 or is_counter(record):
         return False
@@ -88,14 +90,14 @@ def is_open(record: Record) -> bool:
 def decide(
     record: Record, *, owners: Sequence[int], unheard: int, now_ms: int, resolve: Resolve
 ) -> Decision:
-    """Return what a reader gets.
+    """Choose the version that a read returns.
 
     Args:
-        record: the join of all that was heard.
-        owners: the numbers of the key's n owners.
-        unheard: how many of them have not answered, or cannot be believed.
-        now_ms: cluster time at which expiry is judged, once.
-        resolve: the keyspace's rule.
+        record: The join of the replicas' responses.
+        owners: The member numbers of the key's n replicas.
+        unheard: How many replicas have not responded or do not count towards the quorum.
+        now_ms: The cluster time at which expiry is evaluated.
+        resolve: The keyspace's conflict resolution rule.
     """
     if not record.versions:
         return Decision(None, Confidence.AGREED, "no version is held")
@@ -116,8 +118,11 @@ def decide(
 
 
 def _leader(record: Record, now_ms: int) -> Version:
-    """Return what stands for siblings: the newest value, since absence is one more thing to merge
-    and hides none. But a plain write was to replace all that is older, also if it has never met it.
+    """Return the sibling that represents a conflict which the client must merge.
+
+    This is the newest value, because an explicit delete is just another sibling to merge. A plain
+    delete is not skipped, because it was meant to replace every older version, even one that it
+    never saw.
     """
     ranked = sorted(record.versions, key=_age, reverse=True)
     return next(one for one in ranked if not one.is_absence(now_ms) or not one.is_explicit)
@@ -126,17 +131,17 @@ def _leader(record: Record, now_ms: int) -> Version:
 def settle(
     record: Record, *, owners: Sequence[int], now_ms: int, resolve: Resolve
 ) -> SettlementDecision | None:
-    """Return which versions may leave, given that all owners hold this very record; None: no
-    version may, or not yet.
+    """Decide which versions to remove, given that all replicas hold this same record.
 
-    Versions expire, and two owners may judge at different instants. Each could then cut what the
-    other keeps. So losers are named only if whatever is decided later cuts no more than that.
+    Versions expire, and two replicas may decide at different times, so each could remove a version
+    that the other keeps. The function therefore names losers only if every later decision would
+    remove a subset of them. Otherwise it returns None.
 
     Args:
-        record: what every owner holds, votes included.
-        owners: the numbers of the key's n owners.
-        now_ms: cluster time.
-        resolve: the keyspace's rule.
+        record: The record that every replica holds, including its votes.
+        owners: The member numbers of the key's n replicas.
+        now_ms: The cluster time.
+        resolve: The keyspace's conflict resolution rule.
     """
     if resolve is Resolve.SIBLINGS:
         return None
@@ -160,7 +165,7 @@ def _judge(
 
 
 def losers_to(winner: Version | None, record: Record, now_ms: int) -> tuple[Dot, ...]:
-    """Return the versions of other values than the winner's: no reader is shown them."""
+    """Return the dots of the versions whose value differs from the winner's."""
     if winner is None or is_counter(record):
         return ()
     value = _value(winner, now_ms)
@@ -168,9 +173,9 @@ def losers_to(winner: Version | None, record: Record, now_ms: int) -> tuple[Dot,
 
 
 def counted_votes(record: Record) -> dict[int, Dot]:
-    """Return for each owner that voted the newest survivor that it voted for.
+    """Map each replica that voted to the newest surviving version that it voted for.
 
-    One that has handed its copy on counts as before: else a move could decide otherwise than they.
+    The votes of former replicas still count, so that rebalancing cannot change the result.
     """
     age = {version.dot: _age(version) for version in record.versions}
     counted: dict[int, Dot] = {}

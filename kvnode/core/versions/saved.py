@@ -1,13 +1,11 @@
-"""What a backup keeps of a record: its versions as they were written, and nothing of who held them.
+"""The backup encoding of a record: its versions, without dots, context or votes.
 
     u8 versions | of each: u8 flags (1: deleted) | u64 timestamp | 16 write id | u64 expires ms |
                            u32 value bytes | value
 
-Little-endian, by timestamp and write id. Versions are those that nothing has superseded; of a
-counter its number, as writers' totals mean nothing in another cluster.
-
-Laws: the same state gives the same bytes, whichever nodes held it; `saved_versions` inverts
-`packed`. Tests: tests/unit/core/versions/test_saved.py. Source: docs/backup.md.
+Integers are little-endian, and versions are sorted by timestamp and write id. A counter is saved as
+its number, because the writers' totals mean nothing in another cluster. The same state gives the
+same bytes on every replica, and `saved_versions` inverts `packed`. See docs/backup.md.
 """
 
 from __future__ import annotations
@@ -25,15 +23,15 @@ _DELETED = 1
 _VERSION = struct.Struct("<BQ16sQI")
 _ONE = bytes((1,))
 _STAMP, _FLAGS, _TYPE, _EXTRA = 16, 52, 53, 54
-"""Where these lie within a META. From the stamp to the flags it is what is kept of a version."""
+"""Offsets within a META. A backup keeps the bytes from the timestamp up to the flags."""
 
 
 class DamagedSave(Exception):
-    """These bytes are not what is kept of a record."""
+    """The bytes are not a valid backup encoding of a record."""
 
 
 class SavedVersion(NamedTuple):
-    """A value, or a deletion, as somebody wrote it."""
+    """A value or tombstone in a backup."""
 
     timestamp: int
     write_id: bytes
@@ -43,7 +41,9 @@ class SavedVersion(NamedTuple):
 
 
 def saved(key: StorageKey, record: bytes) -> bytes:
-    """Return what is kept of a sound record. Costs a microsecond for one of a single version."""
+    """Return the backup encoding of a verified record. A single version takes about a
+    microsecond.
+    """
     end = core_end(record)
     meta = end - META.size
     if record[1] == 1 and not record[meta + _TYPE]:
@@ -63,7 +63,7 @@ def saved(key: StorageKey, record: bytes) -> bytes:
 
 
 def packed(versions: Iterable[SavedVersion]) -> bytes:
-    """Return the bytes of versions."""
+    """Encode versions for a backup."""
     ordered = sorted(versions)
     parts = [bytes((len(ordered),))]
     for stamp, write_id, expires_ms, is_deleted, value in ordered:
@@ -73,7 +73,11 @@ def packed(versions: Iterable[SavedVersion]) -> bytes:
 
 
 def saved_versions(data: bytes) -> Sequence[SavedVersion]:
-    """Return what is kept of a record. Raises: DamagedSave."""
+    """Decode the versions of a record in a backup.
+
+    Raises:
+        DamagedSave: The data is truncated or too long.
+    """
     found, at = [], 1
     try:
         for _ in range(data[0]):

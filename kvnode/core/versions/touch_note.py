@@ -1,20 +1,19 @@
-"""What a touch writes down: that a version is an earlier one with another expiry.
+"""The note by which a touch marks a version as an earlier version with a new expiry.
 
-A touch is no write of its own. It makes another version of the write that is held: the same write
-id, stamp and value under a new dot, with a new expiry, and a note of which version it renewed and
-when. So whatever replaced that write replaces the touch, wherever and whenever they meet, and one
-that comes late brings nothing back. The note stands before the memory of what the write replaced
-(kvnode.core.versions.duplicates):
+A touch is not a new write. It creates another version of the stored write, with the same write id,
+timestamp and value, but a new dot and expiry. The note identifies the renewed version and the time
+of the touch. Anything that supersedes the original write therefore supersedes the touched version
+too, so a delayed touch cannot resurrect a value. In the extension, the note precedes the list of
+replaced writes (kvnode.core.versions.duplicates):
 
     u8 3 | u64 actor, u64 counter of the version that was renewed first | u64 stamp of the touch
 
-Laws: of the versions of one write that was touched the one stays that was touched last, and has the
-votes of all; a shorter expiry counts like a longer one; touches change which expiry a value has,
-and nothing else.
-Tests: tests/unit/core/versions/test_touch_note.py, tests/property/test_touch_histories.py; as whole
-clusters: tests/sim/test_touches.py.
-Source: docs/decisions/0025-touches.md.
-Left out: making such versions (kvnode.core.versions.touch).
+Invariants:
+- Of the versions of one write, the one that was touched last survives and inherits all their votes.
+  This holds even if its expiry is earlier.
+- A touch changes only a value's expiry.
+
+kvnode.core.versions.touch creates these versions. See docs/decisions/0025-touches.md.
 """
 
 from __future__ import annotations
@@ -28,85 +27,87 @@ _NOTE = struct.Struct("<BQQQ")
 
 
 class TouchNote(NamedTuple):
-    """Of a version that was touched."""
+    """Identifies the version that a touch renewed, and the time of the touch."""
 
     actor: int
-    """With `counter` the dot under which the write was first held."""
+    """Together with `counter`, the write's original dot."""
     counter: int
     stamp: int
-    """Of the latest touch."""
+    """The timestamp of the latest touch."""
 
 
 class Version(Protocol):
-    """A version, as far as touches go (kvnode.core.versions.dvvset.Version)."""
+    """The fields of kvnode.core.versions.dvvset.Version that this module needs."""
 
     @property
     def dot(self) -> Any:
-        """Its name."""
+        """The version's dot."""
 
     @property
     def timestamp(self) -> int:
-        """Of its write."""
+        """The timestamp of the version's write."""
 
     @property
     def write_id(self) -> bytes:
-        """Of its write."""
+        """The id of the version's write."""
 
     @property
     def extension(self) -> bytes:
-        """Begins with the note, if there is one."""
+        """The version's extension, which starts with the touch note if there is one."""
 
 
 VersionT = TypeVar("VersionT", bound=Version)
 
 
 def is_touched(extension: bytes) -> bool:
-    """Say whether a version with this extension is an earlier one with another expiry."""
+    """Return whether the extension starts with a touch note."""
     return extension[:1] == b"\x03"
 
 
 def note_of(extension: bytes) -> TouchNote:
-    """Return the note of a version that was touched."""
+    """Decode the touch note at the start of an extension."""
     return TouchNote(*_NOTE.unpack_from(extension)[1:])
 
 
 def with_note(extension: bytes, note: TouchNote) -> bytes:
-    """Return the extension of the version that a touch makes of one with this extension."""
+    """Return the extension with its touch note set to `note`."""
     return _NOTE.pack(_TAG, *note) + without_note(extension)
 
 
 def without_note(extension: bytes) -> bytes:
-    """Return what else an extension says."""
+    """Return the extension without its touch note."""
     return extension[_NOTE.size :] if is_touched(extension) else extension
 
 
 def touched_at(version: Version) -> int:
-    """Return since when a version has its expiry, as a stamp."""
+    """Return the timestamp of the write or touch that set a version's expiry."""
     return note_of(version.extension).stamp if is_touched(version.extension) else version.timestamp
 
 
 def touched_after(versions: Iterable[Version], like: Version, stamp: int) -> int:
-    """Return since when the write of a version has its expiry, if that is later than a stamp; else
-    0."""
+    """Return the timestamp at which the expiry of `like`'s write was last set, or 0 if that is not
+    after `stamp`.
+    """
     since = (touched_at(one) for one in versions if one.write_id == like.write_id)
     return max((at for at in since if at > stamp), default=0)
 
 
 def leave_latest(kept: dict[Any, VersionT], held: Iterable[VersionT]) -> dict[Any, Any]:
-    """Of versions of one write that was touched take out all but the one that was touched last.
+    """For each touched write, remove all its versions from `kept` except the one touched last.
 
     Args:
-        kept: by dot, what is left of a merge.
-        held: what was merged.
+        kept: The versions that survive a merge, by dot.
+        held: All versions that went into the merge.
 
-    Returns: for the dot of each version that gave way to a touch that of the touch.
+    Returns:
+        A mapping from the dot of each replaced version to the dot of its replacement.
     """
     latest: dict[bytes, VersionT] = {}
     for version in kept.values():
         if is_touched(version.extension):
             latest[version.write_id] = version
     if not latest:
-        return {}  # nearly always
+        return {}  # the common case
     for version in kept.values():
         other = latest.get(version.write_id)
         if other is not None and _order(version) > _order(other):

@@ -56,7 +56,7 @@ def test_with_its_base_a_counter_expires() -> None:
 def test_what_is_no_whole_number_is_shown_and_not_counted(value: bytes) -> None:
     count = CounterState(base(1, value))
     assert count.shown(NOW_MS) == value
-    with pytest.raises(NotCountable, match="no whole number"):
+    with pytest.raises(NotCountable, match="not an integer"):
         count.add(1, WriterTotal(1, 1))
 
 
@@ -81,7 +81,7 @@ def test_writers_that_are_long_gone_are_one_sum_and_never_come_back() -> None:
     assert [*folded.totals.of] == [ord("c")]
     assert folded.shown(NOW_MS) == whole.shown(NOW_MS) == b"3"
     assert merge(folded, whole) == merge(whole, folded) == folded
-    with pytest.raises(NotCountable, match="so long ago"):
+    with pytest.raises(NotCountable, match="writer id has expired"):
         folded.add(ord("a"), WriterTotal(3, 9))
 
 

@@ -69,7 +69,7 @@ def test_an_increment_goes_on_from_a_number_that_was_put_before() -> None:
 def test_what_is_no_number_is_left_as_it_is() -> None:
     owner = Owner()
     owner.take(put(value=b"text"))
-    with pytest.raises(NotCountable, match="no whole number"):
+    with pytest.raises(NotCountable, match="not an integer"):
         owner.take(increment(1, 5))
     assert owner.shows() == b"text"
 
