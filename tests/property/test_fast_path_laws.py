@@ -15,13 +15,13 @@ from kvnode.core.replica.fast_path import encoded
 from kvnode.core.replica.local_write import LocalWrite
 from kvnode.core.replica.node_clock import NodeClock
 from kvnode.core.replica.replica import Replica
-from kvnode.core.scan.slices import sliced_by_text
+from kvnode.core.scan.slices import sliced_py
 from kvnode.core.versions.context import (
     ForgedContext,
-    open_by_text,
     open_context,
-    seal_by_text,
+    open_context_py,
     seal_vector,
+    seal_vector_py,
 )
 from kvnode.core.versions.dvvset import Context, Dot, Record
 from kvnode.core.versions.hlc import HybridClock
@@ -32,8 +32,8 @@ from kvnode.core.versions.record import (
     encode,
     encode_pairs,
     sound_digest,
-    told,
-    told_by_text,
+    visible_value,
+    visible_value_py,
 )
 from kvproto import parts
 from tests.unit.core.builders import (
@@ -108,7 +108,7 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
         for number in (1, 2, 3)
     ]
     stores: list[dict[bytes, bytes | None]] = [{KEY: None} for _ in owners]
-    told: list[object] = []
+    visible_value: list[object] = []
 
     def turn(place: int, act: Any) -> Any:
         owner, store = owners[place], stores[place]
@@ -119,7 +119,7 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
             changes[family, key] = value
             if key == KEY and family == 0:
                 store[KEY] = value
-        told.append(changes)
+        visible_value.append(changes)
         owner.trees.check()
         return came_to
 
@@ -132,15 +132,15 @@ def played(kind: type[Replica], history: list[Step]) -> list[object]:
             owners[place].end()
         request = request._replace(seen=seen)
         local = turn(place, lambda owner, request=request: owner.coordinate(request, NOW))
-        told.append((local.version, local.record, local.encoded, local.latest))
+        visible_value.append((local.version, local.record, local.encoded, local.latest))
         kind_of = WriteKind.REPAIR if local.is_replaced else WriteKind.WRITE
         message = ReplicaWrite(number, KEY, local.encoded, at(9), kind_of, local.at)
-        told += [
+        visible_value += [
             turn(other, lambda owner, one=message: owner.on_write(one, NOW))
             for other in range(3)
             if other != place and hear[other]
         ]
-    return told
+    return visible_value
 
 
 @pytest.mark.slow
@@ -163,30 +163,32 @@ def test_what_is_compiled_gives_the_same_as_the_text(history: list[Step]) -> Non
     for number, (place, request, has_seen, _) in enumerate(history, 1):
         seen = Context({}) if held is None or not has_seen else decode(KEY, held).context
         written, dot = request._replace(seen=seen), Dot(place + 1, number)
-        kept = encoded.renewed(written, held, dot, place + 1)
-        assert kept == encoded.renewed_by_text(written, held, dot, place + 1)
+        kept = encoded.apply_at_coordinator(written, held, dot, place + 1)
+        assert kept == encoded.apply_at_coordinator_py(written, held, dot, place + 1)
         if kept is not None:
             for before in (held, None, kept.record):
                 for owner in (0, place + 1, 9):
-                    taken = encoded.taken(KEY, before, kept.record, owner)
-                    assert taken == encoded.taken_by_text(KEY, before, kept.record, owner)
+                    taken = encoded.apply_at_replica(KEY, before, kept.record, owner)
+                    assert taken == encoded.apply_at_replica_py(KEY, before, kept.record, owner)
                     if taken is not None:
-                        again = encoded.taken(KEY, before, taken.record, owner + 3)
-                        assert again == encoded.taken_by_text(KEY, before, taken.record, owner + 3)
+                        again = encoded.apply_at_replica(KEY, before, taken.record, owner + 3)
+                        assert again == encoded.apply_at_replica_py(
+                            KEY, before, taken.record, owner + 3
+                        )
             held = kept.record
 
 
 @given(st.integers(0, 400), st.integers(0, 7), st.integers(0, 9))
 def test_what_is_compiled_takes_nothing_that_is_damaged(place: int, bit: int, cut: int) -> None:
-    kept = encoded.renewed(put(ms=5), None, Dot(1, 1), 1)
+    kept = encoded.apply_at_coordinator(put(ms=5), None, Dot(1, 1), 1)
     assert kept is not None
-    newer = encoded.renewed(put("x", ms=6), kept.record, Dot(1, 2), 1)
+    newer = encoded.apply_at_coordinator(put("x", ms=6), kept.record, Dot(1, 2), 1)
     assert newer is not None
     data = bytearray(newer.record)
     data[place % len(data)] ^= 1 << bit
     for spoilt in (bytes(data), newer.record[: -1 - cut], newer.record + bytes(cut + 1)):
-        assert encoded.taken(KEY, kept.record, spoilt, 2) is None
-        assert encoded.taken(KEY, spoilt, newer.record, 2) is None
+        assert encoded.apply_at_replica(KEY, kept.record, spoilt, 2) is None
+        assert encoded.apply_at_replica(KEY, spoilt, newer.record, 2) is None
 
 
 @given(
@@ -200,8 +202,8 @@ def test_contexts_are_sealed_and_opened_the_same_by_what_is_compiled(
 ) -> None:
     key, pairs = StorageKey(name), encode_pairs(Context(vector))
     sealed = seal_vector(secret, key, pairs)
-    assert sealed == seal_by_text(secret, key, pairs)
-    assert open_context(secret, key, sealed) == open_by_text(secret, key, sealed)
+    assert sealed == seal_vector_py(secret, key, pairs)
+    assert open_context(secret, key, sealed) == open_context_py(secret, key, sealed)
     forged = bytearray(sealed)
     forged[place % len(sealed)] ^= 1
     with pytest.raises(ForgedContext):
@@ -212,14 +214,14 @@ def test_contexts_are_sealed_and_opened_the_same_by_what_is_compiled(
 def test_readers_are_told_the_same_by_what_is_compiled(
     request: ClientPut, place: int, bit: int
 ) -> None:
-    kept = encoded.renewed(request, None, Dot(1, 1), 1)
+    kept = encoded.apply_at_coordinator(request, None, Dot(1, 1), 1)
     assert kept is not None
-    assert told(KEY, kept.record) == told_by_text(KEY, kept.record)
-    assert told(KEY, kept.record) is not None
+    assert visible_value(KEY, kept.record) == visible_value_py(KEY, kept.record)
+    assert visible_value(KEY, kept.record) is not None
     assert sound_digest(KEY, kept.record) in (None, digest_of(kept.record))
     spoilt = bytearray(kept.record)
     spoilt[place % len(spoilt)] ^= 1 << bit
-    assert told(KEY, bytes(spoilt)) is None
+    assert visible_value(KEY, bytes(spoilt)) is None
     assert sound_digest(KEY, bytes(spoilt)) is None
 
 
@@ -254,5 +256,5 @@ def test_a_compiled_slice_is_what_the_text_gives(
         pairs[0] = (pairs[0][0], pairs[0][1][:cut])
     span = keys_of(DEFAULT, prefix=prefix, is_plain=is_plain)
     found = made.sliced(pairs, span.head, is_plain)
-    assert found in (None, sliced_by_text(pairs, span, is_alone=False))
+    assert found in (None, sliced_py(pairs, span, is_alone=False))
     assert found is not None or cut is not None

@@ -62,9 +62,9 @@ def test_a_context_that_claims_more_single_dots_than_it_has_pairs_is_refused():
 
 def test_c_and_python_both_leave_a_counter_of_zero_out_of_a_context():
     write = put(seen=Context({7: 0}))
-    assert encoded.renewed(write, None, Dot(1, 1), 1) == encoded.renewed_by_text(
+    assert encoded.apply_at_coordinator(
         write, None, Dot(1, 1), 1
-    )
+    ) == encoded.apply_at_coordinator_py(write, None, Dot(1, 1), 1)
 
 
 def with_votes(*owners):
@@ -77,14 +77,19 @@ def with_votes(*owners):
 def test_the_fast_path_neither_accepts_nor_creates_a_record_with_too_many_votes():
     with pytest.raises(DamagedRecord):
         verify(KEY, with_votes(*range(VOTES_MAX + 1)))
-    assert encoded.taken(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
-    assert encoded.taken(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX) is not None
+    assert encoded.apply_at_replica(KEY, None, with_votes(*range(VOTES_MAX)), VOTES_MAX) is None
+    assert (
+        encoded.apply_at_replica(KEY, None, with_votes(*range(VOTES_MAX - 1)), VOTES_MAX)
+        is not None
+    )
 
 
 @pytest.mark.parametrize("owner", [1, 2, 4])
 def test_c_and_python_agree_on_votes_that_are_out_of_order(owner):
     sent = with_votes(3, 1)
-    assert encoded.taken(KEY, None, sent, owner) == encoded.taken_by_text(KEY, None, sent, owner)
+    assert encoded.apply_at_replica(KEY, None, sent, owner) == encoded.apply_at_replica_py(
+        KEY, None, sent, owner
+    )
 
 
 def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
@@ -92,4 +97,6 @@ def test_c_and_python_agree_on_a_context_that_lists_an_actor_twice():
     sent = bytearray(encode(KEY, record(version("c1"), seen=Context({1: 5, 2: 1, 3: 1}))))
     sent[HEAD.size + 16] = 1
     sent = resealed(KEY, bytes(sent))
-    assert encoded.taken(KEY, held, sent, 1) == encoded.taken_by_text(KEY, held, sent, 1)
+    assert encoded.apply_at_replica(KEY, held, sent, 1) == encoded.apply_at_replica_py(
+        KEY, held, sent, 1
+    )

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvnode.core.batch import Family
-from kvnode.core.handoff.hints import Hint, Hints, owner_bounds, split_hint_key, told
+from kvnode.core.handoff.hints import Hint, Hints, hint_record, owner_bounds, split_hint_key
 from kvnode.core.keys import StorageKey
 from kvnode.core.messages import (
     Instant,
@@ -365,7 +365,9 @@ class Handoff:
         if all(target in self._up for target in targets):
             request = _Request(name, walk, deadline, targets)
             number = self._begin(request)
-            write = ReplicaWrite(number, key, told(key, hint), deadline, WriteKind.HANDOFF, 0)
+            write = ReplicaWrite(
+                number, key, hint_record(key, hint), deadline, WriteKind.HANDOFF, 0
+            )
             for target in targets:
                 out.send(target, write)
         elif self._is_aged(hint.created_ms, wall_ms) and not self.is_moving(key):

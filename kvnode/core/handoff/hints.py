@@ -152,7 +152,7 @@ def _checksum(names: bytes) -> int:
     return low
 
 
-def told(key: StorageKey, hint: Hint) -> Encoded:
+def hint_record(key: StorageKey, hint: Hint) -> Encoded:
     """Return the record to deliver, with the hint's superseded dots added to its context."""
     if not hint.gone:
         return hint.record

@@ -57,7 +57,7 @@ class DirectReader:
         if not self._vouches(key, get.keyspace, get.epoch):
             return False
         try:
-            told = replica.told(key)
+            told = replica.visible_value(key)
             result = self._found(get) if told is None else self._plain(get, told)
         except UnreadableRecord:
             return False

@@ -41,7 +41,7 @@ from kvnode.core.replica.replica import RecordLimitExceeded, Replica, Unreadable
 from kvnode.core.settings import Limits
 from kvnode.core.versions.context import seal_context
 from kvnode.core.versions.counter_state import NotCountable
-from kvnode.core.versions.counter_update import NeedsRemoteState, told
+from kvnode.core.versions.counter_update import NeedsRemoteState, increment_result
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import Timestamp
 from kvnode.core.versions.record import DamagedRecord, Encoded, decode
@@ -380,7 +380,7 @@ class PutCoordinator:
             context = seal_context(self._cluster_key, op.request.key, op.result_context())
             result = result._replace(context=context)
             if op.count is not None:
-                said = told(op.request, op.count, self._ops.wall_ms)
+                said = increment_result(op.request, op.count, self._ops.wall_ms)
                 result = result._replace(**said._asdict())
                 self.counters.look(op)
             newer = Timestamp(result.newer)

@@ -20,8 +20,8 @@ from kvnode.core.versions.record import (
     decode,
     digest_of,
     sound_digest,
-    told,
     verify,
+    visible_value,
 )
 
 
@@ -87,13 +87,17 @@ class Fetched:
         self._records.update((key, None) for key in seen if is_gone(key))
         self._unreadable = {each for each in self._unreadable if not is_gone(each)}
 
-    def told(self, key: StorageKey) -> VisibleValue | None:
+    def visible_value(self, key: StorageKey) -> VisibleValue | None:
         """Return what readers are told, where that lies in a sound record; None: `_read` tells
         more. Raises: Unreadable."""
         data = self._read_raw(key)
         if not data:
             return None
-        return self.ahead.call(told, key, data) if self.ahead.done else told(key, data)
+        return (
+            self.ahead.call(visible_value, key, data)
+            if self.ahead.done
+            else visible_value(key, data)
+        )
 
     def digest(self, key: StorageKey) -> int | None:
         """Return what stands for the state that is held, all checksums checked; None: there is no

@@ -48,7 +48,7 @@ from kvnode.core.scan_messages import ClientList, ClientLists, ListedKey, ScanDe
 from kvnode.core.timer_wheel import earliest
 from kvnode.core.versions.context import seal_context, seal_vector
 from kvnode.core.versions.dvvset import NOTHING_SEEN
-from kvnode.core.versions.record import DamagedRecord, decode, told
+from kvnode.core.versions.record import DamagedRecord, decode, visible_value
 
 LIST_ID = 0b0101 << 60
 """The top four bits of the ids of slice requests."""
@@ -326,7 +326,7 @@ class ScanCoordinator:
         """Return the item for a record on which the owners agree, or None if it needs a quorum
         read.
         """
-        if (found := told(key, record)) is not None:  # This is the usual case.
+        if (found := visible_value(key, record)) is not None:  # This is the usual case.
             is_bare = request.is_bare
             context = b"" if is_bare else seal_vector(self._cluster_key, key, found.vector)
             return ListedKey(key, found.value, context, found.timestamp, found.expires_ms)

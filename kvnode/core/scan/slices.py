@@ -157,12 +157,10 @@ _Sliced = tuple[Sequence[tuple[StorageKey, bytes]], tuple[int, ...], tuple[int, 
 def _sliced(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
     """Return the matching keys with their records, their fingerprints and their expiry times."""
     found: _Sliced | None = None if is_alone else _compiled(pairs, span.head, span.is_plain)
-    return sliced_by_text(pairs, span, is_alone=is_alone) if found is None else found
+    return sliced_py(pairs, span, is_alone=is_alone) if found is None else found
 
 
-def sliced_by_text(
-    pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool
-) -> _Sliced:
+def sliced_py(pairs: Sequence[tuple[bytes, bytes]], span: KeyRange, *, is_alone: bool) -> _Sliced:
     """The Python version of `_sliced`, which handles every kind of record."""
     every = cast("Sequence[tuple[StorageKey, bytes]]", pairs)
     rows = [pair for pair in every if has_head(pair[0], span.head)]

@@ -1,6 +1,6 @@
 /* What kvnode.core.replica.fast_path.encoded does in Python, `verify` and `told` of
    kvnode.core.versions.record, for records of one version, and contexts without single dots
-   (kvnode.core.versions.context), and kvnode.core.scan.slices.sliced_by_text: each function gives the same, bit for bit, or None (is_sound: False)
+   (kvnode.core.versions.context), and kvnode.core.scan.slices.sliced_py: each function gives the same, bit for bit, or None (is_sound: False)
    where the Python text is to decide.
 
    Little-endian machines only. The layout is that of kvnode.core.versions.layout. */

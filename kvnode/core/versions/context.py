@@ -46,10 +46,10 @@ def seal_context(cluster_key: bytes, key: StorageKey, context: Context) -> bytes
 def seal_vector(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
     """Like `seal_context`, for a version vector without single dots in its record encoding."""
     sealed: bytes | None = _sealed(cluster_key, key, vector)
-    return seal_by_text(cluster_key, key, vector) if sealed is None else sealed
+    return seal_vector_py(cluster_key, key, vector) if sealed is None else sealed
 
 
-def seal_by_text(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
+def seal_vector_py(cluster_key: bytes, key: StorageKey, vector: bytes) -> bytes:
     """The Python implementation of `seal_vector`."""
     body = _NO_DOTS + vector
     return body + _mac(cluster_key, key, body)
@@ -65,11 +65,11 @@ def open_context(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
         return NOTHING_SEEN
     vector: dict[int, int] | None = _opened(cluster_key, key, data, CONTEXT_ENTRIES_MAX)
     if vector is None:
-        return open_by_text(cluster_key, key, data)
+        return open_context_py(cluster_key, key, data)
     return tuple.__new__(Context, (vector, _NO_SINGLE_DOTS))
 
 
-def open_by_text(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
+def open_context_py(cluster_key: bytes, key: StorageKey, data: bytes) -> Context:
     """The Python implementation of `open_context`, for data that is not empty."""
     pairs, rest = divmod(len(data) - _HEAD.size - MAC_BYTES, _PAIR.size)
     dots = int.from_bytes(data[1 : _HEAD.size], "little")

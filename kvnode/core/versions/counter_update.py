@@ -109,7 +109,7 @@ def count_on(
     return put(held, version, seen=mine.context, holds_all=holds_all), version
 
 
-def told(request: CounterWrite, count: CounterState, now_ms: int) -> IncrementResult:
+def increment_result(request: CounterWrite, count: CounterState, now_ms: int) -> IncrementResult:
     """Return what the writer is told, who has reached w owners that hold `count` together."""
     if request.is_touch:
         latest = max(count.base.stamp, count.base.touched) if count.base else 0

@@ -176,16 +176,16 @@ class VisibleValue(NamedTuple):
     """The record's digest; see `digest_of`."""
 
 
-def told(key: StorageKey, data: bytes) -> VisibleValue | None:
+def visible_value(key: StorageKey, data: bytes) -> VisibleValue | None:
     """Verify a single-version record and extract its value, in a tenth of the time of `decode`.
 
     Return None if the record is corrupt, is a counter, or has siblings or single dots.
     """
     found = _told(key, data, CONTEXT_ENTRIES_MAX)
-    return told_by_text(key, data) if found is None else _new(VisibleValue, found)
+    return visible_value_py(key, data) if found is None else _new(VisibleValue, found)
 
 
-def told_by_text(key: StorageKey, data: bytes) -> VisibleValue | None:
+def visible_value_py(key: StorageKey, data: bytes) -> VisibleValue | None:
     """The Python implementation of `visible_value`."""
     if data[:2] != _LONE or data[4:6] != _NO_DOTS:
         return None

@@ -311,10 +311,10 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
 
         return call
 
-    monkeypatch.setattr(apply, "renewed", noting(apply.renewed))
-    told = noting(fetched.told)
-    monkeypatch.setattr(fetched, "told", told)
-    monkeypatch.setattr(precompute, "told", told)
+    monkeypatch.setattr(apply, "apply_at_coordinator", noting(apply.apply_at_coordinator))
+    told = noting(fetched.visible_value)
+    monkeypatch.setattr(fetched, "visible_value", told)
+    monkeypatch.setattr(precompute, "visible_value", told)
     large = b"v" * STAGED_FROM
 
     async def test() -> None:
@@ -334,7 +334,7 @@ def test_a_turn_takes_no_large_value_whole(monkeypatch: pytest.MonkeyPatch) -> N
         result = driven.post.to_clients[-1][1]
         assert isinstance(result, GetResult)
         assert result.value == large
-        assert calls == [("renewed", False)] * 2 + [("told", False)]
+        assert calls == [("apply_at_coordinator", False)] * 2 + [("visible_value", False)]
         driven.pump.close()
 
     run(test)

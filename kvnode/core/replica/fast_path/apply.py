@@ -16,7 +16,7 @@ from kvnode.core.keys import Partition, StorageKey, keyspace_of
 from kvnode.core.messages import ClientPut, Instant, NodeNumber, ReplicaWrite, Status
 from kvnode.core.replica.changes import Changes
 from kvnode.core.replica.dots import DotIssuer
-from kvnode.core.replica.fast_path.encoded import FastWrite, renewed, taken
+from kvnode.core.replica.fast_path.encoded import FastWrite, apply_at_coordinator, apply_at_replica
 from kvnode.core.versions.hlc import HybridClock
 from kvnode.core.versions.record import DamagedRecord, decode
 
@@ -44,9 +44,9 @@ class FastPath(Changes):
         partition = self._partition(put.key)
         dot, held = self._issuer.next(partition), self._records[put.key]
         if self.ahead.done:  # seldom
-            kept = self.ahead.call(renewed, put, held, dot, self.number)
+            kept = self.ahead.call(apply_at_coordinator, put, held, dot, self.number)
         else:
-            kept = renewed(put, held, dot, self.number)
+            kept = apply_at_coordinator(put, held, dot, self.number)
         if kept is not None:
             self.floors.add(partition, dot)
             self._issuer.spend(partition, dot)
@@ -60,9 +60,11 @@ class FastPath(Changes):
         if write.kind or write.version or not self._may_be_common(key):
             return False
         if self.ahead.done:
-            kept = self.ahead.call(taken, key, self._records[key], write.record, self.number)
+            kept = self.ahead.call(
+                apply_at_replica, key, self._records[key], write.record, self.number
+            )
         else:
-            kept = taken(key, self._records[key], write.record, self.number)
+            kept = apply_at_replica(key, self._records[key], write.record, self.number)
         if kept is None or self.clock.is_too_far(kept.timestamp, self._wall_ms):
             return False
         if not self.floors.add_new(self._partition(key), kept.dot):
@@ -75,13 +77,13 @@ class FastPath(Changes):
         comes first. For any thread."""
         if not (put.is_increment or put.is_touch):
             dot = self._issuer.next(self._partition(put.key))
-            self.ahead.work(renewed, put, held, dot, self.number)
+            self.ahead.work(apply_at_coordinator, put, held, dot, self.number)
 
     def foresee_write(self, write: ReplicaWrite, held: bytes | None) -> None:
         """Work out what taking it, or keeping it for another owner, will ask for, if this is held.
         For any thread."""
         if not (write.kind or write.version or write.stand_in_for) and self.ahead.work(
-            taken, write.key, held, write.record, self.number
+            apply_at_replica, write.key, held, write.record, self.number
         ):
             return
         with suppress(DamagedRecord):  # the turn will find that, too

@@ -1,17 +1,17 @@
-"""What nearly every write is, from bytes to bytes: one version takes the place of one, or of none.
+"""The fast path for writing a key that has no siblings, which covers nearly every write.
 
-A client's put makes such a record at its coordinator (`renewed`), and the other owners store it
-with their votes (`taken`). No objects are made of what lies in it: that was most of a write's cost.
-Whatever is not so simple is None here, and goes the general way (kvnode.core.replica.replica):
-siblings, counters, single dots, an earlier attempt, what is damaged.
+`apply_at_coordinator` builds the new record for a client's put, and `apply_at_replica` adds another
+replica's vote to it. Both edit the encoded record without decoding it, because decoding was most of
+a write's cost. They return None for siblings, counters, single dots, retries and corrupt records,
+and the caller then takes the general path (kvnode.core.replica.replica).
 
-Where there was a compiler, what is commonest is told by _fast_record.c, and the rest by the text
-here.
+If the C extension is built, _fast_record.c handles the most common cases.
 
-Laws: each gives what the general way would, byte for byte, or None; what is compiled gives the same
-as the text; nothing is taken whose checksums differ.
-Tests: tests/unit/core/replica/fast_path/test_encoded.py, tests/property/test_fast_path_laws.py.
-Left out: floors and clocks (kvnode.core.replica.fast_path.apply).
+Invariants:
+
+- Each function returns the same bytes as the general path, or None.
+- The C and Python implementations return the same bytes.
+- A record with a wrong checksum is never accepted.
 """
 
 from __future__ import annotations
@@ -85,23 +85,27 @@ class SingleVersion(NamedTuple):
     is_lasting: bool
 
 
-def taken(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> FastWrite | None:
+def apply_at_replica(
+    key: StorageKey, held: bytes | None, sent: bytes, owner: int
+) -> FastWrite | None:
     """Return what an owner stores of a write that has seen all that it holds: the record as it was
     sent, with its vote."""
     found = _taken(key, held, sent, owner, CONTEXT_ENTRIES_MAX)
-    return taken_by_text(key, held, sent, owner) if found is None else _kept(*found)
+    return apply_at_replica_py(key, held, sent, owner) if found is None else _kept(*found)
 
 
-def renewed(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> FastWrite | None:
+def apply_at_coordinator(
+    put: ClientPut, held: bytes | None, dot: Dot, owner: int
+) -> FastWrite | None:
     """Return what a client's write leaves at its coordinator, which gives it this dot and its vote.
     None also if it does not replace what is held."""
     if put.is_explicit or put.seen.dots:
-        return renewed_by_text(put, held, dot, owner)
+        return apply_at_coordinator_py(put, held, dot, owner)
     found = _renewed(
         put.key, held, put.seen.vector, put.write_id, put.timestamp, put.expires_ms, put.is_delete,
         put.value, *dot, owner, CONTEXT_ENTRIES_MAX,
     )  # fmt: skip
-    return renewed_by_text(put, held, dot, owner) if found is None else _kept(*found)
+    return apply_at_coordinator_py(put, held, dot, owner) if found is None else _kept(*found)
 
 
 def _kept(
@@ -111,8 +115,10 @@ def _kept(
     return _new(FastWrite, (record, dot, timestamp, before, after, lasts != 0))
 
 
-def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) -> FastWrite | None:
-    """Return what `taken` does."""
+def apply_at_replica_py(
+    key: StorageKey, held: bytes | None, sent: bytes, owner: int
+) -> FastWrite | None:
+    """Return what `apply_at_replica` does."""
     new = read(key, sent)
     if new is None:
         return None
@@ -132,8 +138,10 @@ def taken_by_text(key: StorageKey, held: bytes | None, sent: bytes, owner: int) 
     return _new(FastWrite, (record, dot, timestamp, before, after, is_lasting))
 
 
-def renewed_by_text(put: ClientPut, held: bytes | None, dot: Dot, owner: int) -> FastWrite | None:
-    """Return what `renewed` does."""
+def apply_at_coordinator_py(
+    put: ClientPut, held: bytes | None, dot: Dot, owner: int
+) -> FastWrite | None:
+    """Return what `apply_at_coordinator` does."""
     key, seen, before, vector, memory = put.key, put.seen.vector, 0, {}, b""
     is_lasting = not (put.is_delete or put.expires_ms)
     if held:

@@ -36,13 +36,13 @@ def check(data):
     signed = body + contexts._mac(secret, key, body)
     for sealed in {given, signed} - {b""}:
         found = _opened(contexts.open_context, secret, key, sealed)
-        assert found == _opened(contexts.open_by_text, secret, key, sealed)
+        assert found == _opened(contexts.open_context_py, secret, key, sealed)
         assert found is None or sealed == signed, "a forged context was accepted"
         if found is not None:
             assert seen_in(sealed) == (found.vector, found.dots), "the client reads it differently"
             assert _opened(contexts.open_context, secret, key + b"x", sealed) is None
         assert not lacking(sealed, sealed)
-    assert contexts.seal_vector(secret, key, given) == contexts.seal_by_text(secret, key, given)
+    assert contexts.seal_vector(secret, key, given) == contexts.seal_vector_py(secret, key, given)
     with suppress(ForgedContext):
         watermark = contexts.open_watermark(given)
         assert contexts.open_watermark(contexts.widen_watermark(given, context())) == watermark

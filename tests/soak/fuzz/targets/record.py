@@ -15,7 +15,7 @@ from itertools import pairwise
 from kvnode.core.constants import CONTEXT_ENTRIES_MAX, VOTES_MAX
 from kvnode.core.keys import encode_key, head_of, is_storage_key
 from kvnode.core.replica.fast_path import encoded as lone
-from kvnode.core.scan.slices import sliced_by_text
+from kvnode.core.scan.slices import sliced_py
 from kvnode.core.scan_messages import KeyRange
 from kvnode.core.versions import record as records
 from kvnode.core.versions.duplicates import WriteIdentity, remember
@@ -81,22 +81,22 @@ def _decode_in_python(key, data):
 
 def _check_reading(key, data):
     assert _decoded(records.decode, key, data) == _decoded(_decode_in_python, key, data)
-    assert records.told(key, data) == records.told_by_text(key, data)
+    assert records.visible_value(key, data) == records.visible_value_py(key, data)
     if (digest := records.sound_digest(key, data)) is not None:
         assert digest == records.digest_of(data)
     for head, is_plain in ((head_of("default"), True), (b"", False), (b"", True)):
         found = records.compiled("sliced")([(key, data)], head, is_plain)
         if found is not None and is_storage_key(key):
             span = KeyRange(b"", b"", head, is_plain)
-            assert found == sliced_by_text([(key, data)], span, is_alone=False)
+            assert found == sliced_py([(key, data)], span, is_alone=False)
 
 
 def _check_writing(key, held, sent, request):
     id_, timestamp, expires, deletes, actor, counter, owner = _PUT.unpack_from(
         request.ljust(_PUT.size, b"\0")
     )
-    stored = lone.taken(key, held, sent, owner)
-    assert stored == lone.taken_by_text(key, held, sent, owner)
+    stored = lone.apply_at_replica(key, held, sent, owner)
+    assert stored == lone.apply_at_replica_py(key, held, sent, owner)
     if stored is not None:
         records._check_head(key, stored.record)
     pairs = request[_PUT.size :][: _PAIR.size * CONTEXT_ENTRIES_MAX]
@@ -109,8 +109,8 @@ def _check_writing(key, held, sent, request):
         key=key, seen=Context(seen), write_id=id_, timestamp=timestamp, expires_ms=expires,
         is_delete=deletes, value=sent[:40],
     )  # fmt: skip
-    kept = lone.renewed(write, held, Dot(actor, counter), owner)
-    assert kept == lone.renewed_by_text(write, held, Dot(actor, counter), owner)
+    kept = lone.apply_at_coordinator(write, held, Dot(actor, counter), owner)
+    assert kept == lone.apply_at_coordinator_py(write, held, Dot(actor, counter), owner)
     if kept is not None:
         assert _decode_in_python(key, kept.record).versions[0].value == write.value
 

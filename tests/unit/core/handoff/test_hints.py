@@ -23,9 +23,9 @@ from kvnode.core.handoff.hints import (
     decode_hint,
     encode_hint,
     hint_key,
+    hint_record,
     owner_bounds,
     split_hint_key,
-    told,
 )
 from kvnode.core.keys import StorageKey, encode_key
 from kvnode.core.messages import NodeNumber
@@ -138,7 +138,7 @@ def test_an_owner_is_told_by_name_what_was_superseded_here() -> None:
     hint = decode_hint(shelf.store[NAME])
     assert hint.gone == (dot("a1"), dot("a2"), dot("a3"))
     assert decode(KEY, hint.record).context.dots == frozenset()
-    assert decode(KEY, told(KEY, hint)).context.dots == frozenset(hint.gone)
+    assert decode(KEY, hint_record(KEY, hint)).context.dots == frozenset(hint.gone)
 
 
 def test_names_are_left_out_where_they_would_not_fit() -> None:

@@ -69,9 +69,9 @@ def called(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         return call
 
     for name, modules in {
-        "renewed": (apply,),
-        "taken": (apply,),
-        "told": (fetched, precompute),
+        "apply_at_coordinator": (apply,),
+        "apply_at_replica": (apply,),
+        "visible_value": (fetched, precompute),
         "sound_digest": (fetched, precompute),
         "verify": (fetched, precompute),
     }.items():
@@ -153,7 +153,7 @@ def test_what_came_between_is_heeded(replica: Replica, called: list[str]) -> Non
     assert first is not None
     assert second is not None
     assert (first.dot.counter, second.dot.counter) == (1, 2)
-    assert called == ["renewed"] * 3
+    assert called == ["apply_at_coordinator"] * 3
 
 
 @pytest.mark.parametrize("brought", [[put()], [put(), put()]])

@@ -17,7 +17,7 @@ from kvnode.core.versions.counter_state import (
     WriterTotal,
     born_at,
 )
-from kvnode.core.versions.counter_update import NeedsRemoteState, after, told
+from kvnode.core.versions.counter_update import NeedsRemoteState, after, increment_result
 from kvnode.core.versions.dvvset import EMPTY, Record
 from kvnode.core.versions.hlc import HybridClock
 from tests.unit.core.builders import KEY, NOW, WALL_MS, names, put, topology
@@ -153,8 +153,8 @@ def test_a_writer_that_began_days_ago_must_take_another_name() -> None:
 
 def test_a_writer_is_told_the_number_and_whether_its_name_is_anothers() -> None:
     known = CounterState().add(WRITER, WriterTotal(3, 9)).add(WRITER + 1, WriterTotal(1, 1))
-    assert told(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
-    assert told(increment(2, 8), known, WALL_MS).latest == 3
+    assert increment_result(increment(3, 9), known, WALL_MS) == (0, 0, b"10")
+    assert increment_result(increment(2, 8), known, WALL_MS).latest == 3
 
 
 NOTHING_ELSEWHERE = RemoteCounterState(CounterState(), True)

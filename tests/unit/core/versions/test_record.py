@@ -21,10 +21,10 @@ from kvnode.core.versions.record import (
     encode_pairs,
     seal,
     sound_digest,
-    told,
-    told_by_text,
     vector_of,
     verify,
+    visible_value,
+    visible_value_py,
 )
 from kvnode.core.versions.record_size import fits
 from tests.unit.core.builders import KEY, context, dot, record, stamp, tombstone, version
@@ -166,7 +166,11 @@ def test_no_core_begins_with_another() -> None:
 def test_the_only_version_is_read_as_decode_would(state: Record) -> None:
     data, (held,) = encode(KEY, state), state.versions
     shown = (held.value, held.timestamp, held.expires_ms, held.is_tombstone)
-    assert told(KEY, data) == told_by_text(KEY, data) == (*shown, vector_of(data), digest_of(data))
+    assert (
+        visible_value(KEY, data)
+        == visible_value_py(KEY, data)
+        == (*shown, vector_of(data), digest_of(data))
+    )
     assert sound_digest(KEY, data) in (None, digest_of(data))
     assert context_in(data) == state.context
     assert vector_of(data) == encode_pairs(state.context)
@@ -182,7 +186,7 @@ def test_the_only_version_is_read_as_decode_would(state: Record) -> None:
     ],
 )
 def test_any_other_record_is_to_be_decoded(state: Record) -> None:
-    assert told(KEY, encode(KEY, state)) is None
+    assert visible_value(KEY, encode(KEY, state)) is None
     assert context_in(encode(KEY, state)) == state.context
 
 

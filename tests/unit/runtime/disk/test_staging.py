@@ -13,7 +13,7 @@ from kvnode.core.handoff.hints import Hint, encode_hint, hint_key
 from kvnode.core.keys import encode_key
 from kvnode.core.messages import ClientOps, Event, PeerRequests, PeerUp, ReplicaWrite, SessionId
 from kvnode.core.node import PrefetchKeys
-from kvnode.core.replica.fast_path.encoded import renewed, taken
+from kvnode.core.replica.fast_path.encoded import apply_at_coordinator, apply_at_replica
 from kvnode.runtime.disk.cold_reads import ColdReads
 from kvnode.runtime.disk.staging import STAGED_FROM, Staging, ends_of, is_large
 from kvnode.storage.port import StorageFenced
@@ -37,12 +37,12 @@ def test_staged_bytes_are_the_tail_of_the_stored_record() -> None:
     """This holds at the coordinator, and at the other replicas, which add their votes."""
     owned = PrefetchKeys([KEY], [], [])
     ((family, key, end),) = ends_of(ClientOps(SESSION, (), [put(value=LARGE)]), owned)
-    kept = renewed(put(value=LARGE), None, dot("a1"), 1)
+    kept = apply_at_coordinator(put(value=LARGE), None, dot("a1"), 1)
     assert (family, key) == (Family.RECORDS, KEY)
     assert kept is not None
     assert kept.record.endswith(end)
     ((family, key, end),) = ends_of(PeerRequests(1, writes=[sent()]), owned)
-    kept = taken(KEY, None, sent().record, 2)
+    kept = apply_at_replica(KEY, None, sent().record, 2)
     assert (family, key) == (Family.RECORDS, KEY)
     assert kept is not None
     assert kept.record.endswith(end)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.core.replica.fast_path.encoded import read, renewed, taken
+from kvnode.core.replica.fast_path.encoded import apply_at_coordinator, apply_at_replica, read
 from kvnode.core.versions.dvvset import EMPTY, Dot, Record, Vote, with_vote
 from kvnode.core.versions.layout import TOMBSTONE
 from kvnode.core.versions.record import decode, encode
@@ -39,8 +39,8 @@ def test_a_lone_version_is_read_as_decode_would(state: Record) -> None:
 def test_any_other_record_is_left_to_the_general_way(state: Record) -> None:
     data = encode(KEY, state)
     assert read(KEY, data) is None
-    assert taken(KEY, None, data, 1) is None
-    assert renewed(put(ms=9), data, Dot(9, 1), 1) is None
+    assert apply_at_replica(KEY, None, data, 1) is None
+    assert apply_at_coordinator(put(ms=9), data, Dot(9, 1), 1) is None
 
 
 @pytest.mark.parametrize("state", LONE)
@@ -58,7 +58,7 @@ def test_any_flipped_bit_and_any_cut_is_noticed(state: Record) -> None:
 @pytest.mark.parametrize("state", LONE)
 @pytest.mark.parametrize("owner", [0, 1, 2, 9, 0xFFFF_FFFF])
 def test_a_vote_cast_on_the_bytes_is_a_vote_cast_on_the_record(state: Record, owner: int) -> None:
-    kept = taken(KEY, None, encode(KEY, state), owner)
+    kept = apply_at_replica(KEY, None, encode(KEY, state), owner)
     assert kept is not None
     assert kept.record == encode(KEY, with_vote(state, Vote(owner, state.versions[0].dot)))
 
@@ -66,21 +66,21 @@ def test_a_vote_cast_on_the_bytes_is_a_vote_cast_on_the_record(state: Record, ow
 def test_what_has_not_seen_all_that_is_held_is_left_to_the_general_way() -> None:
     held = encode(KEY, record(version("a1"), seen=context("a1", "b2")))
     for seen in (context("a2"), context("a2", "b1"), context("a2", "c9")):
-        assert taken(KEY, held, encode(KEY, record(version("a2"), seen=seen)), 1) is None
+        assert apply_at_replica(KEY, held, encode(KEY, record(version("a2"), seen=seen)), 1) is None
     newer = encode(KEY, record(version("a2"), seen=context("a2", "b2", "c1")))
-    assert taken(KEY, held, newer, 1) is not None
+    assert apply_at_replica(KEY, held, newer, 1) is not None
 
 
 def test_a_put_replaces_what_is_older_or_was_seen() -> None:
     held = encode(KEY, record(version("b1", ms=5)))
     for one in (put(ms=5), put(ms=9, is_explicit=True), put("b1", ms=9)):
-        assert renewed(one, held, Dot(1, 1), 1) is None
+        assert apply_at_coordinator(one, held, Dot(1, 1), 1) is None
     for one in (
         put(ms=6),
         put(ms=1, seen=context("b1")),
         put(is_explicit=True, seen=context("b1")),
     ):
-        kept = renewed(one, held, Dot(1, 1), 1)
+        kept = apply_at_coordinator(one, held, Dot(1, 1), 1)
         assert kept is not None
         state = decode(KEY, kept.record)
         assert state.context == context("a1", "b1")
