@@ -91,7 +91,7 @@ PUT = put(value=LARGE, ms=9)
         (ClientOps(SESSION, (), [PUT]), lambda it: it.renew(PUT, NOW)),
         (PeerRequests(2, forwards=[PUT]), lambda it: it.renew(PUT, NOW)),
         (PeerRequests(2, writes=[WRITE]), lambda it: it.take(WRITE)),
-        (ClientOps(SESSION, [get(epoch=1)], ()), lambda it: it.told(KEY)),
+        (ClientOps(SESSION, [get(epoch=1)], ()), lambda it: it.visible_value(KEY)),
         (
             ClientOps(SESSION, (), (), [ClientDigest(1, KEY, DEFAULT, 1)]),
             lambda it: it.digest(KEY),

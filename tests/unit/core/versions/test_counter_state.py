@@ -70,7 +70,7 @@ def test_more_writers_than_a_counter_knows_are_refused_and_those_known_go_on() -
     full = CounterState(
         None, WriterTotals({n: WriterTotal(1, 1) for n in range(COUNTER_WRITERS_MAX)})
     )
-    with pytest.raises(NotCountable, match="4,096 writers"):
+    with pytest.raises(NotCountable, match="4,096 recent writers"):
         full.add(COUNTER_WRITERS_MAX, WriterTotal(1, 1))
     assert full.add(0, WriterTotal(2, 2)).shown(NOW_MS) == b"4097"
 
