@@ -26,7 +26,7 @@ def test_two_of_five_go_on(cluster: Callable[..., Nodes]) -> None:
         assert (status, "n2 is reachable, so it is not lost" in said) == (2, True), said
         status, said = nodes.run("recover", "--lost", "n3,n4,n5", "--yes")
         assert status == 0, said
-        assert "What only n3, n4 and n5 had" in said
+        assert "Writes that only n3, n4 and n5 held" in said
         assert members(nodes) == {"n1": "up", "n2": "up"}, said
         found = db.get_many(KEYS)
         assert 200 < found.count(b"before") < len(KEYS)
