@@ -33,7 +33,7 @@ def test_nodes_that_were_only_added_to_the_file_serve_nobody_and_say_why(
     for host in added:
         assert host.identity is not None
         assert (host.identity.is_outside, host.identity.topology.epoch) == (True, 0)
-        assert "(n1, n2 and n3), which lives" in host.identity.why_isolated
+        assert "running cluster sim (n1, n2 and n3)" in host.identity.why_isolated
     assert Client(world, 1).get(KEY).value == b"v"
 
 
