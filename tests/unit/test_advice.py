@@ -33,7 +33,6 @@ SAFE = {
         "refused if other nodes lack its data"
     ),
     "may read, write and delete all data": "a warning, not advice",
-    "the peer reset the stream": "it reports an HTTP/2 event, and advises no step",
     "use another disk. Copy this node's data directory there": "the damaged one is to be kept",
     "Only if its disk is permanently lost": "replace --lost is refused likewise",
     "Data that only the lost nodes had is permanently lost": "recover asks for a name first",
