@@ -241,7 +241,7 @@ class Steps:
 
     def _note_unknown(self, node: NodeNumber) -> None:
         """A node has dropped floors. If no owner is left whose floors know what was reaped, nobody
-        can say that any more: docs/internals/anti-entropy.md, "What stays"."""
+        can say that any more: docs/internals/anti-entropy.md, "Known limits"."""
         for key, context in self.reaped.items():
             owners = self._cluster.owners(key)
             if node in owners and not any(self._knows(owner, key, context) for owner in owners):

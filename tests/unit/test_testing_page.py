@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-HEADING = "## Failures, row by row\n"
+HEADING = "## Failure scenarios\n"
 ROWS = (*range(1, 36), *range(37, 41), 42, 43, 44, 45)
 SIMULATED_ALONE = {2, 5, 11, 12, 15, 16, 17, 18, 19, 28}
 """What needs an order of messages that only the simulator can bring about."""
