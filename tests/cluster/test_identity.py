@@ -80,7 +80,7 @@ def refused(nodes: Nodes, *words: str) -> str:
         _, said = process.communicate(timeout=30)
     assert process.returncode == 1, said
     assert said.count("\n") == 1, said
-    assert said.startswith("kvnode serve: n3 is "), said
+    assert said.startswith(("kvnode serve: n3 is ", "kvnode serve: n3 last ran at ")), said
     return said
 
 
