@@ -36,7 +36,7 @@ _PASSING_KEYS = 50
 _ANSWER_S = 5.0
 _POLL_S = 0.5
 """The interval between polls of the rebalancing status. Each poll costs a node some CPU time."""
-_TEMPORARY_REFUSALS = "does not answer", "that is done", "during rebalancing"
+_TEMPORARY_REFUSALS = "does not answer", "that is done"
 """Texts of refusals that are temporary: a joining node is still starting or was killed, or
 rebalancing and a change of a keyspace's n have to wait for each other.
 """

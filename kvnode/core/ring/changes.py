@@ -117,7 +117,7 @@ def _check_rest(topology: Topology, membership: MembershipEditor | None) -> None
     is_still = all(member.state is MemberState.JOINED for member in topology.members)
     if membership is not None or topology.transfers or topology.goals or not is_still:
         raise InvalidChange(
-            "cannot change n, r or w during rebalancing: wait until it has finished, or "
+            "cannot change n, r or w during rebalancing: wait until that is done, or "
             "cancel it (kvnode transfers)"
         )
 

@@ -160,7 +160,8 @@ def test_one_kind_of_change_at_a_time() -> None:
     growing = changed(born(), [AddNode("n6", "a:6")], b"")
     with pytest.raises(InvalidChange, match="during rebalancing"):
         changed(born(), [AddNode("n6", "a:6"), AlterKeyspace("default", {"n": 5})], b"")
-    with pytest.raises(InvalidChange, match="during rebalancing"):
+    # Released versions of kvclient.testing retry a change when they see "that is done".
+    with pytest.raises(InvalidChange, match="during rebalancing: wait until that is done"):
         alter(growing, n=5)
 
 
