@@ -1,4 +1,4 @@
-"""Certificates for tests: an authority of their own, and whoever it vouches for."""
+"""Creates a private certificate authority for a test, and the certificates that it signs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvnode.runtime.access.certificate_checks import alternative_names, read_cer
 
 
 class Authority:
-    """An authority in a folder; gives names of files."""
+    """A certificate authority in a directory. Its methods return file paths."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -25,7 +25,7 @@ class Authority:
         return self._sign(authority.node(name, hosts), days)
 
     def user(self, name: str, *, days: int = 90) -> tuple[Path, Path]:
-        """Return the same for a user."""
+        """Return the certificate and the key of a user."""
         return self._sign(authority.user(name), days)
 
     def add_uri(self, name: str, uri: str) -> None:

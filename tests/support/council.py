@@ -1,7 +1,7 @@
-"""Members that agree on topologies, in memory: no nodes, links or clocks.
+"""An in-memory Paxos group for topology changes, without nodes, links or real clocks.
 
-What it decides: nothing. Each member has the core's Agreement and a store of rows that outlives its
-processes; letters are carried in an order that the test chooses, late, twice or not at all.
+Each member has the core's `Proposer` and a store that survives restarts. The test chooses the order
+in which messages ("letters") are delivered, and may delay, duplicate or drop them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def founded(nodes: int) -> Topology:
 
 
 class Seat:
-    """One member: its store, and while it lives its part in the agreement."""
+    """One member: its store and, while it runs, its proposer."""
 
     def __init__(self, number: NodeNumber, topology: Topology) -> None:
         self.number = number
@@ -47,7 +47,7 @@ class Seat:
 
 
 class Council:
-    """All members, and the letters between them."""
+    """All members, and the messages in flight between them."""
 
     def __init__(self, nodes: int) -> None:
         topology = founded(nodes)
@@ -55,12 +55,12 @@ class Council:
         self.seats = {number: Seat(number, topology) for number in range(1, nodes + 1)}
         self.letters: list[tuple[NodeNumber, NodeNumber, Ballot]] = []
         self.decided: dict[int, bytes] = {1: b""}
-        """What was put in force under each epoch."""
+        """The encoded topology that was installed for each epoch."""
         for number in self.seats:
             self.start(number)
 
     def start(self, number: NodeNumber) -> None:
-        """Begin a process on what the store has."""
+        """Start a member from the state in its store."""
         seat = self.seats[number]
         seat.lives += 1
         voter = Acceptor()
@@ -80,21 +80,21 @@ class Council:
                 self.meet(other, seat)
 
     def meet(self, here: Seat, there: Seat) -> None:
-        """Have one member say hello to another."""
+        """Notify the member `here` that `there` is connected and can vote."""
         assert here.agreement is not None
         assert there.agreement is not None
         here.agreement.on_able(there.number)
         here.agreement.on_up(there.number)
 
     def stop(self, number: NodeNumber) -> None:
-        """End a process; its store stays."""
+        """Stop a member, and keep its store."""
         self.seats[number].agreement = None
         for seat in self.seats.values():
             if seat.agreement is not None:
                 seat.agreement.on_down(number)
 
     def wipe(self, number: NodeNumber) -> None:
-        """Lose a store, and begin anew: the others tell that there was an earlier life."""
+        """Restart a member with an empty store, as a node that knows it has lost an earlier one."""
         self.stop(number)
         seat = self.seats[number]
         seat.rows, batch = {}, WriteBatch()
@@ -104,7 +104,7 @@ class Council:
 
     @property
     def all_vote(self) -> bool:
-        """Whether every store has its vote: one that was lost has none until an epoch says so."""
+        """Whether every member may vote. A wiped member may not until a new epoch admits it."""
         newest = max((seat.topology for seat in self.seats.values()), key=lambda each: each.epoch)
         voter = Acceptor()
         for seat in self.seats.values():
@@ -117,7 +117,7 @@ class Council:
     def wish(
         self, number: NodeNumber, change_id: bytes, *changes: Change, epoch: int = 0, s: float = 5.0
     ) -> list[ProposalOutcome]:
-        """Ask one member for a change; returns where its outcome will be."""
+        """Propose changes at one member, and return the list that will receive the outcome."""
         outcomes: list[ProposalOutcome] = []
         agreement = self.seats[number].agreement
         assert agreement is not None
@@ -128,7 +128,7 @@ class Council:
     def turn(
         self, number: NodeNumber, sender: NodeNumber = 0, ballot: Ballot | None = None
     ) -> None:
-        """Have a member take a letter, if it lives, and do what is due."""
+        """Run one turn of a member, if it is running: handle the message and any due timers."""
         seat = self.seats[number]
         if seat.agreement is None:
             return
@@ -145,7 +145,7 @@ class Council:
             self.install(seat, decided)
 
     def install(self, seat: Seat, data: bytes) -> None:
-        """Put a topology in force at one member. There is one for each epoch, for ever."""
+        """Install a topology at one member, and assert that its epoch has no other topology."""
         topology: Topology = pickle.loads(data)
         if topology.epoch <= seat.topology.epoch:
             return
@@ -155,7 +155,7 @@ class Council:
             seat.agreement.follow(topology)
 
     def tell(self, source: NodeNumber, target: NodeNumber) -> None:
-        """Have one member hear of another's topology, as by any frame."""
+        """Pass the topology of `source` to `target`, as any peer frame would."""
         data = self.decided[self.seats[source].topology.epoch]
         if data:
             self.install(self.seats[target], data)
@@ -167,7 +167,7 @@ class Council:
         heard: Callable[[Ballot], bool] = lambda _: True,
         late_s: float = 0.0,
     ) -> None:
-        """Carry all letters in order, `late_s` after they were written, and let time pass."""
+        """Advance time, and deliver all messages in order with a delay of `late_s`."""
         end = self.now + int(1e6 * seconds)
         due: list[int] = []
         while self.now < end:
@@ -182,7 +182,7 @@ class Council:
                 if heard(ballot) and self.seats[source].agreement is not None:
                     self.tell(source, target)
                     self.turn(target, source, ballot)
-                    self.tell(target, source)  # who is behind hears so by the next frame
+                    self.tell(target, source)  # The reply updates a stale sender.
             self.now = Instant(self.now + 50_000)
 
     def _keep(self, seat: Seat, batch: WriteBatch) -> None:

@@ -1,5 +1,4 @@
-"""Clusters whose nodes have a small disk each. Its test files are tests/cluster/test_room.py and
-tests/cluster/test_sessions.py."""
+"""Runs a cluster in which each node has a small disk of its own."""
 
 from __future__ import annotations
 
@@ -14,8 +13,10 @@ from tests.support.stores import small_disk
 
 @contextmanager
 def on_small_disks(nodes: Nodes, mebibytes: int) -> Iterator[None]:
-    """Give each node of a cluster that was not started yet a disk of this size, or skip the test,
-    aloud. The nodes are killed at the end."""
+    """Mount a small disk for each node of a cluster that has not been started yet.
+
+    The test is skipped if disks cannot be mounted. The nodes are killed on exit.
+    """
     with ExitStack() as disks:
         for name in nodes.ids:
             disks.enter_context(small_disk(nodes.node(name).folder, mebibytes))
@@ -26,6 +27,6 @@ def on_small_disks(nodes: Nodes, mebibytes: int) -> Iterator[None]:
 
 
 def used_mib(folder: Path) -> float:
-    """Return how much of a folder's disk is taken."""
+    """Return the used space, in MiB, of the disk that holds a directory."""
     space = os.statvfs(folder)
     return (space.f_blocks - space.f_bfree) * space.f_frsize / (1 << 20)

@@ -1,8 +1,7 @@
-"""What a test measured: printed, and handed to the soak, which keeps it with the date.
+"""Prints a test's measurements and passes them to the soak, which stores them with the date.
 
-Law: what is told is never part of a claim; a test that tells nothing and one that tells much pass
-alike. `KVNODE_FIGURES` (set by `python -m tests.soak`) names the file that figures are added to.
-Its test file is tests/unit/test_soak.py.
+Reporting a measurement never affects whether a test passes. `KVNODE_FIGURES`, which `python -m
+tests.soak` sets, names the file to which the measurements are appended.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ VARIABLE = "KVNODE_FIGURES"
 
 
 def tell(what: str, **figures: object) -> None:
-    """Tell the figures of one test; `what` says which of its forms they belong to."""
+    """Report the measurements of one test. `what` names the test's variant."""
     said = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in figures.items())
     line = f"{what}: {said}"
     print(line)

@@ -1,15 +1,20 @@
-"""Processes of kvnode that begin as forks of one that has imported everything already.
+"""Starts kvnode processes quickly, by forking a server that has already imported all modules.
 
-A test of clusters starts some ten of them, nodes and commands, and most of the processor time that
-each takes to begin goes into the same imports.
-What it decides: which calls are such processes: the `kvnode` command, however it is spelled, and
-the nodes in trouble of tests/support/journaled.py, with no terminal, and under those variables that
-Python itself reads as we are. Anything else begins as ever, and so does everything in a soak, or
-where the system has no subreapers (Linux has).
-Laws: what begins so is our own child, with the streams, variables, folder and session that were
-asked for; it can begin anew by its own command line. Its tests are
-tests/cluster/test_forkserver.py. Left out: whether a start works that somebody types: that is
-tests/cluster/test_serve.py, test_command.py and test_readme.py, where commands start nodes.
+A cluster test starts about ten processes, nodes and commands, and each one would spend most of its
+startup CPU time on the same imports.
+
+The `kvnode` command, in any spelling, and the faulty nodes of tests/support/journaled.py are
+forked, provided that they have no terminal and that the environment variables which Python itself
+reads match the server's. Other processes start normally. So do all processes in a soak, and on
+systems other than Linux, which lack subreapers.
+
+Invariants:
+- A forked process is a child of the test process, and has the requested streams, environment,
+  working directory and session.
+- A forked process can restart itself from its own command line.
+
+Normal startup is covered by tests/cluster/test_serve.py, test_command.py and test_readme.py, in
+which commands start the nodes.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ _EXECUTE = inspect.signature(subprocess.Popen._execute_child)  # type: ignore[at
 
 
 def words_of(args: object) -> list[str] | None:
-    """Return which command is called, and with what; None for any other program."""
+    """Return the command's name and arguments, or None if the program cannot be forked."""
     if not isinstance(args, (list, tuple)):
         return None
     called = [os.fspath(each) for each in args]
@@ -72,7 +77,7 @@ def _for_python(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 class ForkServer:
-    """The process that forks, and our end of the line to it."""
+    """The fork server's process, and the socket that connects to it."""
 
     def __init__(self) -> None:
         self._line, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -84,17 +89,17 @@ class ForkServer:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "tests.support.forkserver", str(theirs.fileno())],
                 stdin=subprocess.DEVNULL,
-                start_new_session=True,  # Ctrl-C is for us
+                start_new_session=True,  # Only the test process should get Ctrl-C.
                 pass_fds=[theirs.fileno()],
                 env=self.variables,
             )
         self._lock = threading.Lock()
 
     def fork(self, request: Mapping[str, object], streams: Sequence[int]) -> int:
-        """Have a process begin; return its pid, which is our child's."""
+        """Start a process as a child of this process, and return its pid."""
         prctl = ctypes.CDLL(None, use_errno=True).prctl
         with self._lock:
-            # Its parent is gone when we are answered, and only then do orphans come to us.
+            # Adopt orphans only during this call. The fork's parent exits before the reply.
             assert prctl(_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
             try:
                 socket.send_fds(self._line, [json.dumps(request).encode()], streams)
@@ -103,21 +108,21 @@ class ForkServer:
                 prctl(_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     def close(self) -> None:
-        """End it; what it has begun lives on."""
+        """Stop the server. The processes that it started keep running."""
         self._line.close()
         self._process.wait(10)
 
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """Have processes of kvnode begin as forks."""
+    """Make `subprocess.Popen` start kvnode processes through the fork server."""
     if is_soak() or sys.platform != "linux":
         yield
         return
     server, usual = ForkServer(), subprocess.Popen
 
     class Popen(usual):  # type: ignore[misc,valid-type]
-        """As the usual one, but for how a process begins."""
+        """A `Popen` that uses the fork server where possible."""
 
         def _execute_child(self, *given: object) -> None:
             asked = _EXECUTE.bind(self, *given).arguments
@@ -149,19 +154,20 @@ def forking() -> Iterator[None]:
 
 
 def is_alike(variables: Mapping[str, str], ours: Mapping[str, str]) -> bool:
-    """Say whether Python would begin in the same way under both."""
+    """Return whether Python would start in the same way in both environments."""
     one, other = _for_python(variables), _for_python(ours)
     roots = [{*each.pop("PYTHONPATH", "").split(os.pathsep)} for each in (one, other)]
     return one == other and roots[0] <= roots[1]
 
 
-# ---- the process that forks ----------------------------------------------------------------------
+# ---- the fork server's process ----
 
 
 def _forks(line: socket.socket) -> list[str]:
-    """Fork whenever we are asked to. Returns in a fork, with what it is called.
+    """Serve fork requests. Returns only in a forked process, with its command and arguments.
 
-    Each is forked twice: its parent ends at once, so that it becomes the child of who asked.
+    Each request forks twice. The intermediate process exits at once, so that the requester adopts
+    the new process.
     """
     while True:
         asked, streams, _, _ = socket.recv_fds(line, _REQUEST_BYTES, 3)
@@ -181,7 +187,7 @@ def _forks(line: socket.socket) -> list[str]:
 
 
 def _become(request: dict[str, Any], streams: Sequence[int]) -> list[str]:
-    """Be the process that was asked for."""
+    """Apply the requested session, streams, environment and working directory to this process."""
     if request["is_leader"]:
         os.setsid()
     for number, stream in enumerate(streams):

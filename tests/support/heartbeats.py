@@ -1,9 +1,8 @@
-"""Two nodes that judge each other: two detectors, a network between them, and virtual time.
+"""Two failure detectors that monitor each other over a simulated network, in virtual time.
 
-What it decides: which frames arrive, and when. Each node has a stream of its own to the other, on
-which its heartbeats and requests go out and their answers come back; frames are lost by themselves
-(harsher than TCP, which delays them). Laws: the same seed and the same calls give the same changes.
-Its test file is tests/unit/core/liveness/test_detector.py. Left out: what the changes are good for.
+Each node has its own stream to the other, which carries its heartbeats and requests and their
+responses. Frames are lost individually, which is harsher than TCP, where they would be delayed. The
+same seed and the same calls produce the same state changes.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ MINUTE_US = 60_000_000
 
 
 class Wire:
-    """One direction."""
+    """One direction of the network, with its loss rate and delay."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -29,13 +28,13 @@ class Wire:
         self.delay_us = (200, 2_000)
 
     def delay(self) -> int | None:
-        """Return how long the next frame takes; None: it is lost."""
+        """Return the delay of the next frame in microseconds, or None if the frame is lost."""
         delay = self._chance.randint(*self.delay_us)
         return None if self._chance.random() < self.loss else delay
 
 
 class Pair:
-    """Nodes 1 and 2."""
+    """Nodes 1 and 2, with their failure detectors and the network between them."""
 
     def __init__(self, seed: int, limits: Limits | None = None) -> None:
         self.now_us = 1_000_000
@@ -44,9 +43,9 @@ class Pair:
         self.detectors = {one: FailureDetector(self.limits, Instant(self.now_us)) for one in (1, 2)}
         self.changes: dict[int, list[tuple[int, PeerStateChange]]] = {1: [], 2: []}
         self.asks_every_us: int | None = None
-        """Each node sends the other a request so often; None: never."""
+        """The interval at which each node sends a request to the other, or None for no requests."""
         self.stopped: set[int] = set()
-        """Nodes that do not run: SIGSTOP."""
+        """The nodes that are paused, as if by SIGSTOP."""
         self._unread: dict[int, list[Callable[[], None]]] = {1: [], 2: []}
         self._unanswered = {1: 0, 2: 0}
         self._is_open = {1: False, 2: False}
@@ -62,7 +61,7 @@ class Pair:
         return Instant(self.now_us)
 
     def open(self, one: int, *, life: int = 1) -> None:
-        """Link a node with the other."""
+        """Open a node's link to the other node."""
         if not self._is_open[one]:
             self._is_open[one] = True
             self._note(one, self.detectors[one].on_opened(3 - one, life, self._now))
@@ -74,13 +73,13 @@ class Pair:
         self._note(one, self.detectors[one].on_lost(3 - one, "connection lost", self._now))
 
     def begin_asking(self, every_us: int) -> None:
-        """Have both send requests from here on."""
+        """Make both nodes send requests at this interval from now on."""
         self.asks_every_us = every_us
         for one in (1, 2):
             self._ask(one)
 
     def run(self, for_us: int) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         end = self.now_us + for_us
         while self._agenda and self._agenda[0][0] <= end:
             self.now_us, _, act = heapq.heappop(self._agenda)
@@ -88,7 +87,7 @@ class Pair:
         self.now_us = end
 
     def resume(self, one: int) -> None:
-        """SIGCONT: the node's timers come first, then it reads what has come meanwhile."""
+        """Resume a paused node. Its timers fire before it reads the frames that have arrived."""
         self.stopped.discard(one)
         self._later(0, lambda: self._look(one))
         unread, self._unread[one] = self._unread[one], []
@@ -96,7 +95,7 @@ class Pair:
             self._later(100, act)
 
     def told(self, one: int, *, since_us: int = 0) -> list[str]:
-        """Return the names of a node's changes."""
+        """Return the event names of the peer state changes that a node has seen."""
         return [type(change.event).__name__ for at, change in self.changes[one] if at >= since_us]
 
     def most_in_a_minute(self, one: int, *, since_us: int = 0) -> int:
@@ -110,7 +109,7 @@ class Pair:
         heapq.heappush(self._agenda, (self.now_us + delay_us, next(self._order), act))
 
     def _send(self, one: int, act: Callable[[], None]) -> None:
-        """Carry a frame from a node to the other, which does `act` when it reads it."""
+        """Send a frame from a node to the other, which calls `act` when it reads the frame."""
         delay = self.wires[one].delay()
         if delay is not None:
             self._later(delay, lambda: self._arrive(3 - one, act))
@@ -143,7 +142,7 @@ class Pair:
         self._send(one, lambda: self._send(3 - one, lambda: self._echo(one, number)))
 
     def _dial(self, one: int) -> None:
-        """Try to link a node with the other until hellos get through."""
+        """Retry connecting a node to the other until a handshake gets through."""
         self._send(one, lambda: self._send(3 - one, lambda: self.open(one)))
         self._later(200_000, lambda: None if self._is_open[one] else self._dial(one))
 

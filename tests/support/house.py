@@ -1,9 +1,8 @@
-"""Checks of how the code reads and what it may do, over syntax trees.
+"""Checks the source's syntax trees for project rules that ruff and import-linter cannot enforce.
 
-What it decides: nothing about style that ruff or import-linter can hold; only what they cannot.
-Laws: a check is a pure function from source to faults; a fault names the line. Its test file is
-tests/unit/test_house.py, where every check is also shown a bad snippet. It leaves out flow: a set
-that reaches a loop through another function's result is not seen.
+Each check is a pure function from source to faults, and each fault names its line.
+tests/unit/test_house.py runs the checks, and also tries each one on a bad snippet. There is no data
+flow analysis, so a set that reaches a loop as a function's result is not detected.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ IMPURE_MODULES = frozenset((
 ))
 # fmt: on
 IMPURE_CALLS = frozenset(("open", "print", "input", "id", "hash", "exec", "eval", "__import__"))
-"""`hash` of text differs between processes, `id` between runs: neither may decide anything."""
+"""Calls that the core must not make. `hash` of a string and `id` differ between runs."""
 CLOCK_READS = frozenset(("now", "utcnow", "today"))
 ORDER_BLIND = frozenset(
     ("all", "any", "bool", "frozenset", "len", "max", "min", "set", "sorted", "sum")
@@ -40,7 +39,7 @@ SET_METHODS = frozenset(("difference", "intersection", "symmetric_difference", "
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing that is not in order."""
+    """One violation of a rule."""
 
     line: int
     what: str
@@ -48,12 +47,12 @@ class Fault:
 
 @functools.cache
 def nodes_of(tree: ast.AST) -> tuple[ast.AST, ...]:
-    """Return `tree` and all below it. Cost: a walk, once; every check wants it."""
+    """Return all nodes of `tree`. The result is cached, because every check needs it."""
     return tuple(ast.walk(tree))
 
 
 def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
-    """Yield (line, dotted name) of whatever `tree` imports, at any depth."""
+    """Yield the line and the dotted name of every import in `tree`, at any depth."""
     for node in nodes_of(tree):
         match node:
             case ast.Import():
@@ -65,7 +64,7 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def is_impure_import(name: str) -> bool:
-    """Tell whether the core must not import `name`."""
+    """Return whether the core is forbidden to import `name`."""
     parts = name.split(".")
     prefixes = {".".join(parts[:length]) for length in range(1, len(parts) + 1)}
     generated = any(part.endswith(("_pb2", "_pb2_grpc")) for part in parts)
@@ -73,7 +72,7 @@ def is_impure_import(name: str) -> bool:
 
 
 def raises_in_except_star(tree: ast.AST) -> list[Fault]:
-    """Return where an `except*` raises: a group before Python 3.11.4, what it says since then."""
+    """Find `raise` in `except*` handlers. Before Python 3.11.4 it raises a group instead."""
     return [
         Fault(inner.lineno, "raises in an except*: what comes out depends on the Python")
         for node in nodes_of(tree)
@@ -85,7 +84,7 @@ def raises_in_except_star(tree: ast.AST) -> list[Fault]:
 
 
 def impurities(tree: ast.AST) -> list[Fault]:
-    """Return where `tree` acts, reads a clock, or draws on what differs between runs."""
+    """Find code that does I/O, reads a clock, or uses values that differ between runs."""
     found = [
         Fault(line, f"imports {name}") for line, name in imports(tree) if is_impure_import(name)
     ]
@@ -113,7 +112,7 @@ def own_nodes(scope: Scope) -> Iterator[ast.AST]:
 
 
 def is_set_type(annotation: ast.expr | None) -> bool:
-    """Tell whether `annotation` names a set."""
+    """Return whether `annotation` is a set type."""
     match annotation:
         case ast.Subscript(value=value):
             return is_set_type(value)
@@ -126,7 +125,7 @@ def is_set_type(annotation: ast.expr | None) -> bool:
 
 
 def is_set(value: ast.expr, names: frozenset[str]) -> bool:
-    """Tell whether `value` is a set, as far as its form and the set `names` of its scope show."""
+    """Return whether `value` is a set, judging by its syntax and by `names`, the known sets."""
     match value:
         case ast.Set() | ast.SetComp():
             return True
@@ -145,7 +144,7 @@ def is_set(value: ast.expr, names: frozenset[str]) -> bool:
 
 
 def name_of(target: ast.expr) -> str:
-    """Return how a scope calls `target`, or nothing if it is no plain name."""
+    """Return "x" for a variable, ".x" for `self.x`, and "" for any other target."""
     match target:
         case ast.Name(id=name):
             return name
@@ -186,7 +185,7 @@ def set_attributes(trees: list[ast.Module]) -> frozenset[str]:
 
 
 def unordered_loops(tree: ast.Module, attributes: frozenset[str]) -> list[Fault]:
-    """Return where `tree` walks a set in whatever order it has."""
+    """Find code that depends on the iteration order of a set."""
     shared = attributes | frozenset(bound_sets(own_nodes(tree)))
     scopes: list[Scope] = [tree, *(node for node in nodes_of(tree) if isinstance(node, SCOPES))]
     return [fault for scope in scopes for fault in _loops_of(scope, shared)]
@@ -211,7 +210,7 @@ def _loops_of(scope: Scope, shared: frozenset[str]) -> Iterator[Fault]:
 
 
 def _walked_by(node: ast.AST) -> list[ast.expr]:
-    """Return what `node` walks in order, if it is a loop or an ordered collection of another."""
+    """Return the expressions that `node` iterates over in an order-sensitive way."""
     match node:
         case ast.For(iter=walked):
             return [walked]
@@ -228,7 +227,7 @@ def _walked_by(node: ast.AST) -> list[ast.expr]:
 
 
 def silent_excepts(tree: ast.AST) -> list[Fault]:
-    """Return handlers that catch everything, or that catch something and do nothing about it."""
+    """Find bare `except` clauses, and handlers that ignore their exception."""
     handlers = (node for node in nodes_of(tree) if isinstance(node, ast.ExceptHandler))
     found = []
     for handler in handlers:
@@ -248,7 +247,7 @@ def _is_ellipsis(statement: ast.stmt) -> bool:
 
 
 def prints(tree: ast.AST) -> list[Fault]:
-    """Return where `tree` prints."""
+    """Find calls of `print`."""
     return [
         Fault(node.lineno, "prints")
         for node in nodes_of(tree)
@@ -258,7 +257,7 @@ def prints(tree: ast.AST) -> list[Fault]:
 
 
 def docstring_faults(tree: ast.Module, root: Path) -> list[Fault]:
-    """Return whether a module lacks its docstring, or names a test file that is not there."""
+    """Return faults if a module has no docstring, or its docstring names a missing test file."""
     text = ast.get_docstring(tree)
     if not text:
         return [Fault(1, "no docstring")]
@@ -271,7 +270,7 @@ def docstring_faults(tree: ast.Module, root: Path) -> list[Fault]:
 
 
 def setting_faults(setting: Field[Any]) -> list[str]:
-    """Return what the field of a settings class lacks: unit, range, or what it does."""
+    """Return the faults in the unit, range and description of a settings field."""
     missing = [key for key in ("unit", "low", "high", "doc") if key not in setting.metadata]
     if missing:
         return [f"{setting.name} lacks {', '.join(missing)}"]

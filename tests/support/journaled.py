@@ -1,14 +1,16 @@
-"""A node that notes each completed sync beside its store, for power-cut tests.
+"""A node for power-cut and disk-fault tests. It records each completed sync in a journal file.
 
-    python -m tests.support.journaled KIND --node ... (as `kvnode serve`)
+    python -m tests.support.journaled KIND --node ... (the arguments of `kvnode serve`)
 
-`hasty` is the broken variant that those tests must catch: it calls a log durable without having
-synced it. A kill cannot tell the two apart. The others are `faithful`, and in trouble while a file
-says so: the disk of one that is `failing` answers syncs with EIO, to one that is `crowded` others
-leave hardly any room, the store of one that is `stalled` takes no writes, one that is `doomed`
-is killed within the sync whose number the file holds, and one that is `behind` syncs late and is
-killed when its store has just begun a second log. Its test files are
-tests/cluster/test_crash.py, test_damage.py and test_hints.py.
+The kind `faithful` behaves correctly. `hasty` is the broken variant that the tests must catch: it
+reports the write-ahead log as durable without syncing it. Killing the process cannot distinguish
+the two. The other kinds are correct, but suffer a fault while their trouble file exists:
+
+- `failing`: syncs fail with EIO.
+- `crowded`: the disk has almost no free space.
+- `stalled`: the store rejects writes.
+- `doomed`: the node is killed during the sync whose number is in the trouble file.
+- `behind`: syncs are late, and the node is killed just after its store opens a second log file.
 """
 
 from __future__ import annotations
@@ -32,28 +34,28 @@ from tests.support.syncfault import fail_syncs_of_this_thread
 JOURNAL = "syncs"
 _TROUBLE = "trouble"
 _ROOM_LEFT = 4_096
-"""Far below any reserve."""
+"""The free bytes that a `crowded` node sees, far below any reserve."""
 _LATE_S = 0.8
 _UNSYNCED = 5
-"""Writes, at least, that no sync has covered."""
+"""A `behind` node is killed only when more than this many writes are unsynced."""
 _FULL_BYTES = 4 << 20
-"""What a log has when the next one begins."""
+"""The size at which a `behind` node starts a new log file."""
 _LAST_SYNC_S = 0.1
-"""So long that what does not wait for a sync is told before the death within it."""
+"""The delay before the kill, long enough for any reply that skips the sync to be sent."""
 
 
 def program(kind: str) -> tuple[str, ...]:
-    """Return what serves a node in place of `kvnode serve`."""
+    """Return the command line that replaces `kvnode serve`."""
     return (sys.executable, "-m", "tests.support.journaled", kind)
 
 
 def journal_of(folder: Path) -> Path:
-    """Return the journal of the node whose data folder this is: beside it, not in it."""
+    """Return the path of a node's sync journal, which is next to its data directory."""
     return folder.with_name(f"{folder.name}.{JOURNAL}")
 
 
 def trouble_of(folder: Path) -> Path:
-    """Return the file whose presence is the trouble of the node with this folder."""
+    """Return the path of the file that enables the fault of the node with this data directory."""
     return folder.with_name(f"{folder.name}.{_TROUBLE}")
 
 
@@ -62,7 +64,7 @@ def _fail(trouble: Path) -> None:
 
     def flush(self: RocksEngine) -> Position:
         if trouble.exists():
-            fail_syncs_of_this_thread()  # the storage thread, or whoever syncs
+            fail_syncs_of_this_thread()  # Usually this is the storage thread.
         return real(self)
 
     RocksEngine.flush = flush  # type: ignore[method-assign]
@@ -89,7 +91,7 @@ def _stall(trouble: Path) -> None:
 
 
 def _doom(trouble: Path) -> None:
-    # Counted are the syncs of clients' data, records and hints, since there is trouble.
+    # Count only the syncs that include records or hints, and only while the trouble file exists.
     write, sync = RocksEngine.write, RocksEngine.flush
     has_data = False
     count = 0
@@ -135,7 +137,7 @@ def _fall_behind(trouble: Path) -> None:
 
 
 def _claim(self: RocksEngine) -> Position:
-    """Take the place of `RocksEngine.flush`, without the sync."""
+    """Replace `RocksEngine.flush`: report all writes as durable without syncing."""
     self.durable = self.written
     return self.durable
 
@@ -150,7 +152,7 @@ _TROUBLES = {
 
 
 def serve(kind: str, *words: str) -> int:
-    """Be such a node."""
+    """Run a node of the given kind, and return its exit status."""
     if kind == "hasty":
         RocksEngine.flush = _claim  # type: ignore[method-assign]
     folder = Path(words[words.index("--data") + 1])

@@ -1,8 +1,7 @@
-"""A cluster of cores in memory, with what lies in each of their stores set by hand.
+"""An in-memory cluster of node cores for testing scans. Tests fill each store directly.
 
-What it decides: messages arrive at once and in order, whatever is written is durable at once, and
-time stands unless a test moves it. Its tests are those of tests/unit/core/ranges.
-Left out: clients' streams, clocks that differ, anything that gets lost (tests/sim has all of it).
+Messages arrive at once and in order, writes are durable at once, and time advances only when a test
+advances it. Client streams, clock skew and message loss are left to tests/sim.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ SESSION = 4
 
 
 class Cores:
-    """Nodes 1 to `count`, all linked."""
+    """The nodes of a topology, all connected to each other."""
 
     def __init__(self, topology: Topology) -> None:
         self.now = NOW
@@ -54,11 +53,11 @@ class Cores:
         self.nodes = {m.number: self._node(m.number) for m in topology.members}
         self.stores = {number: Spaces() for number in self.nodes}
         self.deaf: set[int] = set()
-        """These hear nothing, and nobody knows."""
+        """The nodes that process no events. Their peers are not notified."""
         self.is_doubling = False
-        """Whether what nodes tell each other arrives twice."""
+        """Whether every peer message is delivered twice."""
         self.sent: list[tuple[int, int, PeerMessage]] = []
-        """From whom, to whom, what."""
+        """The sender, receiver and content of every message sent."""
         self.answers: list[ListResult | Failure] = []
         self._inboxes: dict[int, list[Event]] = {number: [] for number in self.nodes}
         for number in self.nodes:
@@ -77,7 +76,7 @@ class Cores:
         )
 
     def store(self, key: StorageKey, record: Record, *owners: int) -> None:
-        """Have nodes hold a record: all owners of its key, unless some are named."""
+        """Store a record on the given nodes, or by default on all replicas of its key."""
         topology = self.topology
         partition = int.from_bytes(key[:8], "big") >> (64 - topology.partition_bits)
         for owner in owners or topology.row(partition, 3):
@@ -87,14 +86,14 @@ class Cores:
         self._inboxes[number] += events
 
     def lose(self, *numbers: int) -> None:
-        """These nodes are gone, and all others know it."""
+        """Stop these nodes, and notify all others that they are down."""
         self.deaf |= {*numbers}
         for number in self.nodes.keys() - self.deaf:
             self.hear(number, *map(PeerDown, numbers))
         self.run()
 
     def silence(self, number: int) -> None:
-        """A node owes answers and says nothing."""
+        """Make the running nodes suspect this node."""
         for other in self.nodes.keys() - self.deaf:
             self.hear(other, PeerSuspect(number))
         self.run()
@@ -106,7 +105,7 @@ class Cores:
             self.hear(number, TopologyChanged(topology))
 
     def page(self, span: KeyRange, *, at: int = 1, run: bool = True, **changes: object) -> None:
-        """Have a node make a page."""
+        """Request one page of a scan from a node."""
         request = ClientList(
             id=7,
             keyspace=DEFAULT,
@@ -122,7 +121,7 @@ class Cores:
             self.run()
 
     def listed(self, span: KeyRange, **changes: object) -> list[ListedKey]:
-        """Return what all pages of a listing tell."""
+        """Return the keys of all pages of a scan."""
         found: list[ListedKey] = []
         while True:
             self.page(span, **changes)
@@ -135,7 +134,7 @@ class Cores:
             span = span._replace(**change)
 
     def run(self, *, after_us: int = 0) -> None:
-        """Move time, and have nodes work until nothing is left to do now."""
+        """Advance time, and run the nodes until they have no pending events."""
         self.now = Instant(self.now + after_us)
         for number in self.nodes.keys() - self.deaf:
             self._turn(number)

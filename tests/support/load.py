@@ -1,8 +1,9 @@
-"""Write load, and what became of each write: for tests that kill nodes under it.
+"""Generates write load and records each write's outcome, for tests that kill nodes under load.
 
-Laws: every key is written once; what was acknowledged, and by whom, is known the moment that the
-client has it; a failed write is kept with its error. Its test files are tests/cluster/test_crash.py
-and tests/cluster/test_life.py.
+Invariants:
+- Every key is written once.
+- An acknowledgement, with the replicas that gave it, is recorded as soon as the client receives it.
+- A failed write is recorded with its error.
 """
 
 from __future__ import annotations
@@ -25,12 +26,14 @@ from tests.support.nodes import until
 _THREADS = 12
 _SMALL = (100, 0, 1_000, 30) * 5
 _SIZES = (*_SMALL, 100_000, *_SMALL, 300_000)
-"""Of values, in turn; the large ones travel apart from the small ones, and the largest are written
-ahead of their turn."""
+"""Value sizes, used in rotation. The large values travel on the bulk stream, and the largest are
+staged in the store before their turn.
+"""
 
 _AHEAD = 100
-"""So many more writes than were asked for come as fast as they can: whatever happens then happens
-under load. Later ones take their time, or they would be most of what a slow test costs."""
+"""The writers run at full speed for this many writes beyond those that a test waits for, so that
+the test's next step happens under load. Then they slow down, to keep slow tests cheap.
+"""
 _IDLE_S = 0.05
 
 
@@ -42,7 +45,7 @@ class Acked(NamedTuple):
 
 
 class Writers:
-    """Threads that put new keys until they are told to stop."""
+    """Threads that write new keys until they are stopped."""
 
     def __init__(self, client: kvclient.Client, *, prefix: str = "w") -> None:
         """Write through `client`; `with` starts and stops it."""
@@ -74,13 +77,13 @@ class Writers:
             thread.join()
 
     def wait_for(self, more: int) -> None:
-        """Wait until so many more writes are acknowledged."""
+        """Wait until `more` additional writes are acknowledged."""
         self._wanted = wanted = len(self.acked) + more
         until(lambda: len(self.acked) >= wanted, what=f"the {wanted}th acknowledgement")
 
     @contextmanager
     def resting(self) -> Iterator[None]:
-        """Begin no new write meanwhile, so that the machine is free for something else."""
+        """Pause the writers during the block, to free the CPU for other work."""
         self._may_write.clear()
         try:
             yield
@@ -106,7 +109,7 @@ def acked_by(node: str, acked: Mapping[bytes, Acked]) -> dict[bytes, bytes]:
 
 
 def missing_on(store: Path, writes: Mapping[bytes, bytes]) -> list[bytes]:
-    """Return those writes that a stopped node's store does not hold, opened as it lies there."""
+    """Return the keys of the writes that are missing from a stopped node's store."""
     reader = open_read_only(store)
     try:
         keys = [encode_key("default", key) for key in writes]

@@ -1,13 +1,11 @@
-"""The engine in memory: what tests give a node in the place of RocksDB.
+"""An in-memory storage engine that replaces RocksDB in tests.
 
-It keeps what a disk would keep: `crash` takes back what was not flushed, or all but a part of it,
-as a log does that was cut somewhere in its unsynced end. Faults are injected through `faults`, and
-through what its `spaces` cannot read.
+It keeps what a disk would keep. `crash` undoes all unflushed writes, or only the later ones, as if
+the log were truncated in its unsynced tail. Tests inject faults through `faults` and
+`spaces.unreadable`. Stalls and a full disk occur only when they are injected.
 
-Laws: those of the port (tests/contract/test_engine_contract.py), and
-tests/unit/storage/test_memory_engine.py.
-Cost: O(log n) a change; an unflushed write also keeps the values that it replaced.
-Left out: stalls and free space other than injected ones.
+It meets the engine contract (tests/contract/test_engine_contract.py). A change costs O(log n), and
+an unflushed write also keeps the values that it replaced.
 """
 
 from __future__ import annotations
@@ -28,16 +26,16 @@ from tests.support.fake_engine import FakeEngine
 
 @dataclass(slots=True)
 class Faults:
-    """What goes wrong in this engine; tests set and clear the fields as they like."""
+    """The injected faults of an engine. Tests may set and clear the fields at any time."""
 
     is_stalled: bool = False
     """Writes raise `StorageStalled`."""
     is_full: bool = False
     """Writes raise `StorageFull`."""
     fails_next_flush: bool = False
-    """The next flush meets an error, which fences the engine."""
+    """The next flush fails, which fences the engine."""
     cold: set[bytes] = field(default_factory=set)
-    """Keys that a real store would have to ask its disk for."""
+    """Keys that a real store would have to read from disk."""
 
 
 class MemoryEngine(FakeEngine):
@@ -48,32 +46,32 @@ class MemoryEngine(FakeEngine):
         super().__init__()
         self.faults = Faults()
         self.staged: list[tuple[Family, bytes, bytes]] = []
-        # For each unflushed write, what takes it back.
+        # The changes that undo each unflushed write.
         self._undo: list[list[Change]] = []
         # The event loop writes while the storage thread flushes.
         self._lock = Lock()
 
     @property
     def is_full(self) -> bool:
-        """Whether the injected disk is full."""
+        """Whether a full disk is injected."""
         return self.faults.is_full
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether it is full: this one has no reserve."""
+        """The same as `is_full`, because this engine has no reserve."""
         return self.faults.is_full
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Return those of `keys` that tests have put on a slow disk; see the port."""
+        """Return the keys that the test has marked as not cached; see the port."""
         return super().cold(family, keys) + [key for key in keys if key in self.faults.cold]
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Have `keys` in memory; see the port."""
+        """Mark `keys` as cached; see the port."""
         self.faults.cold.difference_update(keys)
         super().warm(family, keys, on_read)
 
     def _stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Take the two steps of a record that needs none; note them."""
+        """Take two steps that do nothing, and record them in `staged`."""
         for _ in range(2):
             self.staged.append((family, key, end))
             yield
@@ -98,18 +96,18 @@ class MemoryEngine(FakeEngine):
         return self.durable
 
     def tidy(self) -> None:
-        """Do nothing: what is replaced takes no room."""
+        """Do nothing, because replaced values take no space."""
 
     def forget_damage(self) -> None:
-        """Forget what tests said was lost."""
+        """Clear the damage that the test injected."""
         self.damage = ()
 
     def reopen(self) -> None:
-        """Be opened anew after `close`: what is visible now was on the disk all along."""
+        """Reopen the engine after `close`, keeping all writes."""
         self.crash(keep=len(self._undo))
 
     def crash(self, *, keep: int = 0) -> None:
-        """Lose what was not flushed but for its first `keep` writes, and be opened anew."""
+        """Discard all but the first `keep` unflushed writes, and reopen the engine."""
         with self._lock:
             while len(self._undo) > keep:
                 self.spaces.take_back(self._undo.pop())

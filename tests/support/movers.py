@@ -1,5 +1,4 @@
-"""Clusters whose copies move in no time: for tests of kvnode.core.ring. Its test files are those of
-that folder, as tests/unit/core/ring/test_targets.py."""
+"""Builds topologies and completes their rebalancing instantly, for tests of kvnode.core.ring."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ def born(nodes: int = 5, *keyspaces: Keyspace, partitions: int = 256, racks: int
 def seen(
     topology: Topology, *, copy_bytes: int = 0, free_bytes: int = FREE, away: Collection[int] = ()
 ) -> ClusterView:
-    """Return how things stand where all who are not away have done all that they were to do."""
+    """Return the cluster view in which every member that is not `away` has caught up."""
     here = [member.number for member in topology.members if member.number not in away]
     standings = {
         number: MemberStatus(
@@ -49,7 +48,7 @@ def seen(
 
 
 def steps(topology: Topology) -> list[Topology]:
-    """Return all epochs until nothing moves any more."""
+    """Return the topology of every epoch until rebalancing is complete."""
     found = [topology]
     while (following := due(found[-1], seen(found[-1]))) is not None:
         found.append(following)
@@ -58,12 +57,12 @@ def steps(topology: Topology) -> list[Topology]:
 
 
 def settled(topology: Topology, *changes: Change) -> Topology:
-    """Return the topology once these changes are made and nothing moves any more."""
+    """Return the topology after these changes are applied and rebalancing is complete."""
     return steps(changed(topology, changes, b"") if changes else topology)[-1]
 
 
 def moved(before: Topology, after: Topology) -> int:
-    """Return how many copies have moved."""
+    """Return the number of partition replicas that have moved."""
     rows = zip(before.owner_numbers, after.owner_numbers, strict=True)
     return sum(len({*new} - {*old}) for old, new in rows)
 

@@ -1,4 +1,4 @@
-"""MurmurHash3 x64 128 as its author describes it: a second opinion, in plain Python."""
+"""An independent MurmurHash3 x64 128 in plain Python, written from its author's description."""
 
 from __future__ import annotations
 

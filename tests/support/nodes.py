@@ -1,11 +1,13 @@
-"""Clusters of real processes for tests: started on free ports, killed by pid, never left behind.
+"""Runs clusters of real node processes for tests, and waits for conditions on them.
 
-Decides where a test's cluster lives and how a test waits for it. Laws: no two clusters of one
-machine share a port, also after their nodes have died; waiting is polling a condition until a
-deadline, whose passing fails the test; what was started is killed, whatever happened in between.
-They are started by the product's own launcher, pid files and all, which is tested thereby and which
-kvclient.testing must not know; that one is for tests that cut links, slow them or set clocks off.
-Its test files are those of tests/cluster.
+Invariants:
+- No two clusters on a machine share a port, even after their nodes have died.
+- A wait polls its condition, and fails the test at a deadline.
+- Every process that was started is killed by pid, whatever the test's outcome.
+
+The nodes are started by the product's own launcher, with its pid files, which tests the launcher
+too. kvclient.testing must not depend on that launcher. Use its cluster for tests that cut or slow
+links, or skew clocks.
 """
 
 from __future__ import annotations
@@ -36,17 +38,19 @@ from kvproto import kv_pb2
 _Answer = TypeVar("_Answer")
 
 PATIENT = "\n[limits]\nfailover_ms = 10000\nsilence_ms = 20000\n"
-"""Settings for tests that call a node once, as no client does: however busy the machine is, none
-takes another for silent. A death is noticed all the same."""
+"""Settings with which no node suspects another, however busy the machine is. They are for tests
+that send a request once, without a client's retries. A dead node is still detected.
+"""
 _KEPT: deque[Ports] = deque()
 _MOST_KEPT = 100
 _POLL_S, _LONGEST_POLL_S = 0.01, 0.1
-"""Between two questions: a tenth of what was waited by then, within these. Each costs the nodes
-work, too."""
+"""Bounds of the polling interval, which is a tenth of the time waited so far. It grows because each
+poll also costs the nodes work.
+"""
 
 
 def until(question: Callable[[], _Answer], *, within_s: float = 60.0, what: str = "it") -> _Answer:
-    """Ask until the answer is true, and return it; fail when that takes longer than `within_s`."""
+    """Poll until `question` returns a true value, and return it. Fail after `within_s` seconds."""
     began = time.monotonic()
     while not (answer := question()):
         waited_s = time.monotonic() - began
@@ -56,7 +60,7 @@ def until(question: Callable[[], _Answer], *, within_s: float = 60.0, what: str 
 
 
 def free_base(count: int) -> int:
-    """Return the first of `count` adjacent free ports; kept from others for the next 100 calls."""
+    """Return the first of `count` adjacent free ports, reserved for the next 100 calls."""
     _KEPT.append(Ports(count))
     if len(_KEPT) > _MOST_KEPT:
         _KEPT.popleft().close()
@@ -74,13 +78,13 @@ class Nodes:
         settings: str = "",
         program: Sequence[str] | None = None,
     ) -> None:
-        """Make the folder; nothing runs yet.
+        """Create the cluster's directory without starting any node.
 
         Args:
-            directory: where; new.
-            count: of nodes, n1 and up.
-            settings: further text for cluster.toml.
-            program: what serves a node, if not `kvnode serve`.
+            directory: A new directory for the cluster.
+            count: The number of nodes, which are named n1, n2 and so on.
+            settings: Additional text for cluster.toml.
+            program: The command that runs a node, if not `kvnode serve`.
         """
         self._ports = Ports(count)
         text = config.render(config.default_config(count, self._ports.numbers[0])) + settings
@@ -95,11 +99,11 @@ class Nodes:
         return load(self.local.directory)
 
     def node(self, name: str) -> LocalNode:
-        """Return where a node lives."""
+        """Return the object that holds a node's paths and address."""
         return self.local.nodes[name]
 
     def store(self, name: str) -> Path:
-        """Return the folder of a node's engine."""
+        """Return the directory of a node's storage engine."""
         return self.node(name).folder / "store"
 
     def start(self, *names: str) -> None:
@@ -110,7 +114,7 @@ class Nodes:
         assert not failed, failed
 
     def kill(self, *names: str) -> None:
-        """SIGKILL nodes, all before the first is waited for."""
+        """Send SIGKILL to all given nodes, then wait for them to exit."""
         dying = [p for p in (self.node(n).process() for n in names or self.ids) if p is not None]
         for process in dying:
             process.send(signal.SIGKILL)
@@ -122,22 +126,22 @@ class Nodes:
         assert self.local.stop(names or self.ids) == 0
 
     def pid(self, name: str) -> int:
-        """Return the pid of a node that runs."""
+        """Return the pid of a running node."""
         pid = self.local.pids()[name]
         assert pid is not None, f"{name} is dead: {self.log(name)[-2000:]}"
         return pid
 
     def log(self, name: str) -> str:
-        """Return what a node has logged, and said."""
+        """Return a node's log and standard error."""
         files = (self.node(name).log, self.node(name).stderr_file)
         return "".join(file.read_text("utf-8", "replace") for file in files if file.exists())
 
     def logs(self) -> str:
-        """Return the ends of all logs, for a failure's report."""
+        """Return the tail of every node's log, for a failure report."""
         return "\n".join(f"---- {name}\n{self.log(name)[-4000:]}" for name in self.ids)
 
     def client(self, *names: str, timeout: float = 10.0) -> kvclient.Client:
-        """Return a client that knows these nodes first (all, if none is named)."""
+        """Return a client with these nodes as seeds, or by default all nodes."""
         seeds = [self.node(name).address for name in names] or self.seeds
         return kvclient.Client(seeds, timeout=timeout)
 
@@ -145,14 +149,14 @@ class Nodes:
     def channel(
         self, name: str, *, compression: grpc.Compression | None = None
     ) -> Iterator[grpc.Channel]:
-        """Open a bare channel to a node, one of its own."""
+        """Open a raw gRPC channel to a node, on a connection of its own."""
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
         address = self.node(name).address
         with grpc.insecure_channel(address, options, compression) as channel:
             yield channel
 
     def status(self, name: str) -> kv_pb2.Status:
-        """Return what a node says of itself."""
+        """Return a node's status."""
         with self.channel(name) as channel:
             ask = channel.unary_unary(
                 "/kvnode.v1.Cluster/GetStatus",
@@ -175,7 +179,7 @@ class Nodes:
         return all(self.peers_up(name) == running - {name} for name in running)
 
     def page(self, name: str, path: str, **headers: str) -> tuple[int, str]:
-        """Return status and text of a page of a node's HTTP side."""
+        """Send an HTTP GET to a node, and return the status and the body."""
         node = self.node(name)
         connection = http.client.HTTPConnection(node.host, node.http_port, timeout=10)
         try:
@@ -186,7 +190,7 @@ class Nodes:
             connection.close()
 
     def metric(self, name: str, metric: str) -> float:
-        """Return a figure of /metrics; 0 for a node that is dead."""
+        """Return a metric from /metrics, or 0 if the node is dead."""
         try:
             _, text = self.page(name, "/metrics")
         except OSError:
@@ -207,37 +211,37 @@ class Nodes:
         )
 
     def run(self, *words: str, data: Path | None = None) -> tuple[int, str]:
-        """Run a command on this folder, or another; return its status and what it says."""
+        """Run a command on this cluster's directory, or on `data`. Return its status and output."""
         process = self.command(*words, "--data", str(data or self.local.directory))
         with finished(process):
             said, _ = process.communicate(timeout=120)
         return process.returncode, said
 
     def close(self) -> None:
-        """Kill what runs."""
+        """Kill all running nodes, and release the ports."""
         for name in self.ids:
             self.local.signal(name, signal.SIGKILL)
         for name in self.ids:
             if (process := self.node(name).process()) is not None:
                 process.wait(10)
-        self.local.pids()  # reaps
+        self.local.pids()  # This reaps the dead processes.
         self._ports.close()
         LIVING.remove(self)
 
 
 LIVING: list[Nodes] = []
-"""Those that are not closed: a failure shows their logs."""
+"""The clusters that are not closed yet. A failing test prints their logs."""
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Return our environment, with what we import on the path."""
+    """Return this process's environment, with its import path in PYTHONPATH."""
     path = os.pathsep.join(str(Path(entry).resolve()) for entry in sys.path if entry)
     return {**os.environ, "PYTHONPATH": path, **more}
 
 
 @contextmanager
 def finished(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
-    """Kill the process at the end, if it still runs."""
+    """Kill the process on exit, if it is still running."""
     try:
         yield process
     finally:

@@ -36,8 +36,9 @@ from tests.support.scale import scaled
 VICTIM = "n3"
 CONVERGE_S = scaled(120, soak=1_800)
 PATIENT = {"failover_ms": 20_000, "silence_ms": 40_000}
-"""Limits with which no node, however busy the machine is, takes another for unresponsive. A write
-that is retried at a second coordinator is stored twice, which would shift counts of siblings."""
+"""Limits with which no node suspects another, however busy the machine is. A write that is retried
+at a second coordinator is stored twice, which would change the number of siblings.
+"""
 BRISK = PATIENT | {"exchange_interval_ms": 500, "exchange_grace_ms": 100}
 """Limits that also shorten the waits of anti-entropy. They change no size."""
 

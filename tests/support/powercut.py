@@ -1,9 +1,8 @@
-"""What a power cut leaves of a store: of each log what was synced, and as much more as had been
-written all the same.
+"""Simulates a power cut by truncating a store's write-ahead logs to their synced length, or more.
 
-A killed process loses nothing that reached the page cache, synced or not, so `kill -9` cannot show
-a missing sync. Run the node with a sync journal, copy its store (killed or running), cut the copy,
-and open that: an acknowledged write that is not there was acknowledged before it was durable.
+A killed process loses nothing that reached the page cache, so `kill -9` cannot reveal a missing
+sync. Instead, run the node with a sync journal, copy its store (killed or running), truncate the
+copy, and open it. An acknowledged write that is missing was acknowledged before it was durable.
 """
 
 from __future__ import annotations
@@ -14,11 +13,11 @@ from pathlib import Path
 
 
 def synced_lengths(journal: Path) -> dict[str, int]:
-    """Return how many bytes of each log were durable, by the lines of a sync journal."""
+    """Return the number of durable bytes in each log file, according to a sync journal."""
     if not journal.exists():
         return {}
     text = journal.read_text(encoding="ascii")
-    # A kill in the middle of the last line leaves it without its end.
+    # A kill can leave the last line incomplete.
     complete = text[: text.rfind("\n") + 1]
     lengths: dict[str, int] = {}
     for line in complete.splitlines():
@@ -30,11 +29,11 @@ def synced_lengths(journal: Path) -> dict[str, int]:
 def cut_power(
     store: Path, journal: Path, *, written: Callable[[Path], float] = lambda log: 0.0
 ) -> int:
-    """Take from the store folder `store`, a copy, what no sync covered; return the bytes taken.
+    """Remove the unsynced data from a copy of a store, and return the number of bytes removed.
 
-    `written`: of a log, the share of its unsynced end that had reached the disk: a kernel writes
-    when it likes, the newer log before the older one, too. Table files stay: RocksDB syncs each
-    before its manifest names it.
+    `written` returns the fraction of a log's unsynced tail that had reached the disk anyway. The
+    kernel writes back in any order, even a newer log before an older one. Table files are kept,
+    because RocksDB syncs each one before the manifest refers to it.
     """
     lengths = synced_lengths(journal)
     lost = 0

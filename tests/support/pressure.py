@@ -1,8 +1,8 @@
-"""More load than nodes can take: offered at a rate whatever the answers, and what came of it.
+"""Load generators that can overload a cluster, and that count the outcomes.
 
-Laws: every operation that was offered is counted once, under the name of its outcome; a get of a
-key that was put before must find it. Its test files are
-tests/cluster/test_overload.py, test_slow_nodes.py and test_returning.py.
+Invariants:
+- Every operation that was offered is counted once, under the name of its outcome.
+- A get of a key that was written earlier must find it, or it counts as lost.
 """
 
 from __future__ import annotations
@@ -29,46 +29,46 @@ _TIMEOUT_S = 5.0
 
 
 class Tally:
-    """What became of operations."""
+    """The outcomes and latencies of operations."""
 
     def __init__(self) -> None:
         self.outcomes: Counter[str] = Counter()
-        """By the name of the error; `ok` for those without."""
+        """Counts by the error's name, with `ok` for successes."""
         self.took_s: dict[str, list[float]] = {}
         self.unhelpful = 0
-        """Refusals that did not say when to come again."""
+        """The number of overload errors without a retry-after time."""
 
     @property
     def total(self) -> int:
-        """How many operations ended."""
+        """The number of operations that have finished."""
         return self.outcomes.total()
 
     @property
     def good(self) -> int:
-        """How many were answered."""
+        """The number of operations that succeeded."""
         return self.outcomes["ok"]
 
     def percentile(self, outcome: str, part: float) -> float:
-        """Return a percentile of the seconds that operations of an outcome took; 0 for none."""
+        """Return a latency percentile in seconds for one outcome, or 0 if it never occurred."""
         took = sorted(self.took_s.get(outcome, ()))
         return took[min(len(took) - 1, int(part * len(took)))] if took else 0.0
 
 
 class Pressure:
-    """Half puts, half gets of the same few hundred keys."""
+    """A client workload of half puts and half gets, on a few hundred keys."""
 
     def __init__(self, client: kvclient.AsyncClient) -> None:
         self._client = client
         self._number = 0
 
     async def prepare(self) -> None:
-        """Put every key once, a few at a time: nodes with the tightest bounds can take them."""
+        """Write every key once, in batches small enough for nodes with the lowest limits."""
         for first in range(0, KEYS, 20):
             keys = map(_key, range(first, first + 20))
             await self._client.put_many(dict.fromkeys(keys, b"v" * 100))
 
     async def closed(self, callers: int, seconds: float) -> Tally:
-        """So many callers, each of whom asks again once it is answered."""
+        """Run a closed loop: each caller sends its next request when the previous one finishes."""
         tally = Tally()
         end = time.monotonic() + seconds
 
@@ -80,7 +80,7 @@ class Pressure:
         return tally
 
     async def open(self, per_s: float, seconds: float) -> Tally:
-        """So many a second, whether or not earlier ones were answered: for loads that fit."""
+        """Run an open loop of `per_s` requests a second. Use it for loads within capacity."""
         tally = Tally()
         began = time.monotonic()
         running: set[asyncio.Task[None]] = set()
@@ -96,7 +96,7 @@ class Pressure:
         return tally
 
     async def burst(self, count: int) -> Tally:
-        """So many at once."""
+        """Send `count` requests at once."""
         tally = Tally()
         await asyncio.gather(*(self._one(tally) for _ in range(count)))
         return tally
@@ -121,9 +121,9 @@ class Pressure:
 
 
 class Flood:
-    """Bare frames to one node, so many operations a second, whatever the answers: no client at all.
+    """An open-loop load of raw pipeline frames to one node, without a client.
 
-    Costs a tenth of what a client does, so one process can ask for more than nodes can do.
+    It needs a tenth of a client's CPU time, so one process can overload the nodes.
     """
 
     def __init__(self, address: str) -> None:
@@ -137,10 +137,10 @@ class Flood:
         self._all_answered = asyncio.Event()
 
     async def run(self, per_s: float, seconds: float) -> None:
-        """Offer load, then wait for the last answers; what is never answered is `lost`."""
+        """Offer the load, then wait for the last responses. Unanswered requests count as `lost`."""
         began = time.monotonic()
         while time.monotonic() - began < seconds:
-            # A node that was away for long ends its streams, and what was asked on them is lost.
+            # A node closes its streams after a long pause, and their pending requests are lost.
             with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await self._run_once(per_s, began, seconds)
         self.tally.outcomes["lost"] += self.offered - self.tally.total
@@ -168,7 +168,7 @@ class Flood:
             await asyncio.gather(reader, return_exceptions=True)
 
     def _frame(self) -> bytes:
-        """Half reads, half writes."""
+        """Return a frame of half reads and half writes."""
         first, half = self.offered, _FRAME // 2
         self._sent_at[first // _FRAME] = time.monotonic()
         self.offered += _FRAME
@@ -204,21 +204,21 @@ def _key(number: int) -> str:
 
 
 def pin(pids: Iterable[int], cpu: int) -> None:
-    """Have processes, with all their threads, run on one processor."""
+    """Pin processes, with all their threads, to one CPU."""
     for pid in pids:
         for task in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(ProcessLookupError):  # a thread that ended meanwhile
+            with contextlib.suppress(ProcessLookupError):  # The thread may have exited.
                 os.sched_setaffinity(int(task.name), {cpu})
 
 
 def resident_mib(pid: int) -> float:
-    """Return the memory of a process."""
+    """Return the resident memory of a process in MiB."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
 def worked_s(pids: Iterable[int]) -> float:
-    """Return how many seconds of processors some processes have had."""
+    """Return the total CPU time of these processes in seconds."""
     fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
     ticks = sum(int(own) + int(systems) for *_, own, systems in (each[:13] for each in fields))
     return ticks / os.sysconf("SC_CLK_TCK")

@@ -24,7 +24,7 @@ PIECE = bytes(1 << 14)
 PUT, PIPELINE = "/kvnode.v1.KV/Put", "/kvnode.v1.KV/Pipeline"
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 _STUCK_S = 1.0
-"""A sender stops once the node has taken nothing for this long."""
+"""A sender stops when the node has accepted no data for this long."""
 
 
 def basic(name: str, password: str) -> str:
@@ -63,7 +63,7 @@ class Target(NamedTuple):
 
 
 class RawCaller(asyncio.Protocol):
-    """One connection. It acknowledges settings and records what the node's frames say."""
+    """One HTTP/2 connection. It acknowledges settings and records the node's frames."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport
@@ -75,7 +75,7 @@ class RawCaller(asyncio.Protocol):
         """The last stream id of each GOAWAY."""
         self.ended: set[int] = set()
         self._windows: Counter[int] = Counter()
-        """By stream, what was granted beyond the initial window, less what was sent."""
+        """For each stream, the window granted beyond the initial one, minus the bytes sent."""
         self._initial_window = 65_535
         self._input = b""
         self._changed = asyncio.Event()
@@ -182,7 +182,7 @@ class RawCaller(asyncio.Protocol):
 
 
 Misbehaviour = Callable[[Target, int], Awaitable[RawCaller]]
-"""Connects, tries to make the node keep so many bytes, and returns the connection."""
+"""Connects, tries to make the node buffer the given number of bytes, and returns the connection."""
 
 
 async def stay_silent(target: Target, _: int) -> RawCaller:

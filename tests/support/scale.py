@@ -1,8 +1,8 @@
-"""How much of a test runs: enough for CI, or the full figure of a soak.
+"""Scales tests: a small size for CI, and the full size for a soak.
 
-`KVNODE_SOAK=1` (set by `python -m tests.soak`) picks the second. The claim of a test does not
-depend on it, only how hard it is tried. `KVNODE_SOAK_SHARE` (its `--share`) shortens what lasts
-long, for a machine that is not free for so long. Its test file is tests/unit/test_scale.py.
+`KVNODE_SOAK=1`, which `python -m tests.soak` sets, selects the full size. It changes how hard a
+test tries, but not the property that it checks. `KVNODE_SOAK_SHARE` (the soak's `--share`) shortens
+the long tests, for a machine that is available for less time.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ SHARE = "KVNODE_SOAK_SHARE"
 
 
 def is_soak() -> bool:
-    """Whether full figures are wanted."""
+    """Return whether tests run at their full size."""
     return os.environ.get(VARIABLE, "") not in ("", "0")
 
 
 def scaled(ci: int, *, soak: int) -> int:
-    """Return how often to try: `ci` times, or `soak` times in a soak."""
+    """Return `soak` in a soak, and `ci` otherwise."""
     assert ci <= soak
     return soak if is_soak() else ci
 
 
 def lasting(ci_s: int, *, soak_s: int) -> int:
-    """Return for how many seconds to try: as `scaled`, or that share of the full figure."""
+    """Return a duration in seconds like `scaled`, shortened by the soak's share if one is set."""
     full_s = scaled(ci_s, soak=soak_s)
     return max(ci_s, round(full_s * float(os.environ.get(SHARE, "1"))))
 

@@ -1,8 +1,7 @@
-"""The load of a session store: new keys that expire, at a fixed rate, small ones with a few large.
+"""A session store workload: new keys with a TTL at a fixed rate, mostly small with a few large.
 
-Decides how keys are written and what is noted of it. Laws: each put begins when it is due, whatever
-became of earlier ones, and its time is counted from then. Its test file is
-tests/cluster/test_sessions.py.
+The load is an open loop. Each put starts on schedule, whether or not earlier ones have finished,
+and its latency is measured from the scheduled time.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from kvclient.errors import KVError
 
 _LOOK_S = 1.0
 _LARGE_EVERY = 500
-"""Keys, of which one has a value from 1 kB to 1 MB, and the others from 10 B to 1 kB."""
+"""One key in this many has a value of 1 kB to 1 MB. The others have 10 B to 1 kB."""
 _BYTES = random.Random(1).randbytes(1_000_000)
 
 
 @dataclass(slots=True)
 class Sessions:
-    """What became of the puts.
+    """The workload and its results.
 
     Attributes:
-        looks: what `look` returned each second.
-        took_ms: of each put, in the order in which they ended.
+        looks: The sample that `look` returned each second.
+        took_ms: The latency of each put, in order of completion.
     """
 
     rate: int
@@ -41,7 +40,7 @@ class Sessions:
     async def run(
         self, seeds: str, seconds: float, look: Callable[[int], dict[str, float]]
     ) -> None:
-        """Put keys for so long, and look at the cluster every second, told which one it is."""
+        """Write keys for `seconds`, and call `look` every second with the sample's number."""
         chance, waiting = random.Random(self.seed), set[asyncio.Task[None]]()
         async with AsyncClient(seeds.split(","), timeout=10.0) as client:
             began = time.monotonic()
@@ -71,12 +70,14 @@ class Sessions:
             self.looks.append(await asyncio.to_thread(look, number))
 
     def p99_ms(self, first: float, last: float) -> float:
-        """Return the 99th percentile of those that ended in this part of the run."""
+        """Return the p99 latency of the puts between the fractions `first` and `last` of the
+        run.
+        """
         count = len(self.took_ms)
         part = sorted(self.took_ms[int(first * count) : int(last * count)])
         return part[len(part) * 99 // 100]
 
     def most(self, figure: str, first: float, last: float) -> float:
-        """Return the highest of a figure in this part of the run."""
+        """Return the maximum of a sampled metric between two fractions of the run."""
         count = len(self.looks)
         return max(look[figure] for look in self.looks[int(first * count) : int(last * count)])

@@ -1,8 +1,7 @@
-"""Three owners of one key who settle its conflicts: real replicas, no network, no clocks.
+"""Three real replicas of one key that settle its conflicts, without a network or real clocks.
 
-What it decides: nothing that a test claims. A frame goes where it is sent when `run` says so; what
-`holds` picks waits until `release`. Every batch is durable at once.
-Used by tests/unit/core/conflicts/test_settler.py, test_settlement.py and test_pruning.py.
+`run` delivers the frames. Frames that `holds` selects are delayed until `release`. Every batch is
+durable at once.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ Frame = tuple[NodeNumber, NodeNumber, Any]
 
 
 class Owner:
-    """One node: a store, and one life at a time."""
+    """One replica, with a store that survives restarts."""
 
     def __init__(self, number: NodeNumber, members: Topology, limits: Limits) -> None:
         self.number = number
@@ -55,7 +54,7 @@ class Owner:
         self.begin()
 
     def begin(self) -> None:
-        """Begin a new life on what is stored."""
+        """Start a new incarnation from the stored data."""
         self.lives += 1
         log = ConflictLog(bytes_max=self.limits.conflict_log_bytes)
         log.load(len(self.family(Family.CONFLICTS)), self.family(Family.CONFLICT_LOG))
@@ -91,7 +90,7 @@ class Owner:
 
 
 class Settlers:
-    """All owners of KEY, and the frames between them."""
+    """All replicas of KEY, and the frames in flight between them."""
 
     def __init__(self, limits: Limits = LIMITS) -> None:
         self.limits = limits
@@ -109,7 +108,7 @@ class Settlers:
         """All settling frames that were delivered."""
 
     def hold(self, record: Record, *numbers: NodeNumber, key: StorageKey = KEY) -> None:
-        """Have owners merge a state; all if none is named."""
+        """Merge a record into the given replicas, or by default into all."""
         write = ReplicaWrite(0, key, encode(key, record), Instant(1 << 62), 1, 0)  # type: ignore[arg-type]
         for number in numbers or self.numbers:
             owner = self.owners[number]
@@ -136,7 +135,7 @@ class Settlers:
         self._send(owner, owner.turn(act, self.wall_ms))
 
     def deliver(self) -> None:
-        """Deliver what is on its way, and what comes of it."""
+        """Deliver all frames in flight, and the frames that they cause."""
         while self.frames:
             self.deliver_one(self.frames.pop(0))
 
@@ -163,18 +162,18 @@ class Settlers:
         self._send(owner, owner.turn(act, self.wall_ms, *keys))
 
     def release(self) -> None:
-        """Let go of what was held, and hold nothing more."""
+        """Deliver the delayed frames, and stop delaying frames."""
         self.holds = lambda frame: False
         self.frames += self.held
         self.held = []
         self.deliver()
 
     def values(self) -> list[list[bytes]]:
-        """Return what each owner holds of KEY."""
+        """Return each replica's values for KEY."""
         return [[v.value for v in owner.held().versions] for owner in self.owners.values()]
 
     def move(self, *numbers: NodeNumber, transfers: Sequence[Transfer] = ()) -> None:
-        """Have some owners learn that the last two have changed places; copies may be moving."""
+        """Give some replicas a topology that swaps KEY's last two replicas and has `transfers`."""
         partition = partition_of_key(KEY, self.members.partition_bits)
         rows = list(self.members.owner_numbers)
         first, *others = rows[partition]
@@ -185,7 +184,7 @@ class Settlers:
         self.tell(newer, {partition}, *numbers)
 
     def tell(self, topology: Topology, changed: Set[Partition], *numbers: NodeNumber) -> None:
-        """Have some owners follow another topology, in which these partitions have changed."""
+        """Install a topology, in which these partitions have changed, at some replicas."""
         for number in numbers:
             owner = self.owners[number]
             owner.replica.follow(topology)

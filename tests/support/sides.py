@@ -1,8 +1,9 @@
-"""Owners in memory that exchange partitions with one another, without nodes, links or clocks.
+"""In-memory replicas that run anti-entropy exchanges, without nodes, links or real clocks.
 
-What it decides: nothing. Each side has the core's trees, floors, proving, answers, mender and
-sweeps over a dictionary of records, and merges as an owner does: what it has seen and no longer
-holds was superseded. Messages are carried in order, one turn for each; `asked` counts them by kind.
+Each side has the core's hash trees, node clock, unproven partitions, responder, key repairer and
+schedule, over a dictionary of records. It merges like a real replica: a version that it has seen
+and no longer holds was superseded. Messages are delivered in order, one per turn, and `asked`
+counts them by type.
 """
 
 from __future__ import annotations
@@ -67,14 +68,14 @@ def keys_of(partition: int, count: int, keyspace: str = "default") -> list[Stora
 
 
 class Side:
-    """One owner."""
+    """One replica."""
 
     def __init__(self, number: NodeNumber, topology: Topology, limits: Limits) -> None:
         self.number = number
         self._store = Spaces()
         self.records = self._store.families[Family.RECORDS]
         self.writes = 0
-        """Records that merging changed."""
+        """The number of merges that changed a record."""
         self.floors = NodeClock()
         n_of = {keyspace.name: keyspace.n for keyspace in topology.keyspaces}
         self.trees = HashTrees(BITS, n_of)
@@ -103,13 +104,13 @@ class Side:
         self.damaged: set[StorageKey] = set()
 
     def hold(self, key: StorageKey, record: Record) -> None:
-        """Set what is held, as if it had been written here."""
+        """Store a record and add its dots to the node clock, as if it had been written here."""
         for version in record.versions:
             self.floors.add(partition_of_key(key, BITS), version.dot)
         self.keep(key, record)
 
     def keep(self, key: StorageKey, record: Record) -> None:
-        """Set what is held; a record without versions is none."""
+        """Store a record, or remove the key if the record has no versions."""
         old, new = self.records.get(key), encode(key, record) if record.versions else None
         self.trees.note(key, old, new)
         if new is None:
@@ -118,14 +119,14 @@ class Side:
             self.records[key] = new
 
     def lose(self, partition: int) -> None:
-        """Lose all records of a partition, and know it."""
+        """Discard all records of a partition, and mark it unproven."""
         for key in [key for key in self.records if partition_of_key(key, BITS) == partition]:
             self.keep(key, EMPTY)
         self.floors.drop(Partition(partition))
         self.proving.doubt([Partition(partition)])
 
     def follow(self, topology: Topology, now: Instant) -> None:
-        """Go by another topology."""
+        """Install a new topology."""
         changed = frozenset(changed_partitions(self.topology, topology))
         self.topology = topology
         self.proving.follow(topology)
@@ -138,13 +139,13 @@ class Side:
         self.answers.follow(changed)
 
     def give_up(self, partition: Partition) -> None:
-        """Have nothing left of a partition."""
+        """Drop a partition that this node no longer replicates."""
         for key in [key for key in self.records if partition_of_key(key, BITS) == partition]:
             self.keep(key, EMPTY)
         self.floors.end_term(partition)
 
     def copy(self, key: StorageKey, record: Encoded) -> bool:
-        """Take a whole record."""
+        """Store a streamed record."""
         self._merge(ReplicaWrite(0, key, record, Instant(0), WriteKind.REPAIR, 0))
         return True
 
@@ -156,7 +157,7 @@ class Side:
         return self._store.answer(scan)
 
     def take(self, sender: NodeNumber, message: PeerMessage, now: Instant, out: Outbox) -> None:
-        """Hear one message."""
+        """Handle one message."""
         match message:
             case ReplicaRead():
                 ok = message.key not in self.damaged
@@ -185,7 +186,7 @@ class Side:
             self.schedule.on_scanned(scan.id, self.scan(scan), now, out)
 
     def sum_up(self) -> None:
-        """Grow the sums of collections that an exchange wants, each at once."""
+        """Compute the collection digests that an exchange needs, each in a single step."""
         sums = self.trees.sums
         while sums.are_wanted:
             start, end = sums.next().ask()
@@ -222,7 +223,7 @@ class Side:
 
 
 class Sides:
-    """All owners, and what is under way between them."""
+    """All replicas, and the messages in flight between them."""
 
     def __init__(self, topology: Topology | None = None, limits: Limits | None = None) -> None:
         self.topology = topology or three_owners()
@@ -233,7 +234,7 @@ class Sides:
         self.asked: Counter[str] = Counter()
         self.lines = 0
         self.on_turn: Callable[[], None] = lambda: None
-        """Called between two messages: a client that writes meanwhile."""
+        """Called between messages, so that a test can write concurrently with an exchange."""
         self.lost: Callable[[NodeNumber, NodeNumber, PeerMessage], bool] = lambda *_: False
         self._mail: deque[tuple[NodeNumber, NodeNumber, PeerMessage]] = deque()
         self._scans: deque[tuple[NodeNumber, Scan]] = deque()
@@ -246,7 +247,7 @@ class Sides:
         self.sides[b].schedule.on_up(a, self.now)
 
     def follow(self, topology: Topology) -> None:
-        """Have all go by another topology."""
+        """Install a new topology at all replicas."""
         self.topology = topology
         for side in self.sides.values():
             side.follow(topology, self.now)
@@ -259,7 +260,7 @@ class Sides:
         self._mail = deque(each for each in self._mail if {each[0], each[1]} != {a, b})
 
     def run(self, seconds: float) -> None:
-        """Let time pass: messages take none."""
+        """Advance time. Messages are delivered without delay."""
         end = Instant(self.now + int(seconds * 1e6))
         while True:
             self._deliver_all()

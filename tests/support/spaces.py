@@ -1,14 +1,16 @@
-"""Ordered spaces of keys in memory, one for each family: what engines without a real disk stand on.
+"""Sorted in-memory maps, one for each column family, on which the fake engines are built.
 
-What it decides: what a read, a scan and a batch of changes mean. What is durable, and what becomes
-of the rest, is the engine's (tests.support.memory_engine, and the simulator's disk).
+This module implements reads, scans and batches. Durability and crashes are left to the engines
+(tests.support.memory_engine, and the simulator's disk).
 
 Every call checks the preconditions of kvnode.storage.port. Tests that keep their data in a
 dictionary answer scans with `answer_scan`, so that there is only one fake of a scan.
 
-Laws: a key that cannot be read is a failure, never an absence, until it is written again; changes
-are taken back to exactly what was there. Tests: tests/unit/storage/test_spaces.py.
-Cost: O(log n) a change, O(log n + pairs) a scan.
+Invariants:
+- An unreadable key is reported as a failure, never as absent, until it is written again.
+- Undoing changes restores exactly the previous contents.
+
+A change costs O(log n), and a scan O(log n + pairs).
 """
 
 from __future__ import annotations
@@ -34,15 +36,15 @@ Space: TypeAlias = "SortedDict[bytes, bytes]"
 
 
 class Spaces:
-    """What is stored, and which of it cannot be read."""
+    """The stored data, and the keys that are marked unreadable."""
 
     __slots__ = ("families", "unreadable")
 
     def __init__(self, families: Iterable[Space] = ()) -> None:
-        """Hold nothing, or these families: one for each `Family`, in order."""
+        """Start empty, or with these families: one for each `Family`, in order."""
         self.families: list[Space] = list(families) or [SortedDict() for _ in Family]
         self.unreadable: dict[tuple[Family, bytes], str] = {}
-        """Why a key fails to read, alone and in scans, until it is written again."""
+        """The error for each key that fails in reads and scans until it is written again."""
 
     def multi_get(self, family: Family, keys: Sequence[bytes]) -> list[Found]:
         """Return what is stored under each key; see the port."""
@@ -62,7 +64,7 @@ class Spaces:
         is_reverse: bool = False,
         keyspace: bytes = b"",
     ) -> tuple[list[tuple[bytes, bytes]], StorageDamaged | None]:
-        """Return the pairs up to the first that cannot be read, and why it cannot.
+        """Return the pairs before the first unreadable key, and that key's error if there is one.
 
         With a `keyspace` it leaves out about half of the other keyspaces' records, chosen by their
         token, so that callers meet both behaviours that the port allows.
@@ -97,7 +99,7 @@ class Spaces:
         return pairs
 
     def apply(self, changes: Sequence[Change], ranges: Sequence[Range] = ()) -> list[Change]:
-        """Empty `ranges`, carry out `changes`; return what `take_back` needs to undo them."""
+        """Delete `ranges`, then apply `changes`. Return the undo list for `take_back`."""
         check_changes(changes, ranges)
         before: list[Change] = []
         for family, start, end in ranges:

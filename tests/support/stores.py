@@ -1,4 +1,4 @@
-"""Help for tests that look at a RocksDB folder from outside: make, damage, run in a child."""
+"""Helpers that create and damage RocksDB directories, and that run code in a child process."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from kvnode.storage.port import Engine, Position, scan_all
 from kvnode.storage.rocks import BLOB_BYTES, CHUNKS
 
 COUNT = 5_000
-"""Records in a store that has more than a few blocks."""
+"""Enough records to fill more than a few blocks."""
 
 
 def key(number: int) -> bytes:
-    """Return the key with this number, in order."""
+    """Return the key with this number. Keys sort by their number."""
     return b"k%06d" % number
 
 
@@ -39,7 +39,7 @@ def put(engine: Engine, *pairs: tuple[bytes, bytes]) -> Position:
 
 
 def put_ahead(engine: Engine, name: bytes, value: bytes, *, head: int = 1) -> Position:
-    """Put a record all but whose first bytes are written ahead, as a node does with a large one."""
+    """Write a record as a node writes a large one: stage all but the first `head` bytes first."""
     engine.multi_get(Family.RECORDS, [name])
     for _ in engine.stage(Family.RECORDS, name, value[head:]):
         pass
@@ -47,13 +47,13 @@ def put_ahead(engine: Engine, name: bytes, value: bytes, *, head: int = 1) -> Po
 
 
 def chunks_held(engine: RocksEngine) -> list[bytes]:
-    """Return the keys of all chunks that a store holds, of their titles, and of marks."""
+    """Return all keys in the store's chunk family: chunks, their titles, and marks."""
     store = engine._open_store()
     return [*store._families[CHUNKS].keys()] if store.has_chunks else []  # type: ignore[list-item]
 
 
 def chunks_needed(engine: RocksEngine) -> list[bytes]:
-    """Return the keys of the chunks that its records and hints are in, and of their titles."""
+    """Return the keys of the chunks and titles that the store's records and hints refer to."""
     needed: list[bytes] = []
     for family in chunks._SPACES:
         stored: Iterable[Any] = engine._open_store()._families[family].items()
@@ -69,7 +69,7 @@ def records(engine: RocksEngine) -> dict[bytes, bytes]:
 
 @contextmanager
 def opened(path: Path) -> Iterator[RocksEngine]:
-    """Open the store for a while; leave it as a kill would."""
+    """Open the store, and on exit close it uncleanly, as a kill would."""
     engine = open_engine(path)
     try:
         yield engine
@@ -93,7 +93,7 @@ def copy_live(path: Path, copy: Path | None = None) -> Path:
         # In order: logs, tables, then the manifest that names them.
         before = sorted(path.iterdir())
         copy.mkdir()
-        with suppress(FileNotFoundError):  # a log whose tables are written is dropped
+        with suppress(FileNotFoundError):  # RocksDB deletes a log once it is flushed.
             for file in before:
                 (copy / file.name).write_bytes(file.read_bytes())
             if sorted(path.iterdir()) == before:
@@ -102,7 +102,7 @@ def copy_live(path: Path, copy: Path | None = None) -> Path:
 
 
 def copy_of_live_log(path: Path, *, writes: int, value: bytes = b"v" * 100) -> Path:
-    """Return the log of a copy of a store whose `writes` records are in the log alone."""
+    """Create a store with `writes` records only in its log, copy it, and return the copy's log."""
     with opened(path) as engine:
         for number in range(writes):
             put(engine, (key(number), value))
@@ -112,8 +112,10 @@ def copy_of_live_log(path: Path, *, writes: int, value: bytes = b"v" * 100) -> P
 
 
 def split_log(log: Path, kept: int, *, of: int) -> Path:
-    """Have the records of a log that come after the first `kept` lie in a log that follows it;
-    return that. All `of` them are equally long, and in one block."""
+    """Move all records after the first `kept` into a new, later log file, and return that file.
+
+    The log must hold `of` records of equal length, all in one block.
+    """
     content = log.read_bytes()
     size, rest = divmod(len(content), of)
     assert rest == 0
@@ -134,8 +136,10 @@ def make_table(path: Path, count: int, *, prefix: bytes = b"") -> Path:
 
 
 def make_large(path: Path, count: int) -> tuple[Path, dict[bytes, bytes]]:
-    """Make a store of large records, each followed by a small one; return the file that holds the
-    large ones, in their order, and all records."""
+    """Create a store in which large and small records alternate.
+
+    Return the blob file, which holds the large records in order, and all records.
+    """
     pairs = {key(number): os.urandom(BLOB_BYTES) for number in range(count)}
     small = {name + b" small": b"v" for name in pairs}
     with opened(path) as engine:
@@ -157,14 +161,14 @@ def flip_bit(path: Path, offset: int) -> None:
 
 
 def set_byte(path: Path, offset: int, value: int) -> None:
-    """Have this byte at `offset`."""
+    """Overwrite the byte at `offset`."""
     with path.open("r+b") as file:
         file.seek(offset)
         file.write(bytes([value]))
 
 
 def harm(file: Path, how: str) -> None:
-    """Have a file "flipped" in one bit, "cut" to its half, or "missing"."""
+    """Damage a file: flip one bit ("flipped"), halve it ("cut") or delete it ("missing")."""
     if how == "flipped":
         flip_bit(file, file.stat().st_size // 2)
     elif how == "cut":
@@ -175,7 +179,7 @@ def harm(file: Path, how: str) -> None:
 
 
 def wait_until(is_so: Callable[[], bool], *, within_s: float = 30.0) -> None:
-    """Return once `is_so`; for what another thread brings about without saying so."""
+    """Poll until `is_so` is true, for a change that another thread makes without a signal."""
     deadline = time.monotonic() + within_s
     while not is_so():
         assert time.monotonic() < deadline, "it did not happen in time"
@@ -198,7 +202,7 @@ def run_child(function: str, *arguments: object) -> subprocess.CompletedProcess[
 
 @contextmanager
 def small_disk(path: Path, mebibytes: int) -> Iterator[Path]:
-    """Mount a disk of this size at `path`, or skip the test, aloud."""
+    """Mount a disk of this size at `path`, or skip the test if that is not possible."""
     if missing := lack("tmpfs"):
         pytest.skip(missing)
     path.mkdir()

@@ -1,7 +1,7 @@
-"""Make this thread's fsync and fdatasync fail with EIO, for as long as the thread lives.
+"""Makes this thread's fsync and fdatasync fail with EIO for as long as the thread lives.
 
-A seccomp filter answers in the kernel's place, so that the library under test meets what it would
-meet with a dying disk. Needs no root; Linux on x86-64 and arm64 only. Use it in a child process.
+A seccomp filter returns the error, so the library under test sees what it would see with a failing
+disk. It needs no root, and works only on Linux on x86-64 and arm64. Use it in a child process.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class _Program(ctypes.Structure):
 
 
 def is_supported() -> bool:
-    """Return whether this machine knows the filter."""
+    """Return whether this platform supports the filter."""
     return sys.platform == "linux" and platform.machine() in _FSYNCS
 
 

@@ -1,10 +1,8 @@
-"""Trials: a load on a cluster of the kit while it suffers, and what is asked of it afterwards.
+"""Runs a workload on a test cluster while faults are injected, and checks the result.
 
-Decides what every trial must show, whatever happened in it: nothing that was acknowledged is lost,
-nothing stale or deleted was read, no operation failed, and all owners are equal in the end. Laws:
-figures of time are told, and judged only in a soak (tests/support/scale.py).
-Its test files are tests/unit/test_trials.py, tests/cluster/test_rolling.py, test_cut_off.py and
-test_slow_nodes.py.
+Every such trial must show that no acknowledged write was lost, no stale or deleted value was read,
+no operation failed, and all replicas converged. Timings are reported, but asserted only in a soak
+(tests/support/scale.py).
 """
 
 from __future__ import annotations
@@ -27,20 +25,20 @@ from kvclient.testing.schedule import Fault
 from kvclient.testing.workloads import Load
 
 _TOLD = 10
-"""Of what a failure shows."""
+"""The number of findings, and of operations per finding, that a failure prints."""
 _CHANGE = re.compile(r"^(\S+) INFO peer_(?:up|down|silent|heard) peer=(\S+)", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """What one load under faults came to."""
+    """The result of one workload under faults."""
 
     outcome: Outcome
     history: History
     seconds: float
 
     def figures(self) -> dict[str, object]:
-        """Return what to tell of it."""
+        """Return the measurements to report."""
         verdict, converge_s = self.outcome.verdict, self.outcome.converge_s
         took = self.took_ms()
         return {
@@ -57,9 +55,9 @@ class Trial:
         }
 
     def took_ms(self, since_ms: float = 0.0, until_ms: float = math.inf) -> list[float]:
-        """Return how long each operation of the load took, the last reads left out.
+        """Return the latency of each operation, excluding the final verification reads.
 
-        Those alone that began between two moments, in ms of the history.
+        Only operations that began between `since_ms` and `until_ms` of the history are included.
         """
         final = self.history.final_at
         return [
@@ -69,7 +67,7 @@ class Trial:
         ]
 
     def suffered_ms(self) -> list[tuple[float, float]]:
-        """Return when each fault began and ended, in ms of the history; they came in turn."""
+        """Return each fault's start and end, in ms of the history. Faults must not overlap."""
         marks = self.history.faults
         told = [mark.text.rpartition(" ")[2] for mark in marks]
         assert told == ["begun", "ended"] * (len(marks) // 2), marks
@@ -88,7 +86,7 @@ class Trial:
         assert self.outcome.faults != ()
 
     def _story(self, finding: Finding) -> list[str]:
-        """Return what was found, and what had been done to its key by then."""
+        """Return lines that describe a finding and the preceding operations on its key."""
         before = [
             op
             for op in self.history.ops
@@ -105,9 +103,9 @@ class Trial:
 
 
 def suffer(cluster: Cluster, load: Load, faults: Sequence[Fault]) -> Trial:
-    """Put a load on a cluster that is up, under faults; return what became of it.
+    """Run a workload with faults on a running cluster, and return the result.
 
-    Of one that went wrong the cluster's folder is kept, with its history and the nodes' logs.
+    If the trial fails, the cluster's directory is kept, with the history and the nodes' logs.
     """
     with (cluster.directory / HISTORY).open("w", encoding="utf-8") as lines:
         recorder = Recorder(lines)
@@ -119,18 +117,18 @@ def suffer(cluster: Cluster, load: Load, faults: Sequence[Fault]) -> Trial:
 
 
 def percentile(values: Iterable[float], part: float) -> float:
-    """Return a percentile; 0 of nothing."""
+    """Return a percentile, or 0 if there are no values."""
     ranked = sorted(values)
     return ranked[min(len(ranked) - 1, int(part * len(ranked)))] if ranked else 0.0
 
 
 def changes(log: str) -> list[tuple[float, str]]:
-    """Return when, in seconds, a node changed its mind about which peer, by its log."""
+    """Return the time in seconds and the peer of each peer state change in a node's log."""
     return [(datetime.fromisoformat(at).timestamp(), peer) for at, peer in _CHANGE.findall(log)]
 
 
 def most_in_a_minute(found: Sequence[tuple[float, str]]) -> int:
-    """Return the most changes about one peer within any minute."""
+    """Return the highest number of state changes of one peer within any minute."""
     most: Counter[str] = Counter()
     for at, peer in found:
         count = sum(peer == other and at <= then < at + 60 for then, other in found)

@@ -1,9 +1,7 @@
-"""The bare wire, for tests that say what no proper client says.
+"""Raw gRPC calls, for tests that send requests which a correct client never sends.
 
-Decides nothing: calls methods by name with whatever bytes a test likes, and returns what came
-back. Laws: a refusal is a value, not an exception; streams end when their test does. Its test
-files are tests/cluster/test_bad_input.py, tests/cluster/test_bad_peers.py and
-tests/cluster/test_services.py.
+The functions call a method by name with arbitrary bytes, and return the response. A failed call
+returns a `Refusal` instead of raising. A stream is cancelled when its `with` block ends.
 """
 
 from __future__ import annotations
@@ -35,12 +33,12 @@ _REPLIES: dict[str, type[Message]] = {
 
 
 class Refusal(NamedTuple):
-    """How a call failed."""
+    """The status of a failed call."""
 
     code: grpc.StatusCode
     text: str
     failure: kv_pb2.Failure | None
-    """The trailer's, if there was one."""
+    """The failure from the trailing metadata, if there was one."""
 
 
 def call(
@@ -58,7 +56,7 @@ def call(
 
 
 def refusal(error: Any) -> Refusal:
-    """Return what an error says."""
+    """Convert a gRPC error to a `Refusal`."""
     trailers = dict(error.trailing_metadata() or ())
     found = trailers.get("kvnode-failure-bin")
     failure = None if found is None else kv_pb2.Failure.FromString(found)
@@ -69,7 +67,7 @@ class Stream:
     """One bidirectional stream."""
 
     def __init__(self, channel: grpc.Channel, method: str) -> None:
-        """Open it; `with` cancels it at the end."""
+        """Open the stream. Leaving the `with` block cancels it."""
         self._reply = _REPLIES[method]
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         opened: Any = channel.stream_stream(f"/kvnode.v1.{method}")
@@ -92,11 +90,11 @@ class Stream:
         self._requests.put(frame if isinstance(frame, bytes) else frame.SerializeToString())
 
     def finish(self) -> None:
-        """Say that no more frames will come."""
+        """Close the sending side of the stream."""
         self._requests.put(None)
 
     def take(self) -> Any:
-        """Return the next frame, parsed; the `Refusal` that ended it; None at its good end."""
+        """Return the next parsed frame, a `Refusal` if the stream failed, or None if it ended."""
         try:
             return self._reply.FromString(next(self._call))
         except StopIteration:
@@ -105,10 +103,10 @@ class Stream:
             return refusal(error)
 
     def ask(self, frame: Message | bytes, *, answers: int = 1) -> Any:
-        """Send a frame and return what comes next.
+        """Send a frame and return the next response.
 
-        Of a pipeline: all that comes until so many operations are answered, as one frame. A node
-        that takes its time says in between that it lives.
+        On a pipeline, merge frames until `answers` operations are answered, because a slow node
+        sends heartbeat frames in between.
         """
         self.send(frame)
         found = self.take()
@@ -120,7 +118,7 @@ class Stream:
         return found
 
     def end(self) -> Refusal:
-        """Read on until the node ends the stream; return how."""
+        """Read until the node fails the stream, and return the error."""
         while not isinstance(found := self.take(), Refusal):
             assert found is not None, "the stream ended well"
         return found
@@ -131,12 +129,12 @@ def _answered(frame: kv_pb2.PipelineResponse) -> int:
 
 
 def hlc() -> int:
-    """Return the present as a client stamps it."""
+    """Return the current time as a client's hybrid logical clock timestamp."""
     return time.time_ns() // 1_000_000 << 16
 
 
 def gets(*keys: bytes, **columns: Any) -> kv_pb2.PipelineRequest:
-    """Return a frame of reads; further columns as they are given."""
+    """Return a frame of reads. Keyword arguments set additional columns."""
     request = kv_pb2.PipelineRequest(format=1)
     request.gets.id.extend(range(1, len(keys) + 1))
     request.gets.key.extend(keys)
@@ -145,7 +143,7 @@ def gets(*keys: bytes, **columns: Any) -> kv_pb2.PipelineRequest:
 
 
 def puts(pairs: dict[bytes, bytes], *, timestamp: int, **columns: Any) -> kv_pb2.PipelineRequest:
-    """Return a frame of writes; further columns as they are given."""
+    """Return a frame of writes. Keyword arguments set additional columns."""
     request = kv_pb2.PipelineRequest(format=1)
     count = len(pairs)
     request.puts.id.extend(range(1, count + 1))
