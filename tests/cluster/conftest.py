@@ -1,8 +1,8 @@
-"""Clusters for the tests here; a failure shows the ends of their nodes' logs.
+"""Fixtures that give the tests in this directory clusters of real processes.
 
-What it decides: every test below is marked `cluster`; what a fixture made is killed at its end.
-Nodes and commands begin as forks (tests/support/forkserver.py). The helpers are in
-tests/support/nodes.py, and the tests beside this file are its tests.
+Every test here is marked `cluster`, and a failure prints the tails of the nodes' logs. Each fixture
+kills its nodes at teardown. Nodes and commands start through the fork server
+(tests/support/forkserver.py). The helpers are in tests/support/nodes.py.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Cluster = Callable[..., Nodes]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark what starts processes."""
+    """Mark every test in this directory as `cluster`."""
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
@@ -45,7 +45,7 @@ def _forking() -> Iterator[None]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Give a function that makes a cluster of its own for this test, and starts it."""
+    """Provide a function that creates and starts a cluster for this test alone."""
     made: list[Nodes] = []
 
     def make(count: int = 3, *, start: bool = True, **how: object) -> Nodes:
@@ -72,7 +72,7 @@ def _survivors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 @pytest.fixture
 def survivors(_survivors: Nodes) -> Nodes:
-    """Give three nodes that a module's tests share, up and linked whatever the last one did."""
+    """Provide three nodes shared by a module. Tests may kill or pause them; each finds them up."""
     for name in _survivors.ids:
         _survivors.local.signal(name, signal.SIGCONT)
     _survivors.start()
@@ -82,7 +82,7 @@ def survivors(_survivors: Nodes) -> Nodes:
 
 @pytest.fixture(scope="module")
 def trio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    """Give three nodes that a module's tests share; none of them may break it."""
+    """Provide three nodes shared by a module. Tests must leave them healthy."""
     nodes = Nodes(tmp_path_factory.mktemp("trio") / "cluster", 3, settings=PATIENT)
     try:
         nodes.start()

@@ -1,4 +1,4 @@
-"""Nodes that were only added to cluster.toml serve nobody, however the living ones are started."""
+"""A node that is only added to cluster.toml, and has not joined, rejects all requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OUT = "is not a member of the running cluster kvnode (n1, n2 and n3)"
 
 
 def add(nodes: Nodes) -> LocalCluster:
-    """Name more nodes in cluster.toml than there are members; return the cluster as it says now."""
+    """Append nodes that are not members to cluster.toml, and return the reloaded cluster."""
     first = free_base(len(ADDED))
     with (nodes.local.directory / "cluster.toml").open("a") as file:
         for port, name in enumerate(ADDED, first):
@@ -27,7 +27,7 @@ def add(nodes: Nodes) -> LocalCluster:
 
 
 @pytest.mark.parametrize("is_down", [False, True], ids=["while it runs", "while it is down"])
-def test_nodes_that_were_added_to_the_file_found_no_second_cluster(
+def test_nodes_added_only_to_cluster_toml_do_not_bootstrap_a_second_cluster(
     cluster: Callable[..., Nodes], *, is_down: bool
 ) -> None:
     nodes = cluster()
@@ -59,7 +59,9 @@ def test_nodes_that_were_added_to_the_file_found_no_second_cluster(
         local.stop()
 
 
-def test_strangers_do_not_make_a_lone_member_suspect(cluster: Callable[..., Nodes]) -> None:
+def test_non_members_do_not_make_a_single_node_cluster_suspect(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = cluster(1)
     local = add(nodes)
     try:

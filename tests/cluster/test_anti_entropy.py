@@ -1,7 +1,6 @@
-"""Exchanges, proving and reaping on real nodes.
+"""Anti-entropy, unproven partitions and tombstone reaping on real nodes.
 
-The numbers in comments are rows of the list of what goes wrong in stores of this kind; the same as
-whole clusters in virtual time: tests/sim/test_anti_entropy.py.
+tests/sim/test_anti_entropy.py covers the same scenarios in the simulator.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ from tests.support.powercut import cut_power
 
 BRISK = "\n[limits]\nexchange_interval_ms = 500\nexchange_grace_ms = 300\nmax_skew_ms = 1000\n"
 CONVERGE_S = 60.0
-"""Row 30 allows twice that."""
+"""The timeout for convergence. The requirement for a wiped node allows twice this."""
 EXCHANGES = 20
-"""Begun because of writes under way."""
+"""The number of exchanges to wait for. In-flight writes trigger them."""
 
 
 @pytest.fixture
@@ -38,7 +37,7 @@ def kit() -> Iterator[Cluster]:
 
 
 def reads_at_each(cluster: Cluster, key: str) -> list[bytes | None]:
-    """Return what a session that has seen nothing gets at each node."""
+    """Return the value that a client without a session reads with each node as its seed."""
     found = []
     for name in cluster.ids:
         with kvclient.Client(cluster.node(name).address, session=False) as db:
@@ -47,7 +46,7 @@ def reads_at_each(cluster: Cluster, key: str) -> list[bytes | None]:
 
 
 def is_reaped(cluster: Cluster) -> bool:
-    """Tell whether a marker was dropped, and none is left at the latest looks."""
+    """Return whether a tombstone was reaped, and the nodes' latest counts show none left."""
     figures = [
         (cluster.metric(name, "reaped"), cluster.metric(name, "tombstones")) for name in cluster.ids
     ]
@@ -58,10 +57,9 @@ def total(cluster: Cluster, figure: str) -> float:
     return sum(cluster.metric(name, figure) for name in cluster.ids)
 
 
-def test_a_value_deleted_while_an_owner_was_dead_never_comes_back_and_is_reaped(
+def test_delete_missed_by_a_dead_replica_is_not_resurrected_and_is_reaped(
     kit: Cluster,
 ) -> None:
-    # Row 4.
     with kit.client() as db:
         db.put("k", b"v", w=3)
         kit.kill("n3")
@@ -71,17 +69,17 @@ def test_a_value_deleted_while_an_owner_was_dead_never_comes_back_and_is_reaped(
         for _ in range(10):
             assert reads_at_each(kit, "k") == [None] * 3
         db.wait_converged(CONVERGE_S)
-        # Who reaps first may tell the others in an exchange before they have done so themselves.
+        # The first replica to reap may pass that on in an exchange before the others reap.
         until(lambda: is_reaped(kit), within_s=CONVERGE_S, what="reaping")
         assert reads_at_each(kit, "k") == [None] * 3
-        assert db.get("k") is None  # also for the session that deleted it
+        assert db.get("k") is None  # This is the session that deleted it.
         db.put("k", b"new")
         assert reads_at_each(kit, "k") == [b"new"] * 3
 
 
 @pytest.mark.slow
-def test_under_load_exchanges_repair_nothing_and_delete_nothing(kit: Cluster) -> None:
-    # Row 29: a comparison of everything twice a second, under more than 500 operations a second.
+def test_anti_entropy_under_load_repairs_nothing_and_deletes_nothing(kit: Cluster) -> None:
+    # The nodes compare all data twice a second, under more than 500 operations a second.
     expected: dict[str, bytes] = {}
     enough = threading.Event()
 
@@ -104,7 +102,7 @@ def test_under_load_exchanges_repair_nothing_and_delete_nothing(kit: Cluster) ->
             enough.set()
         for each in working:
             expected |= each.result()
-    # All three nodes own all of it: what differs is only what is under way.
+    # All three nodes replicate every key, so they differ only in writes that are in flight.
     assert total(kit, "exchange_keys_mended") == 0
     with kit.client() as db:
         assert db.get_many(expected) == list(expected.values())
@@ -113,7 +111,7 @@ def test_under_load_exchanges_repair_nothing_and_delete_nothing(kit: Cluster) ->
 
 
 @pytest.mark.slow
-def test_after_an_absence_and_what_mended_it_no_node_owes_another_an_answer(kit: Cluster) -> None:
+def test_no_peer_request_stays_unanswered_after_an_outage_is_repaired(kit: Cluster) -> None:
     with kit.client() as db:
         kit.kill("n3")
         for turn in range(3):
@@ -123,15 +121,14 @@ def test_after_an_absence_and_what_mended_it_no_node_owes_another_an_answer(kit:
     until(lambda: total(kit, "requests_unanswered") == 0, what="answering everything")
 
 
-def test_a_wiped_node_is_unproven_until_it_is_equal_again(kit: Cluster) -> None:
-    # Row 30.
+def test_wiped_node_is_unproven_until_it_has_caught_up(kit: Cluster) -> None:
     items = {f"k{number}": b"v%d" % number for number in range(500)}
     with kit.client() as db:
         db.put_many(items)
         kit.wipe("n3")
         kit.kill("n2")
         kit.start("n3")
-        # n2 may have had what n3 acknowledged: n3 alone with n1 is proven of nothing.
+        # Only n2 may hold a write that n3 acknowledged, so n1 alone cannot make n3 proven.
         with pytest.raises(kvclient.KVError):
             db.get("k0", timeout=1.0)
         assert kit.metric("n3", "partitions_unproven") > 0
@@ -144,7 +141,7 @@ def test_a_wiped_node_is_unproven_until_it_is_equal_again(kit: Cluster) -> None:
 
 
 def put_in_doubt(store: Path) -> None:
-    """Say what a start after a power cut would say: the test cannot have the machine boot anew."""
+    """Mark a store as a start after a power cut would, because the test cannot reboot."""
     engine = open_engine(store)
     batch = WriteBatch()
     note_doubt(batch)
@@ -153,10 +150,10 @@ def put_in_doubt(store: Path) -> None:
 
 
 @pytest.mark.slow
-def test_power_lost_everywhere_leaves_all_in_doubt_and_they_settle_it_themselves(
+def test_cluster_wide_power_cut_makes_all_partitions_unproven_until_they_converge(
     cluster: Callable[..., Nodes],
 ) -> None:
-    # Row 34, where a keyspace is synced only now and then: nobody can tell what the logs have lost.
+    # With a periodically synced keyspace, no node can know which writes its log has lost.
     settings = '\n[keyspace.lazy]\ndurability = "periodic"\n' + BRISK + "periodic_sync_ms = 60000\n"
     nodes = cluster(program=program("faithful"), settings=settings)
     with nodes.client(timeout=2.0) as client, Writers(client) as writers:

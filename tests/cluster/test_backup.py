@@ -1,4 +1,4 @@
-"""Backups of a cluster that serves, into another of another size."""
+"""Backs up a running cluster, and restores it into a cluster of a different size."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def held(db: kvclient.Keyspace) -> list[object]:
     return [sorted(rows), list(db.collection("room").items())]
 
 
-def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
+def test_backup_taken_with_a_dead_node_restores_fully_into_a_smaller_cluster(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     folder = str(tmp_path / "backups")
@@ -70,9 +70,7 @@ def test_a_backup_with_a_node_dead_is_whole_in_a_smaller_cluster(
 
 
 @pytest.mark.slow
-def test_what_was_restored_is_the_same_conflict_log_included(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_restore_reproduces_the_data_and_the_conflict_log(cluster: Cluster, tmp_path: Path) -> None:
     folder = str(tmp_path / "backups")
     nodes = cluster(3, settings=_BRISK)
     with nodes.client() as db:
@@ -104,7 +102,7 @@ def test_what_was_restored_is_the_same_conflict_log_included(
 
 
 def lost_of(found: kvclient.Conflict) -> tuple[object, ...]:
-    """Return what is told of a settled conflict, but for who voted."""
+    """Return the details of a settled conflict, without its votes."""
     assert found.winner is not None
     assert found.winner.value == b"right"
     return replace(found, votes={}), found.winner

@@ -1,7 +1,7 @@
-"""Whatever a client sends is refused by its proper name, costs no memory and hurts nobody.
+"""A node rejects bad client input with the right error, without crashing or growing in memory.
 
-Each test sends one kind of nonsense to a node of a real cluster. After each the node is the same
-process, in health, at most 32 MiB larger, and has logged no traceback.
+Each test sends one kind of bad input to a node of a real cluster. Afterwards the node must be the
+same process, healthy, at most 32 MiB larger, and without a traceback in its log.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _NODE = "n1"
 
 
 def resident(pid: int) -> int:
-    """Return a process's resident memory in bytes; 0 where the system does not tell."""
+    """Return a process's resident memory in bytes, or 0 on a system without /proc."""
     if not Path("/proc/self/statm").exists():
         return 0
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
@@ -40,7 +40,7 @@ def resident(pid: int) -> int:
 
 @pytest.fixture(autouse=True)
 def unharmed(trio: Nodes) -> Iterator[None]:
-    """Check that a test leaves the node alive, small and quiet."""
+    """Check after each test that the node is healthy, has not grown and has logged no traceback."""
     with trio.client(_NODE) as client:
         client.put("canary", b"alive")
     pid = trio.pid(_NODE)
@@ -61,7 +61,7 @@ def channel(trio: Nodes) -> Iterator[grpc.Channel]:
 
 
 def check_refused(answer: object, code: StatusCode, *words: str) -> Refusal:
-    """Check the status and that the text names all of `words`, and nothing of Python's."""
+    """Check the status code, and that the message has all of `words` and no Python internals."""
     assert isinstance(answer, Refusal), answer
     assert answer.code is code, answer
     for word in words:
@@ -71,21 +71,21 @@ def check_refused(answer: object, code: StatusCode, *words: str) -> Refusal:
     return answer
 
 
-# ---- bytes that are no message -----------------------------------------------------------------
+# ---- malformed messages --------------------------------------------------------------------------
 
 _UNARY = ("KV/Get", "KV/Put", "KV/Delete", "Cluster/GetStatus", "Cluster/ListConflicts")
 
 
 @pytest.mark.parametrize("method", _UNARY)
 @pytest.mark.parametrize("garbage", [b"\xff" * 9, b"\x0a\x7fshort", b"\x08"])
-def test_bytes_that_are_no_message_are_an_invalid_argument(
+def test_unparsable_request_fails_with_invalid_argument(
     channel: grpc.Channel, method: str, garbage: bytes
 ) -> None:
     check_refused(call(channel, method, garbage), StatusCode.INVALID_ARGUMENT, "not a kvnode.v1.")
 
 
 @pytest.mark.parametrize("method", ["KV/Get", "KV/Put", "KV/Delete"])
-def test_a_message_cut_short_anywhere_is_refused_or_means_less(
+def test_truncated_message_is_rejected_unless_it_is_still_valid(
     channel: grpc.Channel, method: str
 ) -> None:
     whole = kv_pb2.PutRequest(key=b"cut", value=b"value", w=9).SerializeToString()
@@ -98,7 +98,7 @@ def test_a_message_cut_short_anywhere_is_refused_or_means_less(
 
 
 def is_sound(data: bytes) -> bool:
-    """Tell whether the bytes are a message: a cut between two fields leaves one."""
+    """Return whether the bytes parse. A message that is cut between two fields still does."""
     try:
         kv_pb2.PutRequest.FromString(data)
     except DecodeError:
@@ -107,31 +107,31 @@ def is_sound(data: bytes) -> bool:
 
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 9, b"\x1a\x05ab"])
-def test_a_pipeline_ends_at_bytes_that_are_no_frame(channel: grpc.Channel, garbage: bytes) -> None:
+def test_unparsable_frame_ends_the_pipeline(channel: grpc.Channel, garbage: bytes) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         stream.send(garbage)
         check_refused(stream.end(), StatusCode.INVALID_ARGUMENT, "kvnode.v1.PipelineRequest")
 
 
-def test_a_frame_of_another_format_is_refused(channel: grpc.Channel) -> None:
+def test_frame_with_unknown_format_version_is_rejected(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         stream.send(kv_pb2.PipelineRequest(format=2))
         check_refused(stream.end(), StatusCode.INVALID_ARGUMENT, "format 2")
 
 
-def test_columns_that_do_not_fit_one_another_are_refused(channel: grpc.Channel) -> None:
+def test_frame_with_columns_of_unequal_length_is_rejected(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         stream.send(wire.gets(b"a", b"b", r=[1]))
         check_refused(stream.end(), StatusCode.INVALID_ARGUMENT, "column r", "1 entries", "2")
 
 
-def test_a_frame_of_too_many_operations_is_refused(channel: grpc.Channel) -> None:
+def test_frame_with_too_many_operations_is_rejected(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         stream.send(wire.gets(*[b"k"] * 4_097))
         check_refused(stream.end(), StatusCode.INVALID_ARGUMENT, "4,096", "4,097")
 
 
-def test_a_thousand_damaged_frames_hurt_nobody(trio: Nodes) -> None:
+def test_thousand_corrupted_client_frames_do_not_harm_the_node(trio: Nodes) -> None:
     chance = random.Random(seeds.derive(seeds.run_seed(), "damaged frames"))
     sound = [
         wire.gets(b"a", b"b", flags=[1, 0], r=[1, 2]).SerializeToString(),
@@ -157,15 +157,15 @@ def damaged(frame: bytes, chance: random.Random) -> bytes:
     return bytes(changed)
 
 
-# ---- too much ----------------------------------------------------------------------------------
+# ---- size limits ---------------------------------------------------------------------------------
 
 
-def test_a_message_over_the_limit_is_refused_unread(channel: grpc.Channel) -> None:
+def test_oversized_message_is_rejected_without_being_read(channel: grpc.Channel) -> None:
     request = kv_pb2.PutRequest(key=b"k", value=bytes(49 << 20))
     check_refused(call(channel, "KV/Put", request), StatusCode.RESOURCE_EXHAUSTED, "larger than")
 
 
-def test_a_compressed_bomb_is_refused_unopened(trio: Nodes) -> None:
+def test_compression_bomb_is_rejected_without_being_decompressed(trio: Nodes) -> None:
     bomb = kv_pb2.PutRequest(key=b"bomb", value=bytes(40 << 20))
     assert len(gzip.compress(bomb.SerializeToString())) < 100_000
     with trio.channel(_NODE, compression=grpc.Compression.Gzip) as squeezing:
@@ -173,7 +173,7 @@ def test_a_compressed_bomb_is_refused_unopened(trio: Nodes) -> None:
     check_refused(answer, StatusCode.UNIMPLEMENTED, "'gzip' is disabled")
 
 
-def test_a_value_over_the_limit_is_refused_with_both_sizes(channel: grpc.Channel) -> None:
+def test_oversized_value_error_states_the_size_and_the_limit(channel: grpc.Channel) -> None:
     request = kv_pb2.PutRequest(key=b"k", value=bytes((1 << 20) + 1))
     answer = call(channel, "KV/Put", request)
     told = check_refused(answer, StatusCode.INVALID_ARGUMENT, "1,048,576", "1,048,577")
@@ -188,7 +188,7 @@ def test_the_largest_value_and_the_longest_key_are_stored(channel: grpc.Channel)
     assert call(channel, "KV/Get", kv_pb2.GetRequest(key=key)).value == value
 
 
-def test_streams_beyond_the_bound_are_refused_and_those_within_it_served(
+def test_streams_over_the_limit_are_rejected_until_one_closes(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(1, settings="\n[limits]\nclient_streams = 8\n")
@@ -209,7 +209,7 @@ def _is_served(channel: grpc.Channel) -> bool:
         return not isinstance(stream.ask(wire.gets(b"k")), Refusal)
 
 
-# ---- not this protocol -------------------------------------------------------------------------
+# ---- other protocols -----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("method", ["KV/Drop", "Nothing/Get", "Peer/Get"])
@@ -220,11 +220,11 @@ def test_an_unknown_method_is_unimplemented(channel: grpc.Channel, method: str) 
 @pytest.mark.parametrize(
     "said", [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", bytes(1_000)]
 )
-def test_another_protocol_on_the_port_is_dropped(trio: Nodes, said: bytes) -> None:
+def test_connection_with_another_protocol_is_closed(trio: Nodes, said: bytes) -> None:
     node = trio.node(_NODE)
     with socket.create_connection((node.host, node.port), timeout=10) as connection:
         connection.sendall(said)
-        with suppress(ConnectionResetError):  # dropped all the same
+        with suppress(ConnectionResetError):  # A reset also closes it.
             while connection.recv(4_096):
                 pass
     assert trio.status(_NODE).state == "up"
@@ -235,14 +235,14 @@ def test_another_protocol_on_the_port_is_dropped(trio: Nodes, said: bytes) -> No
 
 @pytest.mark.parametrize("method", ["KV/Get", "KV/Put", "KV/Delete"])
 @pytest.mark.parametrize(("key", "length"), [(b"", "0"), (b"k" * 4_097, "4,097")])
-def test_a_key_out_of_range_is_refused_with_the_range(
+def test_key_of_invalid_length_is_rejected_with_the_allowed_range(
     channel: grpc.Channel, method: str, key: bytes, length: str
 ) -> None:
     answer = call(channel, method, kv_pb2.GetRequest(key=key))
     check_refused(answer, StatusCode.INVALID_ARGUMENT, "key", "1 to 4,096", f"got {length}")
 
 
-def test_a_bad_key_in_a_pipeline_fails_alone(channel: grpc.Channel) -> None:
+def test_bad_key_in_a_pipeline_fails_only_its_own_operation(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         answer = stream.ask(wire.gets(b"", b"nowhere"), answers=2)
     (failure,) = answer.failures
@@ -254,7 +254,9 @@ def test_a_bad_key_in_a_pipeline_fails_alone(channel: grpc.Channel) -> None:
     "key",
     [b"../../etc/passwd", b"/etc/passwd", b"nul\0in\0it", b"\0", b"line\nbreak", b"\xff\xfe", b"."],
 )
-def test_any_bytes_are_a_key_and_never_a_path(trio: Nodes, key: bytes) -> None:
+def test_path_like_and_binary_keys_are_stored_without_creating_files(
+    trio: Nodes, key: bytes
+) -> None:
     before = files_below(trio.local.directory)
     with trio.client(_NODE) as client:
         client.put(key, b"as it is")
@@ -265,7 +267,7 @@ def test_any_bytes_are_a_key_and_never_a_path(trio: Nodes, key: bytes) -> None:
 
 
 def files_below(folder: Path) -> set[Path]:
-    """Return what there is, but for the engine's own numbered files."""
+    """Return all paths under a directory, except for the storage engine's files."""
     found = (path.relative_to(folder) for path in folder.rglob("*"))
     return {path for path in found if "store" not in path.parts}
 
@@ -274,7 +276,9 @@ def files_below(folder: Path) -> set[Path]:
 
 
 @pytest.mark.parametrize("asked", [4, 2**31, 2**32 - 1])
-def test_a_quorum_out_of_range_is_refused_with_the_range(channel: grpc.Channel, asked: int) -> None:
+def test_quorum_out_of_range_is_rejected_with_the_allowed_range(
+    channel: grpc.Channel, asked: int
+) -> None:
     read = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"k", r=asked))
     check_refused(read, StatusCode.INVALID_ARGUMENT, "r must be 1 to 3", f"got {asked}")
     for request in (kv_pb2.PutRequest(key=b"k", w=asked), kv_pb2.DeleteRequest(key=b"k", w=asked)):
@@ -283,14 +287,14 @@ def test_a_quorum_out_of_range_is_refused_with_the_range(channel: grpc.Channel, 
         check_refused(told, StatusCode.INVALID_ARGUMENT, "w must be 1 to 3", f"got {asked}")
 
 
-def test_a_quorum_of_zero_means_the_keyspaces(channel: grpc.Channel) -> None:
+def test_quorum_of_zero_uses_the_keyspace_default(channel: grpc.Channel) -> None:
     written = call(channel, "KV/Put", kv_pb2.PutRequest(key=b"zero", value=b"v", w=0))
     assert len(written.acked_by) >= 2
     assert call(channel, "KV/Get", kv_pb2.GetRequest(key=b"zero", r=0)).value == b"v"
 
 
 @pytest.mark.parametrize("asked", [-1, 4, 2**31])
-def test_the_client_refuses_such_a_quorum_too(trio: Nodes, asked: int) -> None:
+def test_client_rejects_a_quorum_out_of_range(trio: Nodes, asked: int) -> None:
     with trio.client(_NODE) as client:
         with pytest.raises(kvclient.InvalidRequest, match="r must be 1 to"):
             client.get("k", r=asked)
@@ -311,7 +315,7 @@ def test_an_unknown_keyspace_is_not_found(channel: grpc.Channel) -> None:
     check_refused(answer, StatusCode.NOT_FOUND, "'carts' does not exist")
 
 
-def test_a_keyspace_outside_the_frames_table_is_refused(channel: grpc.Channel) -> None:
+def test_keyspace_index_outside_the_frames_table_is_rejected(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         (failure,) = stream.ask(wire.gets(b"k", keyspace=[7])).failures
     assert failure.code == kv_pb2.INVALID_REQUEST
@@ -319,7 +323,7 @@ def test_a_keyspace_outside_the_frames_table_is_refused(channel: grpc.Channel) -
 
 
 @pytest.mark.parametrize("ttl_ms", [2**63, 2**64 - 1])
-def test_a_time_to_live_beyond_all_time_never_ends(channel: grpc.Channel, ttl_ms: int) -> None:
+def test_huge_ttl_does_not_expire_the_value(channel: grpc.Channel, ttl_ms: int) -> None:
     key = b"ttl%d" % ttl_ms
     call(channel, "KV/Put", kv_pb2.PutRequest(key=key, value=b"v", ttl_ms=ttl_ms))
     answer = call(channel, "KV/Get", kv_pb2.GetRequest(key=key))
@@ -327,7 +331,7 @@ def test_a_time_to_live_beyond_all_time_never_ends(channel: grpc.Channel, ttl_ms
     assert answer.value == b"v"
 
 
-def test_a_write_stamped_far_ahead_is_refused(channel: grpc.Channel) -> None:
+def test_write_with_a_timestamp_far_in_the_future_is_rejected(channel: grpc.Channel) -> None:
     ahead = wire.hlc() + (61_000 << 16)
     request = kv_pb2.PutRequest(key=b"ahead", value=b"v", write_id=bytes(16), timestamp=ahead)
     check_refused(call(channel, "KV/Put", request), StatusCode.UNAVAILABLE, "ahead")
@@ -336,7 +340,7 @@ def test_a_write_stamped_far_ahead_is_refused(channel: grpc.Channel) -> None:
 
 
 @pytest.mark.parametrize("length", [1, 15, 17, 1_000])
-def test_a_write_id_of_another_length_is_refused(channel: grpc.Channel, length: int) -> None:
+def test_write_id_of_wrong_length_is_rejected(channel: grpc.Channel, length: int) -> None:
     request = kv_pb2.PutRequest(key=b"k", value=b"v", write_id=bytes(length), timestamp=wire.hlc())
     answer = call(channel, "KV/Put", request)
     check_refused(answer, StatusCode.INVALID_ARGUMENT, "write id of 16 bytes", f"got {length}")
@@ -346,7 +350,7 @@ def test_a_write_id_of_another_length_is_refused(channel: grpc.Channel, length: 
 
 
 def sealed(trio: Nodes, key: bytes, pairs: int, *, secret: bytes | None = None) -> bytes:
-    """Return a context of `key` that names so many actors."""
+    """Return a signed context for `key` with `pairs` actors."""
     vector = dict.fromkeys(range(1, pairs + 1), 1)
     return seal_context(secret or trio.birth.key, encode_key("default", key), Context(vector))
 
@@ -359,7 +363,7 @@ def test_a_forged_context_is_refused(channel: grpc.Channel, method: str, forged:
     check_refused(call(channel, method, request), StatusCode.INVALID_ARGUMENT, "context")
 
 
-def test_a_context_under_another_key_of_the_cluster_is_refused(
+def test_context_signed_with_a_different_cluster_key_is_rejected(
     trio: Nodes, channel: grpc.Channel
 ) -> None:
     context = sealed(trio, b"k", 1, secret=bytes(32))
@@ -383,7 +387,7 @@ def test_a_context_of_ten_thousand_dots_is_refused(channel: grpc.Channel) -> Non
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, -1.0])
-def test_a_deadline_that_has_passed_is_exceeded_and_nothing_is_done(
+def test_write_with_an_expired_deadline_fails_and_is_not_applied(
     channel: grpc.Channel, timeout_s: float
 ) -> None:
     request = kv_pb2.PutRequest(key=b"too late", value=b"v")

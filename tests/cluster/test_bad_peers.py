@@ -1,7 +1,7 @@
-"""Whatever comes over a peer's stream is refused by its proper name, and the node lives on.
+"""A node rejects bad input on a peer stream with the right error, and keeps running.
 
-The tests speak as the member n3, which no process is, or as a stranger. What they corrupt is only
-what a broken or hostile peer could send: frames, records, contexts, topologies.
+The tests act as the member n3, which has no process, or as a non-member. They corrupt only what a
+broken or hostile peer could send: frames, records, contexts and topologies.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _FAR_OFF = 60_000
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    """Give n1 and n2 of a cluster of three: the tests are n3."""
+    """Provide n1 and n2 of a three-node cluster. The tests act as n3."""
     nodes = Nodes(tmp_path_factory.mktemp("pair") / "cluster", 3)
     try:
         nodes.start("n1", "n2")
@@ -40,7 +40,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
 
 @pytest.fixture(autouse=True)
 def unharmed(pair: Nodes) -> Iterator[None]:
-    """Check that a test leaves the node alive and quiet, and its peer linked."""
+    """Check after each test that the node serves, is linked to n2 and has logged no traceback."""
     pid = pair.pid(_NODE)
     yield
     assert pair.pid(_NODE) == pid
@@ -65,7 +65,7 @@ def topology(channel: grpc.Channel) -> kv_pb2.Topology:
 
 
 def frame(known: kv_pb2.Topology, **fields: object) -> peer_pb2.PeerFrame:
-    """Return a frame with the head that a good peer would give it."""
+    """Return a frame with a valid header."""
     head: dict[str, object] = {"format": 1, "cluster": known.cluster_id, "epoch": known.epoch}
     return peer_pb2.PeerFrame(**(head | fields))  # type: ignore[arg-type]
 
@@ -80,7 +80,7 @@ def hello(
 
 @pytest.fixture
 def link(channel: grpc.Channel, topology: kv_pb2.Topology) -> Iterator[Stream]:
-    """Give an accepted stream: hellos have been exchanged."""
+    """Provide a peer stream on which the handshake is complete."""
     with Stream(channel, "Peer/Link") as stream:
         answer = stream.ask(hello(topology))
         assert isinstance(answer, peer_pb2.PeerFrame), answer
@@ -96,11 +96,11 @@ def check_refused(found: Refusal, code: StatusCode, *words: str) -> None:
         assert leak not in found.text
 
 
-# ---- who is there ------------------------------------------------------------------------------
+# ---- handshake -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("cluster", [b"", bytes(16), b"x" * 99])
-def test_a_foreign_cluster_is_denied(
+def test_peer_from_another_cluster_is_denied(
     channel: grpc.Channel, topology: kv_pb2.Topology, cluster: bytes
 ) -> None:
     with Stream(channel, "Peer/Link") as stream:
@@ -108,13 +108,15 @@ def test_a_foreign_cluster_is_denied(
         check_refused(stream.end(), StatusCode.PERMISSION_DENIED, "another cluster")
 
 
-def test_who_is_no_member_is_denied(channel: grpc.Channel, topology: kv_pb2.Topology) -> None:
+def test_peer_that_is_not_a_member_is_denied(
+    channel: grpc.Channel, topology: kv_pb2.Topology
+) -> None:
     with Stream(channel, "Peer/Link") as stream:
         stream.send(frame(topology, hello=peer_pb2.Hello(node="n4", incarnation=1)))
         check_refused(stream.end(), StatusCode.PERMISSION_DENIED, "'n4' is not a member")
 
 
-def test_a_second_life_beside_a_living_one_is_refused_and_told_who_lives(
+def test_second_incarnation_of_a_live_peer_is_rejected_with_the_live_ones_id(
     link: Stream, channel: grpc.Channel, topology: kv_pb2.Topology
 ) -> None:
     with Stream(channel, "Peer/Link") as second:
@@ -144,12 +146,12 @@ def test_a_stream_that_ends_before_its_hello_is_refused(channel: grpc.Channel) -
 # ---- frames ------------------------------------------------------------------------------------
 
 
-def test_a_frame_that_is_none_ends_the_stream_only(link: Stream) -> None:
+def test_unparsable_peer_frame_ends_only_the_stream(link: Stream) -> None:
     link.send(b"\xff" * 9)
     check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "not a peer frame")
 
 
-def test_columns_that_do_not_fit_end_the_stream_only(
+def test_columns_of_unequal_length_end_only_the_stream(
     link: Stream, topology: kv_pb2.Topology
 ) -> None:
     link.send(frame(topology, writes=peer_pb2.ReplicaWrites(id=[1, 2], key=[key_of(b"k")])))
@@ -177,7 +179,7 @@ def test_an_unknown_kind_of_write_ends_the_stream_only(
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_a_newer_topology_that_is_none_is_not_followed(
+def test_invalid_newer_topology_is_not_applied(
     pair: Nodes, link: Stream, topology: kv_pb2.Topology, change: dict[str, object]
 ) -> None:
     bad = kv_pb2.Topology()
@@ -213,7 +215,7 @@ def key_of(name: bytes) -> StorageKey:
 
 
 def record_of(name: bytes, value: bytes, *, counter: int = 1, key: bytes = b"") -> bytes:
-    """Return a sound record of n3's n-th write."""
+    """Return a valid record for n3's write with this counter."""
     place = StorageKey(key) or key_of(name)
     dot = Dot(7, counter)
     version = seal(place, dot=dot, timestamp=Timestamp(1 << 40), write_id=bytes(16), value=value)
@@ -221,21 +223,21 @@ def record_of(name: bytes, value: bytes, *, counter: int = 1, key: bytes = b"") 
 
 
 def write_of(key: bytes, record: bytes, *, op_id: int = 1) -> peer_pb2.ReplicaWrites:
-    """Return the column of one write."""
+    """Return a `ReplicaWrites` message with one write."""
     return peer_pb2.ReplicaWrites(
         id=[op_id], key=[key], record=[record], timeout_ms=[_FAR_OFF], version=[0]
     )
 
 
 def status_of(answer: object) -> int:
-    """Return the status of the only write of a reply; an empty column means all is done."""
+    """Return the status of the only write in a reply. An empty status column means DONE."""
     assert isinstance(answer, peer_pb2.PeerFrame), answer
     assert len(answer.write_replies.id) == 1
     return next(iter(answer.write_replies.status), peer_pb2.DONE)
 
 
-def test_a_sound_record_of_a_peer_is_taken(link: Stream, topology: kv_pb2.Topology) -> None:
-    """The control: what the tests below spoil is good."""
+def test_valid_record_from_a_peer_is_stored(link: Stream, topology: kv_pb2.Topology) -> None:
+    """This is the control for the tests below, which corrupt the same kind of record."""
     write = write_of(key_of(b"sound"), record_of(b"sound", b"v"))
     assert status_of(link.ask(frame(topology, writes=write))) == peer_pb2.DONE
 
@@ -268,16 +270,14 @@ def test_a_record_with_a_wrong_byte_anywhere_is_refused(
 
 
 @pytest.mark.parametrize("key", [b"", b"short", b"no end at all", bytes(8) + b"default\0\1"])
-def test_a_key_that_is_none_ends_the_stream_only(
+def test_malformed_storage_key_ends_only_the_stream(
     link: Stream, topology: kv_pb2.Topology, key: bytes
 ) -> None:
     link.send(frame(topology, writes=write_of(key, record_of(b"", b"v", key=key or b"?"))))
     check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "key")
 
 
-def test_a_watermark_that_is_none_ends_the_stream_only(
-    link: Stream, topology: kv_pb2.Topology
-) -> None:
+def test_malformed_watermark_ends_only_the_stream(link: Stream, topology: kv_pb2.Topology) -> None:
     reads = peer_pb2.ReplicaReads(
         id=[1], key=[key_of(b"k")], timeout_ms=[_FAR_OFF], watermark=[b"seventeen bytes.."]
     )
@@ -285,7 +285,7 @@ def test_a_watermark_that_is_none_ends_the_stream_only(
     check_refused(link.end(), StatusCode.INVALID_ARGUMENT, "watermark")
 
 
-def test_a_forwarded_write_that_is_not_valid_is_refused_and_the_stream_lives_on(
+def test_invalid_forwarded_write_is_rejected_and_the_stream_stays_open(
     link: Stream, topology: kv_pb2.Topology
 ) -> None:
     puts = kv_pb2.Puts(
@@ -297,7 +297,7 @@ def test_a_forwarded_write_that_is_not_valid_is_refused_and_the_stream_lives_on(
     assert link.ask(frame(topology, heartbeat=peer_pb2.Heartbeat())).heartbeat.reply
 
 
-def test_contexts_that_are_too_long_together_forget_the_oldest_lives(
+def test_repair_succeeds_when_the_merged_context_exceeds_the_entry_limit(
     link: Stream, topology: kv_pb2.Topology
 ) -> None:
     key = key_of(b"full")
@@ -317,14 +317,16 @@ def test_contexts_that_are_too_long_together_forget_the_oldest_lives(
         assert status == peer_pb2.DONE
 
 
-def test_a_thousand_damaged_frames_hurt_nobody(pair: Nodes, topology: kv_pb2.Topology) -> None:
+def test_thousand_corrupted_peer_frames_do_not_harm_the_node(
+    pair: Nodes, topology: kv_pb2.Topology
+) -> None:
     chance = random.Random(seeds.derive(seeds.run_seed(), "damaged peer frames"))
     sound = frame(
         topology,
         writes=write_of(key_of(b"damaged"), record_of(b"damaged", b"v")),
         reads=peer_pb2.ReplicaReads(id=[6], key=[key_of(b"damaged")], timeout_ms=[9]),
     ).SerializeToString()
-    # The head names the cluster: whatever is wrong there is refused at once.
+    # Leave the header intact. It identifies the cluster, so damage there is rejected at once.
     head = len(frame(topology).SerializeToString())
     with pair.channel(_NODE) as channel:
         for _ in range(100):

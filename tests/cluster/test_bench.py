@@ -1,4 +1,4 @@
-"""`kvnode bench` on real nodes: figures, the file that is kept, Ctrl-C."""
+"""`kvnode bench` on real nodes: its results, its JSON file, and Ctrl-C."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def bench(trio: Nodes, *words: object) -> subprocess.Popen[str]:
     )
 
 
-def test_every_workload_is_answered_and_kept(trio: Nodes, tmp_path: Path) -> None:
+def test_bench_runs_every_workload_and_saves_the_results(trio: Nodes, tmp_path: Path) -> None:
     kept = tmp_path / "result.json"
     command = bench(
         trio,
@@ -50,7 +50,7 @@ def test_every_workload_is_answered_and_kept(trio: Nodes, tmp_path: Path) -> Non
         kinds.setdefault(workload, set()).add(kind)
     assert kinds.pop("load") == {"insert"}
     assert list(kinds) == list(MADE_OF)
-    for workload, told in kinds.items():  # a slow machine may not get to a rare kind
+    for workload, told in kinds.items():  # A slow machine may never run a rare operation.
         assert {"all"} != told <= {"all", *MADE_OF[workload]}
     runs = json.loads(kept.read_text())["runs"]
     asked = [run["job"]["workload"] for run in runs if not run["job"]["is_load"]]
@@ -59,7 +59,7 @@ def test_every_workload_is_answered_and_kept(trio: Nodes, tmp_path: Path) -> Non
     assert runs[1]["client"]["attempts"] >= runs[1]["rows"][-1]["operations"]
 
 
-def test_ctrl_c_gives_the_sum_so_far(trio: Nodes) -> None:
+def test_interrupted_bench_prints_the_results_so_far(trio: Nodes) -> None:
     command = bench(trio, "--keys", 100, "--seconds", 600, "--rate", 50, "--warm", 0.1)
     assert command.stderr is not None
     while "1 s " not in (line := command.stderr.readline()):
@@ -72,7 +72,7 @@ def test_ctrl_c_gives_the_sum_so_far(trio: Nodes) -> None:
     assert "a: interrupted after" in said
 
 
-def test_a_wrong_keyspace_or_quorum_is_told_in_a_line_before_any_load(trio: Nodes) -> None:
+def test_bench_reports_bad_keyspace_or_quorum_in_one_line_before_loading(trio: Nodes) -> None:
     for words, wanted in (
         (("--keyspace", "nope"), "kvnode: keyspace 'nope' does not exist\n"),
         (("--w", 9), "kvnode: w must be 1 to 3, got 9\n"),

@@ -1,4 +1,4 @@
-"""Claims about bench/filled.py, on a real cluster."""
+"""Tests bench/filled.py, which fills the stores of stopped nodes directly, on a real cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 KEYS = 5_000
 
 
-def test_nodes_serve_what_was_put_into_their_stores_and_find_nothing_to_mend() -> None:
+def test_nodes_serve_directly_filled_stores_and_need_no_repair() -> None:
     with tempfile.TemporaryDirectory() as folder, closing(Ports(3)) as ports:
         settings = configured(3, ports.numbers[0], Durability.FSYNC)
         cluster = LocalCluster.create(Path(folder), settings)

@@ -1,6 +1,6 @@
-"""Other stores beside ours, for real: started, loaded, asked, and gone.
+"""Starts, loads, queries and removes each of the other stores that the benchmark compares with.
 
-Each needs its programs and its Python client, and is skipped aloud without.
+A test is skipped if the store's programs or its Python client are not installed.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ NEEDS = {
     "cassandra": ("mvn", "cassandra"),
 }
 _IS_LONG = ("cassandra",)
-"""Takes half a minute to start, or minutes where little of a processor is free."""
+"""Stores that take half a minute to start, or minutes on a busy machine."""
 
 
 @pytest.mark.parametrize("system", NEEDS)
-def test_a_store_answers_every_kind_of_operation_and_leaves_nothing(
+def test_other_store_runs_every_operation_and_leaves_no_files_or_processes(
     system: str, tmp_path: Path
 ) -> None:
     program, driver = NEEDS[system]

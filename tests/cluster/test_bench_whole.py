@@ -1,4 +1,4 @@
-"""The benchmark as it is run: a real cluster, the generator's process, the table and the file."""
+"""The benchmark end to end: a real cluster, the load generator, the table and the JSON file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.bench.workers import environment
 pytestmark = pytest.mark.slow
 
 
-def test_a_short_run_measures_every_workload_and_keeps_it(
+def test_short_benchmark_measures_every_workload_and_saves_the_results(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kept = tmp_path / "result.json"

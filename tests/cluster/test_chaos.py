@@ -1,4 +1,4 @@
-"""`kvnode chaos` on real nodes: a run under faults, its history and its verdict."""
+"""`kvnode chaos` on real nodes: a run with faults, its history and its verdict."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def chaos(*words: object, **variables: str) -> subprocess.Popen[str]:
     )
 
 
-def test_a_run_under_faults_tells_both_and_its_history_proves_its_verdict(tmp_path: Path) -> None:
+def test_chaos_run_reports_faults_and_a_verdict_that_its_history_confirms(tmp_path: Path) -> None:
     schedule, lines = tmp_path / "faults.toml", tmp_path / "history.jsonl"
     schedule.write_text(SCHEDULE)
     command = chaos(
@@ -78,7 +78,7 @@ def test_a_run_under_faults_tells_both_and_its_history_proves_its_verdict(tmp_pa
     assert verdict.is_sound
 
 
-def test_an_unsound_run_leaves_its_history_and_logs_and_says_where(
+def test_failed_chaos_run_keeps_history_and_logs_and_prints_their_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def lied_to(
@@ -102,7 +102,7 @@ def test_an_unsound_run_leaves_its_history_and_logs_and_says_where(
 
 
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-def test_an_interrupted_run_says_so_and_leaves_no_process_but_its_history(
+def test_interrupted_chaos_run_keeps_its_history_and_leaves_no_process(
     ending: signal.Signals, tmp_path: Path
 ) -> None:
     lines, folder = tmp_path / "history.jsonl", tmp_path / "cluster"
@@ -123,7 +123,7 @@ def test_an_interrupted_run_says_so_and_leaves_no_process_but_its_history(
     assert pids_with(str(folder)) == []
 
 
-def test_a_run_that_is_killed_leaves_its_history_and_nothing_else(tmp_path: Path) -> None:
+def test_killed_chaos_run_leaves_only_its_history(tmp_path: Path) -> None:
     lines, folder = tmp_path / "history.jsonl", tmp_path / "temporary"
     folder.mkdir()
     command = chaos(
@@ -143,7 +143,7 @@ def test_a_run_that_is_killed_leaves_its_history_and_nothing_else(tmp_path: Path
 
 
 def pids_with(text: str) -> list[str]:
-    """Return the processes whose command line has this in it."""
+    """Return the pids of the processes whose command line contains `text`."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -154,7 +154,7 @@ def pids_with(text: str) -> list[str]:
     return found
 
 
-def test_a_folder_that_holds_a_cluster_is_refused(tmp_path: Path) -> None:
+def test_chaos_rejects_a_directory_that_already_holds_a_cluster(tmp_path: Path) -> None:
     (tmp_path / "cluster.toml").write_text("")
     command = chaos("--data", tmp_path)
     said, complaints = command.communicate(timeout=30)

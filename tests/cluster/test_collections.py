@@ -1,4 +1,4 @@
-"""Collections on a real cluster: their keys keep what is promised of any key."""
+"""Collections on a real cluster. Their keys have the same guarantees as any other key."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_keys_in_a_collection_are_put_read_and_deleted(trio: Nodes) -> None:
         assert db.get("room:7") is None
 
 
-def test_their_sessions_go_on_elsewhere(trio: Nodes) -> None:
+def test_exported_session_reads_its_collection_writes_in_another_client(trio: Nodes) -> None:
     with trio.client() as db:
         db.collection("room:9").put("k", b"v")
         token = db.session.export()
@@ -35,7 +35,7 @@ def test_their_sessions_go_on_elsewhere(trio: Nodes) -> None:
         assert db.collection("room:9").get("k") == b"v"
 
 
-def test_their_conflicts_and_contexts_are_their_own(trio: Nodes) -> None:
+def test_collection_key_has_its_own_conflicts_and_context(trio: Nodes) -> None:
     with trio.client() as db:
         db.create_keyspace("kept", resolve="siblings")
         room = db.keyspace("kept").collection("room")
@@ -52,14 +52,14 @@ def test_their_conflicts_and_contexts_are_their_own(trio: Nodes) -> None:
         db.drop_keyspace("kept")
 
 
-def test_they_expire(trio: Nodes) -> None:
+def test_collection_key_expires(trio: Nodes) -> None:
     with trio.client() as db:
         room = db.collection("mortal")
         room.put("k", b"v", ttl=0.2)
         until(lambda: room.get("k") is None, what="an expired key")
 
 
-def test_any_language_reaches_them_by_plain_calls(trio: Nodes) -> None:
+def test_collection_keys_are_accessible_through_unary_grpc_calls(trio: Nodes) -> None:
     with trio.channel("n2") as channel:
         kv = KVStub(channel)
         entry = kv_pb2.Entry(collection=b"room:5", key=b"k")
@@ -70,8 +70,8 @@ def test_any_language_reaches_them_by_plain_calls(trio: Nodes) -> None:
         assert not kv.Get(kv_pb2.GetRequest(entry=entry)).found
 
 
-def test_nodes_that_own_nothing_of_them_send_them_on(trio: Nodes) -> None:
-    """With one copy of each key most nodes do."""
+def test_non_replica_forwards_writes_to_a_collection(trio: Nodes) -> None:
+    """With n = 1, most keys are not stored on the node that receives the request."""
     with trio.client() as db, trio.channel("n1") as channel:
         db.create_keyspace("single", n=1, r=1, w=1)
         kv = KVStub(channel)
@@ -85,7 +85,7 @@ def test_nodes_that_own_nothing_of_them_send_them_on(trio: Nodes) -> None:
         db.drop_keyspace("single")
 
 
-def test_a_range_is_told_in_order_from_either_end(trio: Nodes) -> None:
+def test_collection_range_is_returned_in_order_in_both_directions(trio: Nodes) -> None:
     with trio.client() as db:
         room = db.collection("ranged")
         room.put_many({key: key.encode() for key in KEYS})
@@ -101,7 +101,7 @@ def test_a_range_is_told_in_order_from_either_end(trio: Nodes) -> None:
         assert list(db.collection("ranger").keys()) == []
 
 
-def test_a_listing_goes_on_elsewhere_from_its_cursor(trio: Nodes) -> None:
+def test_collection_scan_resumes_from_its_cursor_in_another_client(trio: Nodes) -> None:
     with trio.client() as db:
         room = db.collection("resumed")
         room.put_many(dict.fromkeys(KEYS, b"v"))
@@ -124,7 +124,7 @@ def test_a_range_is_deleted_and_counted(trio: Nodes) -> None:
         assert room.count() == 0
 
 
-def test_event_loops_have_the_same(trio: Nodes) -> None:
+def test_async_client_scans_counts_and_deletes_collection_ranges(trio: Nodes) -> None:
     async def main() -> None:
         async with kvclient.AsyncClient(trio.seeds, timeout=10) as db:
             room = db.collection("async")

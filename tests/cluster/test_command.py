@@ -1,4 +1,4 @@
-"""The command on real nodes: what a person types, and what comes of it."""
+"""The CLI against real nodes: commands as a user types them, and their output."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def told(done: subprocess.CompletedProcess[bytes]) -> tuple[int, bytes, str]:
 
 
 class Cluster:
-    """Five nodes, and the command on them."""
+    """Five nodes, and a way to run the CLI against them."""
 
     def __init__(self, data: Path) -> None:
         self.data = data
@@ -57,7 +57,7 @@ class Cluster:
         return {node["id"]: node["state"] for node in shown["nodes"]}
 
     def is_heard(self, name: str) -> bool:
-        """Whether the others hear a node that says that it is up: until then it is suspect."""
+        """Return whether a running node is no longer suspected by its peers."""
         return self.states()[name] in {"up", "unproven"}
 
 
@@ -81,7 +81,7 @@ def everyone_is_up(cluster: Cluster) -> Iterator[None]:
     until(lambda: set(cluster.states().values()) == {"up"}, what="all nodes being up")
 
 
-def test_what_was_put_is_got_byte_by_byte(cluster: Cluster, tmp_path: Path) -> None:
+def test_get_returns_exactly_the_bytes_that_put_stored(cluster: Cluster, tmp_path: Path) -> None:
     value = bytes(range(256)) * 100
     (tmp_path / "file").write_bytes(value)
     status, out, said = cluster.run("put", "k", f"@{tmp_path / 'file'}")
@@ -92,7 +92,7 @@ def test_what_was_put_is_got_byte_by_byte(cluster: Cluster, tmp_path: Path) -> N
     assert cluster.run("get", "k") == (0, b"from stdin\n", "")
 
 
-def test_what_was_deleted_is_absent(cluster: Cluster) -> None:
+def test_get_of_a_deleted_key_reports_not_found(cluster: Cluster) -> None:
     assert cluster.run("put", "gone", "v")[0] == 0
     assert cluster.run("delete", "gone")[0] == 0
     assert cluster.run("get", "gone") == (1, b"", "kvnode: key 'gone' not found\n")
@@ -105,19 +105,19 @@ def test_a_key_is_one_record_however_often_it_is_written(cluster: Cluster) -> No
         return sum(node["records"] for node in shown["nodes"])
 
     with kvclient.Client(cluster.local.addresses) as client:
-        client.wait_converged(60)  # hints and repairs of earlier tests add records
+        client.wait_converged(60)  # Hints and repairs from earlier tests add records.
         before = records()
         client.put_many([("counted", b"%d" % number) for number in range(500)], w=3)
-    assert records() <= before + 3  # deleted ones may go meanwhile
+    assert records() <= before + 3  # Tombstones may be reaped meanwhile.
 
 
-def test_odd_keys_are_keys_like_any_other(cluster: Cluster) -> None:
+def test_keys_with_unusual_characters_can_be_written_and_read(cluster: Cluster) -> None:
     for key in ("../../etc/passwd", "a\nb", "\udcff"):
         assert told(call("put", "--data", cluster.data, "--", key, "odd"))[0] == 0
         assert told(call("get", "--data", cluster.data, "--", key))[:2] == (0, b"odd")
 
 
-def test_bad_requests_are_wrong_usage_in_the_stores_words(cluster: Cluster) -> None:
+def test_invalid_request_exits_with_the_nodes_error_in_one_line(cluster: Cluster) -> None:
     for words, line in [
         (["get", "k", "--r", "4"], "r must be 1 to 3"),
         (["put", "k", "v", "--w", "9"], "w must be 1 to 3"),
@@ -133,7 +133,7 @@ def test_bad_requests_are_wrong_usage_in_the_stores_words(cluster: Cluster) -> N
     assert (status, "1,048,576" in said, "1,048,577" in said) == (2, True, True)
 
 
-def test_a_read_goes_on_while_a_node_is_dead(cluster: Cluster) -> None:
+def test_get_succeeds_while_a_node_is_dead(cluster: Cluster) -> None:
     assert cluster.run("put", "alive", "yes")[0] == 0
     for name in ("n1", "n4"):
         assert cluster.run("kill", name)[0] == 0
@@ -144,7 +144,7 @@ def test_a_read_goes_on_while_a_node_is_dead(cluster: Cluster) -> None:
         until(partial(cluster.is_heard, name), what="being heard")
 
 
-def test_a_halted_node_is_suspect_and_reads_go_on(cluster: Cluster) -> None:
+def test_paused_node_is_shown_as_suspect_and_reads_succeed(cluster: Cluster) -> None:
     assert cluster.run("put", "alive", "still")[0] == 0
     assert cluster.run("kill", "n1", "--signal", "STOP")[0] == 0
     try:
@@ -171,7 +171,9 @@ def test_ring_and_conflicts_are_shown(cluster: Cluster) -> None:
     assert cluster.run("conflicts")[0] == 0
 
 
-def test_a_folder_loads_while_a_node_dies_and_verifies(cluster: Cluster, tmp_path: Path) -> None:
+def test_load_survives_a_node_failure_and_verify_reports_changed_files(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     for i in range(300):
         (tmp_path / f"d{i % 7}").mkdir(exist_ok=True)
         (tmp_path / f"d{i % 7}" / f"{i}").write_bytes(os.urandom(i * 20))
@@ -199,7 +201,9 @@ def test_a_folder_loads_while_a_node_dies_and_verifies(cluster: Cluster, tmp_pat
     assert lines[2].endswith(": 1 differ, 1 missing, 0 failed")
 
 
-def test_an_interrupted_load_is_quiet_and_harms_no_node(cluster: Cluster, tmp_path: Path) -> None:
+def test_interrupted_load_prints_one_line_and_harms_no_node(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     for i in range(5_000):
         (tmp_path / f"{i:04}").touch()
     pids = cluster.local.pids()
@@ -231,7 +235,7 @@ def test_a_killed_nodes_disk_holds_what_it_acknowledged(cluster: Cluster) -> Non
 
 
 def refused(cluster: Cluster, folder: Path, node: str = "n1", **more: str) -> str:
-    """Return the words of a node that must not come up."""
+    """Start a node that must fail to start, and return its error message."""
     flags = [word for name, value in more.items() for word in (f"--{name}", value)]
     where = ("--config", cluster.data / "cluster.toml", "--data", folder)
     status, _, said = told(call("serve", "--node", node, *where, *flags))
@@ -239,7 +243,7 @@ def refused(cluster: Cluster, folder: Path, node: str = "n1", **more: str) -> st
     return said
 
 
-def test_a_folder_that_cannot_be_a_nodes_is_refused_in_one_line(
+def test_serve_rejects_an_unusable_data_directory_in_one_line(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     running = cluster.local.nodes["n1"].folder
@@ -264,7 +268,9 @@ def test_a_folder_that_cannot_be_a_nodes_is_refused_in_one_line(
     assert "cluster" in refused(cluster, other)
 
 
-def test_what_a_node_cannot_be_is_refused_in_one_line(cluster: Cluster, tmp_path: Path) -> None:
+def test_serve_rejects_unknown_node_id_or_unusable_address_in_one_line(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     fresh = tmp_path / "fresh"
     assert "n9" in refused(cluster, fresh, node="n9")
     port = cluster.local.nodes["n1"].port
@@ -283,8 +289,8 @@ def test_a_cluster_without_its_key_is_refused_in_one_line(cluster: Cluster, tmp_
     assert b"cluster.key is missing" in done.stderr
 
 
-def test_five_nodes_get_ready_and_up_tells_after_how_long(tmp_path: Path) -> None:
-    """In a soak, on a machine that does nothing else, that is under three seconds."""
+def test_up_starts_five_nodes_and_reports_the_startup_time(tmp_path: Path) -> None:
+    """In a soak, on an idle machine, startup must take at most three seconds."""
     done = call("up", "--nodes", 5, "--base-port", free_base(5), "--data", tmp_path, "--detach")
     assert LocalCluster.open(tmp_path).stop() == 0
     (line,) = (one for one in done.stdout.splitlines() if one.startswith(b"5 nodes ready in "))

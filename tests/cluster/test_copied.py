@@ -1,4 +1,4 @@
-"""A copy of a running cluster's folder is not that cluster: no command given for it reaches one."""
+"""Commands run on a copy of a running cluster's directory must not reach that cluster."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ COPY = "is a copy of the running cluster's directory"
 
 @pytest.fixture
 def copied(cluster: Callable[..., Nodes]) -> tuple[Nodes, Path]:
-    """Give a running cluster, and a copy that was made of its folder meanwhile."""
+    """Provide a running cluster, and a copy of its directory taken while it was running."""
     nodes = cluster()
     with nodes.client() as client:
         client.put("k", b"v")
     copy = nodes.local.directory.with_name("copy")
-    for name in nodes.ids:  # as a snapshot of the disk: no file goes while it is copied
+    for name in nodes.ids:  # Pause the nodes, so that no file is deleted during the copy.
         nodes.local.signal(name, signal.SIGSTOP)
     shutil.copytree(nodes.local.directory, copy)
     for name in nodes.ids:
@@ -31,7 +31,9 @@ def copied(cluster: Callable[..., Nodes]) -> tuple[Nodes, Path]:
     return nodes, copy
 
 
-def test_a_copy_commands_nothing_of_the_cluster_that_runs(copied: tuple[Nodes, Path]) -> None:
+def test_commands_on_a_copied_directory_do_not_affect_the_running_cluster(
+    copied: tuple[Nodes, Path],
+) -> None:
     nodes, copy = copied
     before = nodes.local.pids()
     assert nodes.run("down", data=copy) == (0, "no node was running\n")
@@ -49,7 +51,7 @@ def test_a_copy_commands_nothing_of_the_cluster_that_runs(copied: tuple[Nodes, P
         assert client.get("k") == b"v"
 
 
-def test_a_copy_lives_on_its_own_once_the_first_one_is_down(copied: tuple[Nodes, Path]) -> None:
+def test_copied_cluster_starts_once_the_original_is_stopped(copied: tuple[Nodes, Path]) -> None:
     nodes, copy = copied
     nodes.stop()
     moved = copy.rename(copy.with_name("moved"))

@@ -1,4 +1,4 @@
-"""Counters on real nodes: killed one after another while many count, and none counts twice."""
+"""Counters on real nodes: no increment is lost or counted twice when a node is killed."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def test_each_increment_counts_once_while_nodes_are_killed(survivors: Nodes) -> 
         assert [db.incr("calls", ttl=60) for _ in range(2)] == [1, 2]
         assert 0 < (db.ttl("calls") or 0) <= 60
         db.incr("window", ttl=0.2)
-        while db.get_count("window"):  # it ends
+        while db.get_count("window"):  # Wait for the counter to expire.
             pass
         assert db.incr("window", ttl=60) == 1
 
 
 async def counting(nodes: Nodes) -> int:
-    """Have workers of several clients count while a node dies; return how much they have added."""
+    """Increment from several clients while a node is killed, and return the total added."""
 
     async def work(db: kvclient.AsyncClient) -> int:
         for _ in range(_EACH):

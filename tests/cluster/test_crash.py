@@ -1,8 +1,8 @@
-"""Nothing that a node acknowledged is missing on its disk, after a kill and after a power cut.
+"""Every write that a node acknowledged is on its disk after a kill and after a power cut.
 
-A killed process loses nothing that reached the page cache, so a kill alone cannot show a missing
-sync: the power-cut tests take from each log what no sync covered, or part of it
-(tests/support/powercut.py), and one shows that they would catch a node that does not sync.
+A killed process loses nothing that reached the page cache, so a kill alone cannot reveal a missing
+sync. The power-cut tests therefore remove some or all of the unsynced tail of each log
+(tests/support/powercut.py). One test confirms that this catches a node that does not sync.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ Cluster = Callable[..., Nodes]
 
 _ROUNDS = scaled(6, soak=200)
 _PATIENT = "\n[limits]\nperiodic_sync_ms = 60000\n"
-"""Only what somebody waits for is synced: no later sync hides a missing one."""
+"""Settings that delay the periodic sync, so that it cannot hide a missing sync."""
 
 _REST_S = 60.0
 _SOON_S = 2.0
-"""Where all nodes die, the writes under way may as well give up."""
+"""A short client timeout, so that writes in flight fail soon after all nodes are killed."""
 
 
 @pytest.mark.timeout(scaled(300, soak=1_800))
@@ -55,7 +55,7 @@ def test_a_kill_under_load_loses_nothing_that_was_acknowledged(cluster: Cluster)
 
 
 def check_new(nodes: Nodes, name: str, writers: Writers, checked: set[bytes]) -> None:
-    """Check what a dead node has acknowledged since it was last checked."""
+    """Check that a dead node's store has the writes that it acknowledged since the last check."""
     promised = acked_by(name, writers.acked)
     new = {key: value for key, value in promised.items() if key not in checked}
     assert missing_on(nodes.store(name), new) == []
@@ -96,8 +96,10 @@ def test_a_node_that_does_not_sync_is_caught_by_a_power_cut_and_not_by_a_kill(
 
 
 @pytest.mark.slow
-def test_what_an_older_log_has_lost_is_mended_and_dropped_by_nobody(cluster: Cluster) -> None:
-    # Row 37: a second log has just begun, and is whole; the older one loses its unsynced end.
+def test_writes_lost_from_an_older_log_are_repaired_and_kept_on_all_replicas(
+    cluster: Cluster,
+) -> None:
+    # A second log has just been opened and stays intact. The older one loses its unsynced tail.
     nodes = cluster(program=program("behind"))
     folder, store = nodes.node("n1").folder, nodes.store("n1")
     trouble_of(folder).touch()
@@ -122,21 +124,21 @@ def test_what_an_older_log_has_lost_is_mended_and_dropped_by_nobody(cluster: Clu
 
 
 def _keys_of_few_partitions() -> Iterator[bytes]:
-    """Yield keys of which each batch of writes touches all partitions."""
+    """Yield keys from only four partitions, so that every batch of writes touches all four."""
     for number in itertools.count():
         key = b"k%07d" % number
         if partition_of_key(encode_key("default", key), 8) < 4:
             yield key
 
 
-# ---- row 21: the end of a log, and its middle --------------------------------------------------
+# ---- damage at the end and in the middle of a log ------------------------------------------------
 
 _TORN = (200).to_bytes(2, "little").join((b"csum", b"\x01" + bytes(50)))
-"""The first part of a log record that says it has 200 bytes."""
+"""The beginning of a log record whose header announces 200 bytes."""
 
 
 _KEEPS_DOUBTS = "\n[limits]\nexchange_grace_ms = 60000\n"
-"""No exchange mends what differs while the test looks."""
+"""Settings that keep anti-entropy from repairing anything during the test."""
 
 
 @pytest.fixture
@@ -146,11 +148,13 @@ def doubtful(cluster: Cluster) -> Nodes:
 
 
 def fill_and_kill(nodes: Nodes, victim: str) -> dict[str, bytes]:
-    """Have a node die with everything in its log; return what that is."""
+    """Write some keys and kill a node while they are only in its log. Return the keys and
+    values.
+    """
     written = {f"key{number}": f"{number} of {victim} ".encode() * 20 for number in range(300)}
     pairs = list(written.items())
     with nodes.client() as client:
-        for start in range(0, len(pairs), 10):  # not all in one record of the log
+        for start in range(0, len(pairs), 10):  # Spread the keys over many log records.
             client.put_many(dict(pairs[start : start + 10]))
     nodes.kill(victim)
     return written
@@ -163,7 +167,7 @@ def check_there(nodes: Nodes, name: str, written: dict[str, bytes]) -> None:
 
 
 @pytest.mark.slow
-def test_a_torn_end_of_the_log_is_dropped_and_told_and_raises_no_doubt(doubtful: Nodes) -> None:
+def test_torn_log_tail_is_dropped_and_logged_and_the_node_stays_proven(doubtful: Nodes) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n2")
     log = newest(nodes.store("n2"), "*.log")
     with log.open("ab") as file:
@@ -176,7 +180,7 @@ def test_a_torn_end_of_the_log_is_dropped_and_told_and_raises_no_doubt(doubtful:
 
 
 @pytest.mark.slow
-def test_after_a_bit_flips_inside_a_synced_log_nothing_is_silently_gone(doubtful: Nodes) -> None:
+def test_bit_flip_in_a_synced_log_is_reported_and_loses_no_data(doubtful: Nodes) -> None:
     nodes, written = doubtful, fill_and_kill(doubtful, "n3")
     log = newest(nodes.store("n3"), "*.log")
     flip_bit(log, log.stat().st_size * 3 // 4)

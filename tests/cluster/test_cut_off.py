@@ -1,5 +1,6 @@
-"""Nodes that are cut off from one another: who still answers, how soon the others refuse, and that
-they agree again afterwards."""
+"""Network partitions: which nodes still accept writes, how fast the others fail, and
+convergence.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +28,15 @@ from tests.support.wire import Refusal, call
 pytestmark = pytest.mark.slow
 
 _KEYS = scaled(16, soak=40)
-"""How many each shape of a partition has for itself."""
+"""The number of keys for each shape of network partition."""
 _DEADLINE_S = 20.0
 _SOON_S = 5.0
-"""Generous: a refusal takes milliseconds. What waits for its deadline takes four times as long."""
+"""A generous bound, since a rejection takes milliseconds. It is a quarter of the deadline."""
 
 Reached = Mapping[str, frozenset[str]]
 
 
-# ---- 32: partitions ---------------------------------------------------------------------------
+# ---- network partitions --------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -46,14 +47,14 @@ def _five() -> Iterator[Cluster]:
 
 @pytest.fixture
 def five(_five: Cluster) -> Cluster:
-    """Give five nodes that all reach each other, whatever the last test left cut."""
+    """Provide five fully connected nodes, healing any partition that the last test left."""
     _five.heal()
     _five.wait_linked()
     return _five
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_partition_costs_only_those_without_a_quorum_and_ends_in_one_view(
+def test_network_partition_fails_only_writes_without_a_quorum_and_then_converges(
     five: Cluster, shape: str
 ) -> None:
     cluster, keys = five, [f"{shape} {number}" for number in range(_KEYS)]
@@ -82,20 +83,20 @@ def test_a_partition_costs_only_those_without_a_quorum_and_ends_in_one_view(
 
 
 async def converged(cluster: Cluster, keys: Sequence[str]) -> bool:
-    """Wait until the owners of every key agree; return whether they came to."""
+    """Wait for the replicas of every key to agree, and return whether they did."""
     places = [(keyspace, key) for keyspace in ("strict", "default") for key in keys]
     async with cluster.async_client(session=False) as db:
         return await wait_converged(db, places, _DEADLINE_S) is not None
 
 
 Answer = tuple[kv_pb2.PutResponse | Refusal, float]
-"""What a node answered to a put, and after how many seconds."""
+"""A node's response to a put, and its latency in seconds."""
 
 
 def write_everywhere(
     nodes: Mapping[str, grpc.Channel], keyspace: str, keys: Sequence[str]
 ) -> dict[tuple[str, str], Answer]:
-    """Put every key at every node, one after another, each time with the node's own value."""
+    """Put every key through every node in turn, with a different value for each node."""
     found: dict[tuple[str, str], Answer] = {}
     for node, channel in nodes.items():
         for key in keys:
@@ -109,9 +110,10 @@ def write_everywhere(
 
 
 def reaches_quorum(node: str, owners: frozenset[str], reached: Reached) -> bool | None:
-    """Tell whether a node can have a strict write acknowledged; None if that is up to chance.
+    """Return whether a strict write through a node reaches a quorum, or None if it depends on
+    chance.
 
-    One that is no owner leaves it to an owner that it reaches, whichever that is.
+    A node that is not a replica forwards the write to any replica that it can reach.
     """
     heirs = [node] if node in owners else sorted(owners & reached[node])
     able = {len(owners & reached[heir]) >= 2 for heir in heirs} or {False}
@@ -119,7 +121,7 @@ def reaches_quorum(node: str, owners: frozenset[str], reached: Reached) -> bool 
 
 
 def assert_fit(answer: Answer, *, can: bool | None, why: str) -> None:
-    """Assert that a put was acknowledged, or was refused as certainly nowhere, and soon."""
+    """Assert that a put succeeded or failed with UNAVAILABLE, as `can` predicts, and quickly."""
     said, took_s = answer
     assert can is None or isinstance(said, Refusal) != can, (why, said)
     soak_bound(f"seconds for a put of {why}", took_s, at_most=_SOON_S)
@@ -130,7 +132,7 @@ def assert_fit(answer: Answer, *, can: bool | None, why: str) -> None:
 def possible(
     answers: Mapping[tuple[str, str], Answer], key: str, *, is_last: bool
 ) -> Sequence[bytes | None]:
-    """Return what may be read of a key: one of the values that were acknowledged, or the last."""
+    """Return the values that a read may return: any acknowledged one, or only the last."""
     acked: list[bytes | None] = [
         f"{name} by {node}".encode()
         for (node, name), (said, _) in answers.items()
@@ -140,7 +142,7 @@ def possible(
 
 
 def view(channel: grpc.Channel, keyspace: str, keys: Sequence[str]) -> tuple[bytes | None, ...]:
-    """Return what a node reads of every key, all owners asked."""
+    """Return the value of every key, read through one node with r = 3."""
     found: list[bytes | None] = []
     for key in keys:
         request = kv_pb2.GetRequest(keyspace=keyspace, key=key.encode(), r=3)
@@ -152,7 +154,7 @@ def view(channel: grpc.Channel, keyspace: str, keys: Sequence[str]) -> tuple[byt
 
 @contextmanager
 def channels(cluster: Cluster) -> Iterator[dict[str, grpc.Channel]]:
-    """Open a channel to each node, that asks no other."""
+    """Open a raw channel to each node, so that no request fails over to another node."""
     opened = {name: grpc.insecure_channel(cluster.node(name).address) for name in cluster.ids}
     try:
         yield opened
@@ -162,7 +164,7 @@ def channels(cluster: Cluster) -> Iterator[dict[str, grpc.Channel]]:
 
 
 def owners_of(cluster: Cluster, keys: Sequence[str]) -> dict[str, frozenset[str]]:
-    """Return the owners of every key, the same in both keyspaces if they hash alike."""
+    """Return the primary replicas of every key in the strict keyspace."""
     with cluster.client() as db:
         strict = db.keyspace("strict")
         found: dict[str, frozenset[str]] = {}
@@ -175,14 +177,16 @@ def owners_of(cluster: Cluster, keys: Sequence[str]) -> dict[str, frozenset[str]
 
 
 def reach(ids: Sequence[str], shape: str) -> Reached:
-    """Return whom each node reaches under a partition, itself included."""
+    """Return the nodes that each node can reach in a network partition, including itself."""
     cut = set(flows_cut(ids, groups_of(shape, ids)))
     return {x: frozenset(y for y in ids if (x, y) not in cut) for x in ids}
 
 
 def wait_noticed(cluster: Cluster, reached: Reached) -> None:
-    """Wait until every node knows whom it no longer reaches: who is merely suspect is still asked,
-    and a put that waits for it is uncertain."""
+    """Wait until every node considers its unreachable peers down.
+
+    A peer that is only suspect still gets requests, and a put that waits for it ends as uncertain.
+    """
     nodes = set(cluster.ids)
     with cluster.client(session=False) as db:
 
@@ -197,10 +201,10 @@ def wait_noticed(cluster: Cluster, reached: Reached) -> None:
         until(is_noticed, what="noticing the partition")
 
 
-# ---- 20: a cut one way ------------------------------------------------------------------------
+# ---- a link that is cut in one direction ---------------------------------------------------------
 
 
-def test_a_one_way_cut_is_noticed_by_both_ends_with_few_changes_and_costs_nothing() -> None:
+def test_one_way_cut_is_detected_at_both_ends_without_flapping_or_failed_requests() -> None:
     seconds = lasting(6, soak_s=150)
     load = Load(
         workloads=("mixed", "register"),

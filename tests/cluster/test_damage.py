@@ -1,7 +1,7 @@
-"""Disks that lie, fill up or fail, under real nodes: clients never get a wrong byte or a false no.
+"""Corrupt, full and failing disks never give a client wrong data or a false "not found".
 
-What a damaged store yields is tried with many more places in tests/unit/storage/test_rebuild.py;
-here are whole nodes, with clients that ask them.
+These tests use real nodes and clients. tests/unit/storage/test_rebuild.py tries many more kinds of
+damage on the store alone.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ pytestmark = pytest.mark.slow
 Cluster = Callable[..., Nodes]
 
 _PARTS = 2
-"""Of the test of spoilt stores: as many as CI runs at a time, since each starts a cluster."""
+"""The corruption test has as many parts as CI has workers, because each part starts a cluster."""
 _PLACES = scaled(6, soak=100)
-"""In each part."""
+"""The number of corruptions that each part tries."""
 _KEYS = [f"key{number}" for number in range(400)]
 
 
 def value_of(key: str) -> bytes:
-    # A few are large: their files are damaged like others.
+    # A few values are large, so that there are blob files to damage too.
     return f"value of {key} ".encode() * (4_000 if key.endswith("77") else 20)
 
 
@@ -52,7 +52,7 @@ def fill(nodes: Nodes) -> None:
 
 
 def stopped(nodes: Nodes) -> Path:
-    """Stop n3, which writes everything into tables; return a copy of its folder."""
+    """Stop n3, which flushes all data to table files, and return a copy of its data directory."""
     nodes.stop("n3")
     assert max(table.stat().st_size for table in nodes.store("n3").glob("*.sst")) > 10_000
     copy = nodes.local.directory / "whole"
@@ -61,19 +61,19 @@ def stopped(nodes: Nodes) -> Path:
 
 
 def check_reads(client: kvclient.Client) -> None:
-    """Have n3 coordinate a read of each key, of one replica: often itself."""
+    """Read every key with r = 1, so that the damaged node often answers alone."""
     assert client.get_many(_KEYS, r=1) == [value_of(key) for key in _KEYS]
 
 
-# ---- row 22: one bit, or the end of a file -----------------------------------------------------
+# ---- flipped bits and truncated files ------------------------------------------------------------
 
 _SPOILT = ("*.sst", "*.blob", "*.log", "MANIFEST-*", "CURRENT")
 
 
 def spoil(store: Path, chance: random.Random) -> str:
-    """Flip one bit, or cut a file, anywhere in a store; return what was done."""
+    """Flip one bit or truncate one file at random in a store, and return a description."""
     found = (file for kind in _SPOILT for file in store.glob(kind))
-    # Large and small files alike: a manifest is as good a place as a table.
+    # Choose regardless of size, so that a manifest is as likely as a table.
     file = chance.choice(sorted(file for file in found if file.stat().st_size))
     at = chance.randrange(file.stat().st_size)
     if chance.random() < 0.3:
@@ -85,7 +85,7 @@ def spoil(store: Path, chance: random.Random) -> str:
 
 @pytest.mark.timeout(scaled(300, soak=3_600))
 @pytest.mark.parametrize("part", range(_PARTS))
-def test_a_spoilt_store_yields_no_wrong_byte_and_no_false_absence(
+def test_corrupt_store_never_returns_wrong_data_or_a_false_not_found(
     cluster: Cluster, part: int
 ) -> None:
     chance = random.Random(seeds.derive(seeds.run_seed(), f"spoilt {part}"))
@@ -99,8 +99,8 @@ def test_a_spoilt_store_yields_no_wrong_byte_and_no_false_absence(
         nodes.local.start(["n3"])
         if (failed := nodes.local.wait_ready(["n3"])) != {}:
             assert "n3" in failed, what
-            continue  # it refused to start, saying why
-        # It may meet the damage, and begin anew, just when it is asked for the topology.
+            continue  # The node refused to start, and gave a reason.
+        # n3 may find the damage and restart just as the client requests the topology.
         with nodes.client("n3", "n1", "n2") as client:
             check_reads(client)
         nodes.kill("n3")
@@ -109,7 +109,7 @@ def test_a_spoilt_store_yields_no_wrong_byte_and_no_false_absence(
         assert "Traceback" not in log, what
 
 
-def test_a_bad_block_that_a_read_meets_has_the_store_rebuilt_under_the_same_pid(
+def test_read_of_a_corrupt_block_rebuilds_the_store_under_the_same_pid(
     cluster: Cluster,
 ) -> None:
     nodes = cluster()
@@ -138,7 +138,7 @@ def test_a_bad_block_that_a_read_meets_has_the_store_rebuilt_under_the_same_pid(
     assert not (folder / "store.old").exists(), "it is not needed any more"
 
 
-def test_a_node_that_lost_its_store_whole_becomes_equal_to_its_peers(cluster: Cluster) -> None:
+def test_node_whose_whole_store_is_unreadable_catches_up_from_its_peers(cluster: Cluster) -> None:
     nodes = cluster()
     fill(nodes)
     stopped(nodes)
@@ -155,17 +155,17 @@ def test_a_node_that_lost_its_store_whole_becomes_equal_to_its_peers(cluster: Cl
     assert missing_on(nodes.store("n3"), {key.encode(): value_of(key) for key in _KEYS}) == []
 
 
-# ---- row 23: no room ---------------------------------------------------------------------------
+# ---- full disks ----------------------------------------------------------------------------------
 
 
 def put_at(nodes: Nodes, name: str, **fields: Any) -> Any:
-    """Put a key by way of this node; return what it says."""
+    """Put a key through this node, and return the response."""
     with nodes.channel(name) as channel:
         return call(channel, "KV/Put", kv_pb2.PutRequest(key=b"k", value=b"v", **fields))
 
 
 def takes_part(nodes: Nodes, name: str) -> bool:
-    """Return whether a node takes a put that all owners are asked to take."""
+    """Return whether a node accepts a put with w = 3."""
     answer = put_at(nodes, name, w=3)
     if not isinstance(answer, Refusal):
         return True
@@ -176,7 +176,7 @@ def takes_part(nodes: Nodes, name: str) -> bool:
 
 
 @pytest.mark.root
-def test_a_full_disk_refuses_puts_there_and_nothing_else_and_recovers_when_freed(
+def test_full_disk_rejects_only_puts_on_that_node_and_recovers_when_freed(
     cluster: Cluster,
 ) -> None:
     nodes = cluster(start=False, settings=PATIENT)
@@ -215,7 +215,7 @@ def check_full_disk(nodes: Nodes, ballast: Path) -> None:
 
 
 def check_what_goes_on(nodes: Nodes) -> None:
-    """Reads and deletes, with n3 taking part."""
+    """Check that n3 still takes part in reads and deletes."""
     with nodes.client("n3") as there:
         check_reads(there)
     with nodes.channel("n3") as channel:
@@ -238,7 +238,7 @@ def _free(folder: Path) -> int:
 
 
 @pytest.mark.parametrize("trouble", ["crowded", "stalled"])
-def test_a_node_that_can_store_nothing_fails_no_operation_and_takes_part_again(
+def test_node_that_cannot_write_fails_no_client_request_and_recovers(
     cluster: Cluster, trouble: str
 ) -> None:
     nodes = cluster(5, program=program(trouble))
@@ -263,11 +263,11 @@ def test_a_node_that_can_store_nothing_fails_no_operation_and_takes_part_again(
         assert client.get_many(acked, r=3) == [one.value for one in acked.values()]
 
 
-# ---- row 24: a sync that fails -----------------------------------------------------------------
+# ---- failed syncs --------------------------------------------------------------------------------
 
 
 @pytest.mark.skipif(not syncfault.is_supported(), reason=syncfault.NEEDED)
-def test_a_failed_sync_acknowledges_nothing_ends_the_node_and_its_peers_go_on(
+def test_failed_sync_stops_the_node_without_an_ack_while_its_peers_keep_serving(
     cluster: Cluster,
 ) -> None:
     nodes = cluster(program=program("failing"))
@@ -296,16 +296,16 @@ def test_a_failed_sync_acknowledges_nothing_ends_the_node_and_its_peers_go_on(
         assert client.get_many(writers.acked) == [one.value for one in writers.acked.values()]
 
 
-# ---- row 8: a record whose checksum is wrong ---------------------------------------------------
+# ---- records with a wrong checksum ---------------------------------------------------------------
 
 
-def test_a_record_with_a_wrong_byte_is_brought_back_from_its_other_owners(
+def test_corrupt_record_is_repaired_from_the_other_replicas(
     cluster: Cluster,
 ) -> None:
     nodes = cluster()
     fill(nodes)
     nodes.stop("n3")
-    (nodes.node("n3").folder / "clean-stop").unlink()  # else the seal would tell of our change
+    (nodes.node("n3").folder / "clean-stop").unlink()  # Otherwise it would reveal the edit.
     place, engine = encode_key("default", b"key7"), open_engine(nodes.store("n3"))
     (data,) = engine.multi_get(Family.RECORDS, [place])
     assert isinstance(data, bytes)
@@ -329,4 +329,4 @@ def answers_from_all(client: kvclient.Client) -> bool:
     try:
         return client.get("key7", r=3, timeout=1.0) == value_of("key7")
     except kvclient.KVError:
-        return False  # n3 abstains: two of three, where all are wanted
+        return False  # n3 abstains, so only two of the three replicas respond.

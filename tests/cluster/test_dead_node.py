@@ -1,4 +1,4 @@
-"""A node that dies costs the requests in flight milliseconds, and not one of them fails."""
+"""When a node dies, the requests in flight are delayed by milliseconds, and none fails."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WORST_S = 2.0
 
 
 class Run:
-    """What became of the operations so far."""
+    """A workload, and the results of its operations so far."""
 
     def __init__(self, client: kvclient.AsyncClient) -> None:
         self.client = client
@@ -32,7 +32,7 @@ class Run:
         self._is_reached = asyncio.Event()
 
     async def work(self, number: int) -> None:
-        """Put and get one key in turn until all is over."""
+        """Alternately put and get one key until the run ends."""
         key, count = f"key{number}", 0
         while not self.is_over:
             count += 1
@@ -55,13 +55,13 @@ class Run:
             self.worst_s = max(self.worst_s, time.monotonic() - began)
 
     async def reach(self, count: int) -> None:
-        """Wait until so many operations are done."""
+        """Wait until `count` operations have finished."""
         self._goal, self._is_reached = count, asyncio.Event()
         async with asyncio.timeout(60):
             await self._is_reached.wait()
 
 
-def test_a_death_under_two_hundred_requests_fails_none_of_them(
+def test_killing_a_node_fails_none_of_two_hundred_concurrent_requests(
     survivors: Nodes, record_testsuite_property: Callable[[str, object], None]
 ) -> None:
     nodes = survivors
@@ -87,7 +87,9 @@ async def killing(nodes: Nodes) -> Run:
 
 
 @pytest.mark.parametrize("victim", ["n1", "n3"])
-def test_a_single_request_after_a_death_is_answered_at_once(survivors: Nodes, victim: str) -> None:
+def test_sequential_reads_after_a_node_is_killed_succeed_without_delay(
+    survivors: Nodes, victim: str
+) -> None:
     nodes = survivors
     with nodes.client() as client:
         for number in range(50):

@@ -1,4 +1,4 @@
-"""Reads in one hop: none is stale while nodes are killed, and at rest all are made so."""
+"""Direct (one-hop) reads are never stale while nodes are killed, and all idle reads are direct."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ pytestmark = pytest.mark.slow
 
 _KEYS = 24
 _READS = 1_500
-"""Between one kill and the next."""
+"""The number of reads between two kills or restarts."""
 
 
 class Run:
-    """Some clients put rising numbers, and another, who knows of none of them, reads them."""
+    """One client writes increasing numbers, and an independent client reads them."""
 
     def __init__(self, writer: kvclient.AsyncClient, reader: kvclient.AsyncClient) -> None:
         self.writer, self.reader = writer, reader
@@ -57,7 +57,7 @@ def test_no_read_is_stale_while_nodes_are_killed_and_come_back(survivors: Nodes)
     assert run.stale == []
     in_one_hop = run.reader.metrics.direct
     print(f"{in_one_hop} of {run.reads} reads in one hop")
-    # Some meet a write that is under way: the slower the machine, the more.
+    # Some reads coincide with a write in flight, and more do on a slower machine.
     assert in_one_hop > 0
     soak_bound("share of reads in one hop", in_one_hop / run.reads, at_least=0.1)
 
@@ -82,15 +82,15 @@ async def killing(nodes: Nodes) -> Run:
         return run
 
 
-def test_where_owners_hold_the_same_every_read_takes_one_hop(
+def test_every_read_takes_one_hop_when_replicas_agree(
     survivors: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(direct_reads, "LATE_S", 60.0)  # nobody is late, however busy the machine
+    monkeypatch.setattr(direct_reads, "LATE_S", 60.0)  # No reply counts as late on a busy machine.
     assert asyncio.run(at_rest(survivors)) == [_KEYS] * 50
 
 
 async def at_rest(nodes: Nodes) -> list[int]:
-    """Read all keys again and again; return how many each time in one hop."""
+    """Read all keys repeatedly, and return the number of one-hop reads in each round."""
     patient = kvclient.Bounds(silence_ms=60_000, hedge_share=0, hedge_burst=0)
     async with kvclient.AsyncClient(nodes.seeds, timeout=20.0, session=False, bounds=patient) as db:
         keys = [f"still{number}" for number in range(_KEYS)]
@@ -103,6 +103,6 @@ async def at_rest(nodes: Nodes) -> list[int]:
         await db.put_many([(key, b"v") for key in keys])
         await db.wait_converged(20)
         async with asyncio.timeout(20):
-            while await read_all() < _KEYS:  # until it is linked with all nodes
+            while await read_all() < _KEYS:  # Wait until the client is connected to all nodes.
                 pass
         return [await read_all() for _ in range(50)]

@@ -1,4 +1,4 @@
-"""Rows out of a cluster and back in, as a user types it."""
+"""The export, import, load and save commands against a real cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.nodes import Nodes
 TABLE = "Customers;;\r\n\r\nKey;Value;Expires\r\nuser:1;Ada;\r\nuser:2;'007;2100-01-01T00:00Z\r\n"
 
 
-def test_a_table_that_a_spreadsheet_saved_comes_in(trio: Nodes, tmp_path: Path) -> None:
+def test_import_reads_a_csv_file_saved_by_a_spreadsheet(trio: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "customers.csv"
     file.write_bytes(TABLE.encode("utf-16"))
 
@@ -26,7 +26,7 @@ def test_a_table_that_a_spreadsheet_saved_comes_in(trio: Nodes, tmp_path: Path) 
         assert client.get_many(["user:1", "user:2"]) == [b"Ada", b"007"]
 
 
-def test_nothing_of_a_file_with_a_bad_line_comes_in(trio: Nodes, tmp_path: Path) -> None:
+def test_import_stores_nothing_from_a_file_with_a_bad_line(trio: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     file.write_text('{"key": "good", "value": "1"}\n{"key": "bad", "value": null}\n')
 
@@ -39,7 +39,7 @@ def test_nothing_of_a_file_with_a_bad_line_comes_in(trio: Nodes, tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv", "rows.tsv"])
-def test_what_was_exported_comes_in_as_it_was(trio: Nodes, tmp_path: Path, name: str) -> None:
+def test_export_then_import_reproduces_the_rows(trio: Nodes, tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     with trio.client() as client:
         client.create_keyspace(name[5:], ttl=500)
@@ -113,7 +113,7 @@ def test_an_export_follows_a_link_keeps_the_mode_and_writes_into_a_pipe(trio, tm
     assert (tmp_path / "secret").stat().st_mode & 0o777 == 0o600
 
 
-def test_files_come_back_as_they_were_loaded(trio: Nodes, tmp_path: Path) -> None:
+def test_load_then_save_reproduces_the_files(trio: Nodes, tmp_path: Path) -> None:
     folder = tmp_path / "in"
     (folder / "sub").mkdir(parents=True)
     (folder / "large").write_bytes(os.urandom(1_200_000))

@@ -1,4 +1,4 @@
-"""What begins as a fork is what it would be, had it begun by itself."""
+"""A process from the fork server behaves like one that was started normally."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ KVNODE = (sys.executable, "-m", "kvnode.cli.main")
 
 
 def said(words: tuple[str, ...], **more: str) -> tuple[int, str, str]:
-    """Run a command; return its status and what it says on both streams."""
+    """Run a command, and return its exit status, standard output and standard error."""
     done = subprocess.run(
         [*KVNODE, *words], env=environment(**more), capture_output=True, text=True, check=False
     )
@@ -30,12 +30,14 @@ def said(words: tuple[str, ...], **more: str) -> tuple[int, str, str]:
 @pytest.mark.parametrize(
     "words", [("--version",), ("config", "--defaults"), ("get",), ("no-command",), ()]
 )
-def test_a_command_says_and_ends_as_ever(words: tuple[str, ...]) -> None:
-    # A variable that Python itself reads: no fork may stand for this one.
+def test_forked_command_has_the_same_output_and_exit_status(words: tuple[str, ...]) -> None:
+    # Setting a variable that Python itself reads forces a normal start.
     assert said(words) == said(words, PYTHONHASHSEED="1")
 
 
-def test_a_node_is_our_own_child_in_a_session_of_its_own(cluster: Callable[..., Nodes]) -> None:
+def test_forked_node_is_a_child_of_the_test_and_leads_its_own_session(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = cluster(1)
     pid = nodes.pid("n1")
     assert b"forkserver" in Path(f"/proc/{pid}/cmdline").read_bytes()

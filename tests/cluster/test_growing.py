@@ -1,9 +1,9 @@
-"""A cluster that changes while it serves and suffers: no operation fails, nothing is lost.
+"""Topology changes under load and faults fail no operation and lose no data.
 
-Nodes join, leave, take each other's place and weigh more for a while, a keyspace comes and goes,
-and one node at a time is killed, paused or cut off. At the end each store holds what its node owns.
-Short here; for ten minutes, at the full rate and with a bound on the worst operation in
-`python -m tests.soak changes`.
+Nodes join, leave, are replaced and change weight, a keyspace is created and dropped, and one node
+at a time is killed, paused or isolated. At the end each store holds only its node's partitions. CI
+runs a short version. `python -m tests.soak changes` runs for ten minutes at the full rate, with a
+bound on the worst latency.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ pytestmark = pytest.mark.slow
 
 _WORST_MS = 1_000
 _LEAST_A_SECOND = 1_000
-"""Both of a soak, on a machine that does nothing else."""
+"""These two bounds apply only in a soak, on an idle machine."""
 _CALLERS = 108
-"""They take all that two processors give. More would mostly wait for one another: at a thousand
-operations a second, each caller adds a millisecond to the mean (Little's law)."""
+"""Enough callers to saturate two CPUs. More would mostly queue: at a thousand operations a second,
+each caller adds a millisecond to the mean latency (Little's law).
+"""
 
 SHORT = (
     Fault(at_s=0.2, kind="replace", nodes=("n2", "n5"), for_s=1.0),
@@ -49,7 +50,7 @@ def faults_of(ids: tuple[str, ...], seed: int, seconds: float) -> list[Fault]:
 
 
 def misplaced(cluster: Cluster) -> str:
-    """Return what keeps each store from holding what its node owns, and no more."""
+    """Return "" if every store holds only its node's partitions, and otherwise the reason."""
     known = admin_rpc.topology(cluster.seeds.split(","))
     assert known is not None
     topology = decode_topology(known)
@@ -66,7 +67,7 @@ def misplaced(cluster: Cluster) -> str:
 
 
 @pytest.mark.timeout(1_800)
-def test_changes_among_faults_cost_no_operation_and_no_data() -> None:
+def test_topology_changes_during_faults_fail_no_operation_and_lose_no_data() -> None:
     seed = derive(run_seed(), "changes")
     seconds = lasting(3, soak_s=600)
     load = Load(

@@ -1,5 +1,5 @@
-"""Writes for owners that are dead or cut off: kept, shown, delivered, and never lost, as rows 1 and
-10 of the list of failures have it.
+"""Hinted handoff: writes for unreachable replicas are stored, reported, delivered and never
+lost.
 """
 
 from __future__ import annotations
@@ -32,16 +32,19 @@ Cluster = Callable[..., Nodes]
 
 _STRICT = "\n[keyspace.strict]\nsloppy = false\n"
 _PATIENT = "\n[limits]\nperiodic_sync_ms = 60000\nfailover_ms = 10000\n"
-"""Only what somebody waits for is synced: no later sync hides a missing one. And what takes a busy
-machine long is not asked again elsewhere, which would sync a hint twice."""
+"""Settings that delay the periodic sync, so that it cannot hide a missing sync. They also delay
+failover, because a retry on a busy machine would sync a hint twice.
+"""
 _REST_S = 12.0
 _USERS = 4
 _SYNCS = (1, _USERS + 2) if not is_soak() else range(1, 21)
-"""Within which the stand-in dies; before the last of two some hints were acknowledged."""
+"""The syncs during which the fallback node is killed. In CI, the second is late enough for some
+hints to have been acknowledged.
+"""
 
 
 def owners(db: kvclient.Client, key: bytes, keyspace: str = "default") -> list[str]:
-    """Return the ids of a key's owners, in order."""
+    """Return the ids of a key's replicas, in preference order."""
     topology = db.topology
     names = {member.number: member.id for member in topology.members}
     place = partition_of_key(encode_key(keyspace, key), topology.partition_bits)
@@ -49,20 +52,20 @@ def owners(db: kvclient.Client, key: bytes, keyspace: str = "default") -> list[s
 
 
 def keys_of(db: kvclient.Client, *nodes: str, count: int, keyspace: str = "default") -> list[bytes]:
-    """Return the first keys that all these nodes own."""
+    """Return the first keys that are replicated on all of these nodes."""
     every = (b"k%d" % number for number in itertools.count())
     mine = (key for key in every if {*nodes} <= {*owners(db, key, keyspace)})
     return list(itertools.islice(mine, count))
 
 
 def pending(db: kvclient.Client, owner: str) -> int:
-    """Return how many writes all nodes together keep for one."""
+    """Return the number of hints that all nodes together hold for one replica."""
     ledgers = (kept for kept in db.hints().values() if kept is not None)
     return sum(each.pending for kept in ledgers for each in kept if each.owner == owner)
 
 
 def not_kept(store: Path, owner: int, writes: Mapping[bytes, bytes]) -> list[bytes]:
-    """Return those writes that a stopped node's store does not keep for an owner."""
+    """Return the keys for which a stopped node's store has no matching hint for `owner`."""
     reader = open_read_only(store)
     try:
         places = [encode_key("default", key) for key in writes]
@@ -84,20 +87,20 @@ def command(nodes: Nodes, *words: str) -> str:
         return output(running, within_s=_REST_S + 3)
 
 
-def test_what_a_dead_owner_misses_is_kept_shown_and_delivered(cluster: Cluster) -> None:
+def test_hints_for_a_dead_replica_are_stored_reported_and_delivered(cluster: Cluster) -> None:
     nodes = cluster(5)
     with nodes.client() as db:
         writes = {b"k%d" % number: b"v%d" % number for number in range(200)}
         missed = [key for key in writes if "n2" in owners(db, key)]
         nodes.kill("n2")
-        # Of a put that two others acknowledged before the loss is noticed, no hint is kept.
+        # A put that two other replicas acknowledge before the failure is detected gets no hint.
         until(lambda: are_alone(db, "n1", "n3", "n4", "n5"), what="noticing a death")
         db.put_many(writes)
-        # A third acknowledgement, which the put did not wait for, may still be on its way. Where a
-        # stand-in was slow another stood in beside it, and both keep the write.
+        # The third write, which the put did not wait for, may still be in flight. If a fallback was
+        # slow, a second one was used too, and both hold the hint.
         until(lambda: pending(db, "n2") >= len(missed), what="keeping what n2 misses")
 
-        # On a busy machine another may have been silent for a moment: it has its own soon.
+        # On a busy machine a live node may have been suspect briefly. It gets its hints soon.
         others = ("n1", "n3", "n4", "n5")
         until(lambda: not any(pending(db, each) for each in others), what="delivery to the living")
 
@@ -121,7 +124,7 @@ def test_what_a_dead_owner_misses_is_kept_shown_and_delivered(cluster: Cluster) 
         assert missing_on(nodes.store(name), held) == []
 
 
-def test_a_strict_keyspace_refuses_where_a_sloppy_one_goes_on(cluster: Cluster) -> None:
+def test_strict_keyspace_rejects_writes_that_a_sloppy_quorum_accepts(cluster: Cluster) -> None:
     nodes = cluster(5, settings=_STRICT)
     with nodes.client() as db:
         strict = db.keyspace("strict")
@@ -140,8 +143,8 @@ def test_a_strict_keyspace_refuses_where_a_sloppy_one_goes_on(cluster: Cluster) 
 
 
 @pytest.mark.slow
-def test_with_two_owners_cut_off_what_stand_ins_took_survives_their_kill(tmp_path: Path) -> None:
-    # Row 1: 1,000 writes, two of whose three owners are cut off; then the fallbacks die.
+def test_hints_for_two_partitioned_replicas_survive_a_kill_of_the_fallbacks(tmp_path: Path) -> None:
+    # Write 1,000 keys while two of their three replicas are cut off, then kill the fallbacks.
     with Kit(5, directory=tmp_path / "kit", settings=_STRICT) as kit, kit.client() as db:
         writes = {key: key for key in keys_of(db, "n1", "n2", count=1_000)}
         strict = keys_of(db, "n1", "n2", count=5, keyspace="strict")
@@ -160,9 +163,9 @@ def test_with_two_owners_cut_off_what_stand_ins_took_survives_their_kill(tmp_pat
 
 
 def are_alone(db: kvclient.Client, *nodes: str) -> bool:
-    """Tell whether these nodes know that they reach one another and nobody else.
+    """Return whether these nodes see each other as up, and no other node.
 
-    An operation begun before they do may be uncertain, and says so.
+    An operation that starts earlier may end as uncertain.
     """
     told = db.status()
     found = [(node, status) for node in nodes if (status := told[node]) is not None]
@@ -173,9 +176,9 @@ def are_alone(db: kvclient.Client, *nodes: str) -> bool:
 
 
 def assert_refused(channel: grpc.Channel, keys: Sequence[bytes]) -> None:
-    """Assert that a strict put by way of one node, once each, happens nowhere.
+    """Assert that a single strict put of each key through one node fails as not applied.
 
-    A client would ask on until its time is up, and may then wait for one more answer.
+    This uses a raw channel, because a client would retry until its deadline or slightly beyond.
     """
     for key in keys:
         request = kv_pb2.PutRequest(keyspace="strict", key=key, value=b"never")
@@ -187,10 +190,10 @@ def assert_refused(channel: grpc.Channel, keys: Sequence[bytes]) -> None:
 
 
 @pytest.mark.slow
-def test_a_hint_that_counted_survives_a_kill_within_any_sync(cluster: Cluster) -> None:
-    # Row 10: the stand-in dies within the first, the second, ... sync of hints, and its machine
-    # with it: the log is cut to its last completed sync. At last the owner dies, within the first
-    # sync of what it is given.
+def test_acknowledged_hint_survives_a_power_cut_during_any_sync(cluster: Cluster) -> None:
+    # The fallback loses power during its first, second, ... sync of hints: it is killed, and its
+    # log is cut to the last completed sync. Finally the replica loses power during its first sync
+    # of the delivered hints.
     nodes = cluster(4, program=program("doomed"), settings=_PATIENT)
     writes: dict[bytes, bytes] = {}
     with nodes.client() as db:
@@ -202,7 +205,8 @@ def test_a_hint_that_counted_survives_a_kill_within_any_sync(cluster: Cluster) -
             batch = {key: b"of " + key for key in itertools.islice(mine, _puts_until(number))}
             doom(nodes, "n4", number)
             acked = asyncio.run(acked_until_dead(nodes, batch))
-            # Each sync but the last had the hint of another put, or let somebody put again.
+            # Every sync but the last held another writer's hint, or let a writer start its next
+            # put.
             assert len(acked) >= number - _USERS
             lose_power(nodes, "n4")
             assert not_kept(nodes.store("n4"), absent, acked) == []
@@ -222,27 +226,27 @@ def test_a_hint_that_counted_survives_a_kill_within_any_sync(cluster: Cluster) -
 
 
 def _puts_until(sync: int) -> int:
-    """Return how many puts it takes until a node surely begins that sync.
+    """Return the number of puts after which a node has certainly begun this sync.
 
-    A user's next put begins after the sync of the one before.
+    A writer's next put starts only after its previous one is synced.
     """
     return _USERS * (sync + 1)
 
 
 def doom(nodes: Nodes, name: str, sync: int) -> None:
-    """Have a node die within that sync of data from now on."""
+    """Make a node die during the given sync of data, counted from now."""
     trouble_of(nodes.node(name).folder).write_text(str(sync))
 
 
 def lose_power(nodes: Nodes, name: str) -> None:
-    """Take from a dead node what no sync covered, and its doom."""
+    """Remove a dead node's unsynced data, and disable its fault."""
     folder = nodes.node(name).folder
     cut_power(nodes.store(name), journal_of(folder))
     trouble_of(folder).unlink()
 
 
 async def acked_until_dead(nodes: Nodes, batch: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
-    """Put, so that every slot counts, until n4 is dead; return what was acknowledged by then."""
+    """Write with w = 3, so that the hint counts, until n4 dies. Return the acknowledged writes."""
     acked: dict[bytes, bytes] = {}
     left = iter(batch.items())
 

@@ -1,7 +1,7 @@
-"""Three machines and a fourth, each a network namespace: a secured cluster from the manual's words.
+"""Sets up a secured cluster by following the manual, on four network namespaces as machines.
 
-The commands are those of docs/security.md, word by word; `ssh` is a script that enters a namespace,
-where /srv/kvnode is that machine's own.
+The commands are taken verbatim from docs/security.md. `ssh` is a script that enters a namespace, in
+which /srv/kvnode is that machine's own directory.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def call(*words: str) -> None:
 
 
 def lacking() -> str:
-    """Return why there can be no such machines here."""
+    """Return why network namespaces cannot be used here, or "" if they can."""
     name = f"kv{os.getpid()}-try"
     try:
         call("ip", "netns", "add", name)
@@ -74,7 +74,7 @@ def lacking() -> str:
 
 
 class Machines:
-    """10.0.0.1 to 10.0.0.4, in a network of their own."""
+    """The hosts 10.0.0.1 to 10.0.0.4, on a private network."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -85,7 +85,7 @@ class Machines:
         self._net = f"{self._prefix}net"
 
     def open(self) -> None:
-        """Make them, and the way to them."""
+        """Create the namespaces, their bridge and the `ssh` script."""
         call("ip", "netns", "add", self._net)
         call("ip", "-n", self._net, "link", "add", "name", "br0", "type", "bridge")
         call("ip", "-n", self._net, "link", "set", "br0", "up")
@@ -104,7 +104,7 @@ class Machines:
         ssh.chmod(0o755)
 
     def run(self, line: str, said: str = "") -> str:
-        """Run a line of the manual on the fourth machine; return what it says."""
+        """Run a command from the manual on the fourth machine, and return its output."""
         done = subprocess.run(
             self._on_fourth("sh", "-c", line), input=said, cwd=self.folder, env=self._environment,
             capture_output=True, text=True, timeout=PATIENT_S, check=False,
@@ -112,7 +112,7 @@ class Machines:
         return done.stdout if done.returncode == 0 else f"FAILED {done.stderr}"
 
     def serve(self, line: str) -> None:
-        """Run a line that goes on."""
+        """Start a long-running command in the background."""
         self._serving.append(
             subprocess.Popen(
                 ["sh", "-c", f"exec {line}"], cwd=self.folder, env=self._environment,
@@ -153,7 +153,7 @@ def lines_of(heading: str) -> list[str]:
     return [re.sub(r"\s+#.*", "", line) for line in re.findall(r"^    (\S.*)$", section, re.M)]
 
 
-def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
+def test_manuals_commands_set_up_a_secured_cluster_on_three_machines(machines):
     settings = re.search(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     assert settings is not None
     (machines.folder / "cluster.toml").write_text(settings[1])
@@ -168,7 +168,7 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
         assert machines.run(own_copy) == ""
         machines.serve(own_serve)
     held = {file.name for file in (machines.folder / "hosts/10.0.0.2/certs").iterdir()}
-    assert held == {"ca.crt", "n2.crt", "n2.key"}  # and nobody else's
+    assert held == {"ca.crt", "n2.crt", "n2.key"}  # It has no other node's key.
 
     shown, for_ada, add_ada, add_shop, alter_shop, remove_ada = lines_of("Users")
     admin = f"{shown}; "
@@ -196,7 +196,7 @@ def test_a_secured_cluster_on_three_machines_from_the_manuals_words(machines):
     assert machines.run(admin + remove_ada + seeds) == "removed user ada\n"
     assert "FAILED" in machines.run(f"{read} --user ada")
 
-    # Who shows nothing has nothing, by any port of any machine.
+    # A caller without credentials reaches only public endpoints, on every port of every machine.
     assert "this node requires TLS" in machines.run(f"kvnode get user:1{seeds}")
     script = machines.folder / "probe.py"
     script.write_text(PROBE)

@@ -1,4 +1,4 @@
-"""One identity, one life: a copied folder is turned away, a restored one is let in and doubted."""
+"""A node on a copied data directory is rejected. One on a restored directory starts unproven."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _KEYS = [f"key{number}" for number in range(100)]
 
 @pytest.fixture
 def nodes(cluster: Cluster) -> Nodes:
-    """Give three nodes that hold something; n3 has a duplicate folder, made while it was down."""
+    """Provide three nodes with data. n3 is stopped, and its data directory has been copied."""
     nodes = cluster()
     fill(nodes, "old")
     nodes.stop("n3")
@@ -52,7 +52,7 @@ def check(nodes: Nodes, text: str, *names: str) -> None:
 
 
 def serving(nodes: Nodes, *words: str, port: int) -> subprocess.Popen[str]:
-    """Start n3 on the duplicate folder, at another port."""
+    """Start n3 on the copied data directory, on another port."""
     config = nodes.local.directory / "cluster.toml"
     options = ("--node", "n3", "--config", config, "--data", duplicate(nodes))
     return subprocess.Popen(
@@ -75,7 +75,7 @@ def serving(nodes: Nodes, *words: str, port: int) -> subprocess.Popen[str]:
 
 
 def refused(nodes: Nodes, *words: str) -> str:
-    """Return the one line with which the duplicate goes."""
+    """Start the copy of n3, and return the one-line error with which it exits."""
     with finished(serving(nodes, *words, port=free_base(1))) as process:
         _, said = process.communicate(timeout=30)
     assert process.returncode == 1, said
@@ -84,7 +84,7 @@ def refused(nodes: Nodes, *words: str) -> str:
     return said
 
 
-def test_a_copy_of_a_living_nodes_folder_refuses_and_says_who_lives(nodes: Nodes) -> None:
+def test_copy_of_a_running_node_refuses_to_start_and_names_the_original(nodes: Nodes) -> None:
     nodes.start("n3")
     nodes.wait_linked()
     living = nodes.status("n3")
@@ -98,8 +98,8 @@ def test_a_copy_of_a_living_nodes_folder_refuses_and_says_who_lives(nodes: Nodes
     check(nodes, "old", "n3")
 
 
-def test_a_copy_of_a_node_that_is_down_just_now_refuses_too(nodes: Nodes) -> None:
-    """Again and again: a supervisor's patience must not wear the refusal down."""
+def test_stale_copy_of_a_dead_node_refuses_to_start(nodes: Nodes) -> None:
+    """It must refuse every time, because a supervisor keeps restarting it."""
     nodes.start("n3")
     nodes.wait_linked()
     incarnation = nodes.status("n3").incarnation
@@ -120,11 +120,11 @@ def _host_of(said: str) -> str:
 
 
 def is_known(log: str) -> bool:
-    """Tell whether a node serves, and both peers have heard of its life."""
+    """Return whether a node's log shows that it is ready and linked to both peers."""
     return all(said in log for said in (" ready ", "peer_up peer=n1", "peer_up peer=n2"))
 
 
-def test_what_its_operator_vouches_for_takes_over_and_the_first_is_refused_later(
+def test_copy_started_with_restored_takes_over_and_the_original_is_rejected(
     nodes: Nodes,
 ) -> None:
     nodes.start("n3")
@@ -144,7 +144,7 @@ def test_what_its_operator_vouches_for_takes_over_and_the_first_is_refused_later
 
 @pytest.fixture
 def restored(nodes: Nodes) -> Nodes:
-    """Give the nodes with n3 on its older folder, in its own place; it has lived on meanwhile."""
+    """Provide the nodes after n3 has taken more writes and was then restored from the old copy."""
     for text in ("newer", "newest"):
         nodes.start("n3")
         nodes.wait_linked()
@@ -158,7 +158,7 @@ def restored(nodes: Nodes) -> Nodes:
     return nodes
 
 
-def test_an_older_folder_in_its_own_place_is_let_in_unproven_and_issues_no_dot_twice(
+def test_node_restored_in_place_starts_unproven_and_never_reuses_a_dot(
     restored: Nodes,
 ) -> None:
     nodes = restored
@@ -180,7 +180,7 @@ _LOST = ("lost", "duplicate")
 
 
 def dots(store: Path) -> Iterator[tuple[int, int, int, tuple[StorageKey, int]]]:
-    """Walk what a stopped node's store names by dots: (partition, actor, counter), and what."""
+    """Yield the partition, actor, counter and (key, checksum) of each version in a store."""
     reader = open_read_only(store)
     try:
         for place, data in scan_all(reader, Family.RECORDS):

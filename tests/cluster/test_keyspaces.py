@@ -1,4 +1,4 @@
-"""Keyspaces come, change and go while their cluster serves: by the client and by the command."""
+"""Creates, alters and drops keyspaces in a running cluster, through the client and the CLI."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ KEYS = [f"k{number}" for number in range(300)]
 
 
 def is_agreed(nodes: Nodes) -> bool:
-    """Say whether all nodes that run go by the same topology."""
+    """Return whether all running nodes have the same topology epoch."""
     return len({nodes.status(name).epoch for name in nodes.local.running()}) == 1
 
 
-def test_a_keyspace_is_made_used_altered_and_dropped(trio: Nodes) -> None:
+def test_keyspace_can_be_created_used_altered_and_dropped(trio: Nodes) -> None:
     with trio.client() as db:
         db.create_keyspace("carts", resolve="siblings")
         carts = db.keyspace("carts")
@@ -40,7 +40,7 @@ def test_a_keyspace_is_made_used_altered_and_dropped(trio: Nodes) -> None:
         assert db.get("k") is None
 
 
-def test_nothing_of_the_first_life_is_read_in_the_second(trio: Nodes) -> None:
+def test_recreated_keyspace_has_no_data_from_the_dropped_one(trio: Nodes) -> None:
     with trio.client() as db:
         db.create_keyspace("twice")
         twice = db.keyspace("twice")
@@ -49,7 +49,7 @@ def test_nothing_of_the_first_life_is_read_in_the_second(trio: Nodes) -> None:
         db.drop_keyspace("twice")
         db.create_keyspace("twice", sloppy=False)
         assert twice.get_many(KEYS) == [None] * len(KEYS)
-        # Who has seen the first life goes on in the second, whatever he hands back of it.
+        # Sessions and contexts from the dropped keyspace still work in the new one.
         with kvclient.Client(trio.seeds, session=token, timeout=10) as resumed:
             assert resumed.keyspace("twice").get_many(KEYS) == [None] * len(KEYS)
             resumed.keyspace("twice").put("k0", b"new", context=contexts[0])
@@ -60,7 +60,7 @@ def test_nothing_of_the_first_life_is_read_in_the_second(trio: Nodes) -> None:
         db.drop_keyspace("twice")
 
 
-def test_of_two_who_make_the_same_one_is_told_that_it_exists(trio: Nodes) -> None:
+def test_only_one_of_concurrent_creations_of_a_keyspace_succeeds(trio: Nodes) -> None:
     def make(name: str) -> str:
         with trio.client(name) as db:
             try:
@@ -78,7 +78,7 @@ def test_of_two_who_make_the_same_one_is_told_that_it_exists(trio: Nodes) -> Non
 
 
 @pytest.mark.slow
-def test_a_node_that_slept_through_both_lives_brings_nothing_back(
+def test_node_that_missed_a_drop_and_recreation_resurrects_no_data(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster()
@@ -87,7 +87,7 @@ def test_a_node_that_slept_through_both_lives_brings_nothing_back(
         carts = db.keyspace("carts")
         carts.put_many(dict.fromkeys(KEYS, b"old"), w=3)
         nodes.kill("n3")
-        carts.put_many(dict.fromkeys(KEYS, b"older"))  # of which hints are kept
+        carts.put_many(dict.fromkeys(KEYS, b"older"))  # n3 misses these writes.
         db.drop_keyspace("carts")
         db.create_keyspace("carts")
         carts.put("new", b"v")
@@ -98,7 +98,7 @@ def test_a_node_that_slept_through_both_lives_brings_nothing_back(
 
 
 class Steady:
-    """Somebody who reads and writes a few keys over and over, and never fails."""
+    """A background thread that writes and reads a few keys, and records every failure."""
 
     def __init__(self, carts: kvclient.Keyspace) -> None:
         self._carts = carts
@@ -128,10 +128,10 @@ class Steady:
 
 
 @pytest.mark.slow
-def test_a_keyspace_gets_more_copies_and_fewer_while_it_is_used(
+def test_replication_factor_can_be_raised_and_lowered_under_load(
     cluster: Callable[..., Nodes],
 ) -> None:
-    """Beside another one, whose owners have seen what they never held of this."""
+    """The new replicas' node clocks, shared with another keyspace, cover writes they never held."""
     nodes = cluster()
     with nodes.client() as db:
         db.create_keyspace("carts", n=1, sloppy=False)
@@ -160,7 +160,7 @@ def test_a_keyspace_gets_more_copies_and_fewer_while_it_is_used(
 
 
 @pytest.mark.slow
-def test_what_is_altered_survives_kills_and_can_be_cancelled(
+def test_quorum_change_survives_node_kills_and_can_be_cancelled(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster()
@@ -187,7 +187,7 @@ def test_what_is_altered_survives_kills_and_can_be_cancelled(
 
 
 @pytest.mark.slow
-def test_without_a_majority_nothing_is_changed(cluster: Callable[..., Nodes]) -> None:
+def test_keyspace_creation_fails_without_a_majority(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with nodes.client("n1") as db:
         nodes.kill("n2", "n3")
@@ -200,7 +200,9 @@ def test_without_a_majority_nothing_is_changed(cluster: Callable[..., Nodes]) ->
 
 
 @pytest.mark.slow
-def test_the_command_does_the_same_and_keeps_the_file(cluster: Callable[..., Nodes]) -> None:
+def test_keyspace_commands_apply_changes_and_update_cluster_toml(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = cluster(settings="\n[limits]\n# for a test\nvalue_bytes = 2000000\n")
     assert (
         nodes.run("keyspace", "create", "carts", "--ttl", "3600", "--resolve", "Siblings")[0] == 0
@@ -221,7 +223,7 @@ def test_the_command_does_the_same_and_keeps_the_file(cluster: Callable[..., Nod
     assert nodes.run("down")[0] == 0
     assert nodes.run("up", "--detach")[0] == 0
     assert nodes.run("get", "k", "--keyspace", "carts") == (0, "v")
-    assert nodes.run("keyspace", "drop", "carts")[0] == 2  # nobody was asked
+    assert nodes.run("keyspace", "drop", "carts")[0] == 2  # It needs confirmation.
     assert nodes.run("keyspace", "drop", "carts", "--yes") == (0, "dropped keyspace carts\n")
     assert nodes.run("get", "k", "--keyspace", "carts")[0] == 1
 

@@ -1,4 +1,4 @@
-"""kvclient.testing on real nodes: what its methods say has happened."""
+"""kvclient.testing on real nodes: each method has the effect that it documents."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def kit(shared: Cluster) -> Iterator[Cluster]:
-    """Give the shared cluster, and put it right again afterwards."""
+    """Provide the shared cluster, and undo all injected faults afterwards."""
     yield shared
     shared.resume()
     shared.heal()
@@ -54,12 +54,12 @@ def kit(shared: Cluster) -> Iterator[Cluster]:
 
 
 def peers_up(db: kvclient.Client, node: str) -> set[str]:
-    """Return whom a node is linked with, as far as it says."""
+    """Return the peers that a node reports as up."""
     status = db.status(timeout=2.0)[node]
     return set() if status is None else {p for p, s in status.peers.items() if s == "up"}
 
 
-def test_kill_and_start_return_when_it_has_happened(kit: Cluster) -> None:
+def test_kill_and_start_wait_until_they_have_taken_effect(kit: Cluster) -> None:
     pid = kit.pid("n2")
     assert pid is not None
     with kit.client() as db:
@@ -95,7 +95,7 @@ def test_a_paused_node_answers_nothing_and_a_resumed_one_does(kit: Cluster) -> N
         assert db.status(timeout=TIMEOUT_S)["n3"] is not None
 
 
-def test_a_metric_is_read_and_a_wrong_one_or_a_dead_node_is_told(kit: Cluster) -> None:
+def test_metric_returns_a_value_and_raises_for_unknown_name_or_dead_node(kit: Cluster) -> None:
     assert kit.metric("n1", "operations") >= 0
     with pytest.raises(KitError, match="no metric 'luck'"):
         kit.metric("n1", "luck")
@@ -104,12 +104,12 @@ def test_a_metric_is_read_and_a_wrong_one_or_a_dead_node_is_told(kit: Cluster) -
         kit.metric("n2", "operations")
 
 
-def test_a_partition_parts_nodes_and_healing_links_them_again(kit: Cluster) -> None:
+def test_isolate_disconnects_a_node_and_heal_reconnects_it(kit: Cluster) -> None:
     with kit.client() as db:
         kit.isolate("n1")
         until(lambda: not peers_up(db, "n1"), within_s=WITHIN_S, what="the isolation")
         until(lambda: peers_up(db, "n2") == {"n3"}, within_s=WITHIN_S, what="its other side")
-        assert db.status()["n1"] is not None  # clients reach it still
+        assert db.status()["n1"] is not None  # Clients can still reach it.
         kit.heal()
         kit.wait_linked(WITHIN_S)
 
@@ -130,7 +130,7 @@ def test_a_slow_network_delays_every_hop(kit: Cluster) -> None:
     assert seconds_of_a_put(kit, w=3) >= 0.08
 
 
-def test_bytes_have_the_longest_delay_that_concerns_them_until_that_is_ended(
+def test_link_gets_the_longest_applicable_delay_until_that_is_removed(
     kit: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[dict[Flow, float]] = []
@@ -156,14 +156,14 @@ def test_a_slow_disk_delays_an_acknowledgement(kit: Cluster) -> None:
 
 def seconds_of_a_put(kit: Cluster, *, w: int) -> float:
     with kit.client() as db:
-        db.status()  # connected
+        db.status()  # Connect before the timing starts.
         began = time.monotonic()
         db.put("slow", b"v", w=w, timeout=TIMEOUT_S)
         return time.monotonic() - began
 
 
 @pytest.mark.parametrize("asked_ms", [-5_000, 30_000])
-def test_a_skewed_clock_is_off_by_what_was_asked(kit: Cluster, asked_ms: int) -> None:
+def test_skew_offsets_a_nodes_clock_by_the_given_amount(kit: Cluster, asked_ms: int) -> None:
     with kit.client() as db:
         kit.skew("n2", asked_ms)
         until(lambda: abs(offset_ms(db) - asked_ms) < 2_000, within_s=WITHIN_S, what="the offset")
@@ -177,7 +177,7 @@ def offset_ms(db: kvclient.Client) -> float:
     return status.wall_ms - time.time() * 1_000
 
 
-def test_a_run_of_all_workloads_under_faults_is_sound_and_its_tally_is_its_history(
+def test_all_workloads_pass_under_faults_and_the_tally_matches_the_history(
     kit: Cluster,
 ) -> None:
     load = Load(workloads=tuple(WORKLOADS), seconds=2.5, rate=300, workers=20, timeout_s=TIMEOUT_S)
@@ -190,7 +190,7 @@ def test_a_run_of_all_workloads_under_faults_is_sound_and_its_tally_is_its_histo
     found = [f for f in outcome.verdict.findings if f.kind is not Kind.RESURFACED]
     assert (
         found == []
-    )  # of a retried put one version may come back: docs/internals/write-path.md, limits
+    )  # A version of a retried put may reappear: see the limits in docs/internals/write-path.md.
     assert outcome.converge_s is not None
     assert outcome.faults == tuple(faults)
     assert outcome.verdict.failed == 0, outcome.verdict.errors
@@ -199,7 +199,7 @@ def test_a_run_of_all_workloads_under_faults_is_sound_and_its_tally_is_its_histo
     assert (kit.running, outcome.verdict.unread) == (kit.ids, 0)
 
 
-def test_a_cluster_that_has_not_converged_yet_is_read_and_not_accused_of_a_loss(
+def test_unconverged_cluster_is_read_and_not_reported_as_having_lost_data(
     kit: Cluster,
 ) -> None:
     load, recorder = Load(workloads=("set",), seconds=0.3, rate=100, workers=4), Recorder()
@@ -213,7 +213,7 @@ def test_a_cluster_that_has_not_converged_yet_is_read_and_not_accused_of_a_loss(
     assert {op.key for op in recorder.history.ops if op.worker == READER} == written
 
 
-def test_a_run_in_which_a_node_crashes_ends_with_its_last_words(kit: Cluster) -> None:
+def test_run_fails_with_the_log_tail_of_a_crashed_node(kit: Cluster) -> None:
     pid = kit.pid("n2")
     assert pid is not None
     os.kill(pid, signal.SIGABRT)
@@ -250,7 +250,7 @@ def test_a_wiped_node_comes_back_empty_and_its_log_stays() -> None:
         assert db.get("k") == b"v"
 
 
-def test_nothing_is_left_of_a_cluster_also_after_a_failure() -> None:
+def test_cluster_removes_its_processes_and_files_after_an_exception() -> None:
     made: list[Cluster] = []
 
     class OwnError(Exception): ...
@@ -265,12 +265,12 @@ def test_nothing_is_left_of_a_cluster_also_after_a_failure() -> None:
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_a_cluster_whose_nodes_die_at_once_is_refused_with_their_words(tmp_path: Path) -> None:
+def test_cluster_whose_nodes_fail_to_start_raises_their_error(tmp_path: Path) -> None:
     cluster = Cluster(2, directory=tmp_path, settings="[limits]\nnonsense = 1\n")
     with pytest.raises(KitError, match="nonsense"), cluster:
         pytest.fail("it cannot have started")
     assert cluster.running == ()
-    assert (tmp_path / "cluster.toml").exists()  # what a caller named stays
+    assert (tmp_path / "cluster.toml").exists()  # A directory given by the caller is kept.
 
 
 FAILING = """

@@ -1,4 +1,4 @@
-"""Large values are written in chunks before their turn, whoever brings them to a node."""
+"""Large values are staged in chunks before their turn, also by handoff and by rebalancing."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def held(store: Path, family: Family) -> tuple[int, int]:
     return len(in_chunks), sum(len(value) >= STAGED_FROM for value in values)
 
 
-def test_values_for_an_absent_owner_and_copies_that_move_are_written_as_others_are(
+def test_large_hints_and_rebalanced_values_are_stored_in_chunks(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(4)

@@ -1,5 +1,6 @@
-"""Work on more bytes than a turn takes, on real nodes: it goes on, and clients with it. As whole
-clusters in virtual time: every plan of tests/sim.
+"""Work on more bytes than fit in one turn makes progress on real nodes, and so do clients.
+
+Every plan in tests/sim covers the same in the simulator.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ def reaped(nodes: Nodes) -> float:
     return sum(nodes.metric(name, "reaped") for name in nodes.ids)
 
 
-def test_values_of_any_size_expire_and_are_reaped_beside_clients(
+def test_large_values_expire_and_are_reaped_while_clients_are_served(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3, settings=BRISK)
@@ -44,12 +45,12 @@ def test_values_of_any_size_expire_and_are_reaped_beside_clients(
         until(is_reaped, what="reaping")
 
 
-def test_conflicts_between_values_of_any_size_are_settled_beside_clients(
+def test_conflicts_of_large_values_are_settled_while_clients_are_served(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3, settings=BRISK)
     with nodes.client() as db:
-        nodes.kill("n3")  # so that none is settled before all are there
+        nodes.kill("n3")  # This prevents settling until all conflicts exist.
         for at in range(CONFLICTS):
             base = db.put(f"torn {at}", b"").context
             for value in (SIBLING, SIBLING[1:]):
@@ -64,7 +65,7 @@ def test_conflicts_between_values_of_any_size_are_settled_beside_clients(
         until(is_settled, what="settling")
 
 
-def test_megabytes_are_whole_and_leave_nothing_whoever_is_killed_while_they_come(
+def test_kills_during_large_writes_leave_intact_values_and_no_orphaned_chunks(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3)
@@ -78,7 +79,7 @@ def test_megabytes_are_whole_and_leave_nothing_whoever_is_killed_while_they_come
                     db.put(key, value) if value else db.delete(key)
                     told[key] = {value}
                 except kvclient.KVError:
-                    told[key].add(value)  # perhaps
+                    told[key].add(value)  # The write may have been applied.
 
         for victim in nodes.ids:
             writing = [threads.submit(write, key) for key in told]

@@ -1,4 +1,4 @@
-"""Large values on real nodes: what nothing names any more gives its room back by itself."""
+"""Real nodes automatically remove the orphaned parts of large values."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ orphaned_parts.KEEP_MS = 1_000
 scrub.FIRST_US = scrub.PASS_US = 300_000
 sys.exit(main(["serve", *sys.argv[1:]]))
 """
-"""A node whose scrub goes round all the time, and which keeps leftovers for a second."""
+"""A node that scrubs continuously, and keeps orphaned parts for only a second."""
 QUICK = "\n[limits]\nscrub_bytes_per_s = 100000000\n"
 
 
-def test_parts_of_what_was_replaced_or_deleted_go_and_others_stay(
+def test_parts_of_replaced_and_deleted_values_are_removed_and_others_are_kept(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     nodes = cluster(settings=QUICK)

@@ -1,5 +1,6 @@
-"""Nodes stop, die, come back, are copied and restored: nothing acknowledged is lost, and a folder
-that is not what it was promised to be is noticed.
+"""Nodes that are stopped, killed, restarted or restored lose no acknowledged write.
+
+A node also detects that its data directory was removed or replaced by an older copy.
 """
 
 from __future__ import annotations
@@ -40,11 +41,11 @@ def check(nodes: Nodes, text: str, *names: str) -> None:
         assert client.get_many(_KEYS) == [f"{text} {key}".encode() for key in _KEYS]
 
 
-# ---- death and return --------------------------------------------------------------------------
+# ---- stopping, killing and restarting ------------------------------------------------------------
 
 
-def test_nodes_whose_folder_was_removed_end_by_themselves(cluster: Cluster) -> None:
-    """No command could find them any more, and what they acknowledge would be nowhere."""
+def test_nodes_exit_when_their_data_directory_is_removed(cluster: Cluster) -> None:
+    """Otherwise no command could find them, and the writes that they acknowledge would be lost."""
     nodes = cluster(2)
     fill(nodes, "first")
     living = [process for name in nodes.ids if (process := nodes.node(name).process())]
@@ -54,7 +55,7 @@ def test_nodes_whose_folder_was_removed_end_by_themselves(cluster: Cluster) -> N
     assert [nodes.local.exit_status(process.pid) for process in living] == [70, 70]
 
 
-def test_a_cluster_killed_whole_comes_back_with_everything(survivors: Nodes) -> None:
+def test_cluster_keeps_all_data_after_every_node_is_killed(survivors: Nodes) -> None:
     nodes = survivors
     fill(nodes, "first")
     with nodes.client() as client:
@@ -109,7 +110,7 @@ def test_a_kill_leaves_no_mark_of_a_clean_stop(cluster: Cluster) -> None:
     assert not (nodes.node("n1").folder / "clean-stop").exists()
 
 
-def test_what_was_hot_is_read_into_memory_by_the_next_start(cluster: Cluster) -> None:
+def test_restart_loads_the_hot_keys_into_memory(cluster: Cluster) -> None:
     nodes = cluster(1)
     fill(nodes, "hot")
     nodes.stop()
@@ -119,7 +120,7 @@ def test_what_was_hot_is_read_into_memory_by_the_next_start(cluster: Cluster) ->
     assert nodes.metric("n1", "records_from_disk") == 0
 
 
-def test_a_node_that_stops_tells_its_clients_first(cluster: Cluster) -> None:
+def test_stopping_node_notifies_its_clients_that_it_is_draining(cluster: Cluster) -> None:
     nodes = cluster(1)
     with nodes.channel("n1") as channel, Stream(channel, "KV/Pipeline") as stream:
         assert stream.ask(wire.gets(b"k")).draining is False
@@ -127,10 +128,10 @@ def test_a_node_that_stops_tells_its_clients_first(cluster: Cluster) -> None:
         assert stream.take().draining is True
 
 
-def test_a_stopping_node_refuses_what_is_new_and_finishes_what_it_has_begun(
+def test_stopping_node_rejects_new_requests_and_finishes_those_in_flight(
     cluster: Cluster,
 ) -> None:
-    """Its peers are halted, so that one write is still under way when it is told to stop."""
+    """Its peers are paused, so that one write is still in flight when SIGTERM arrives."""
     nodes = cluster(settings="\n[limits]\nsilence_ms = 60000\n")
     pid = nodes.pid("n1")
     for name in ("n2", "n3"):
@@ -161,10 +162,12 @@ def failures_of(stream: Stream) -> list[kv_pb2.Failure]:
     return list(frame.failures)
 
 
-def test_a_write_stuck_in_a_halted_coordinator_never_buries_what_came_later(
+def test_write_delayed_in_a_paused_coordinator_never_overwrites_a_later_write(
     survivors: Nodes,
 ) -> None:
-    """Retried elsewhere and acknowledged, then replaced; only then does the first attempt begin."""
+    """The write is retried elsewhere, acknowledged and overwritten before its first attempt
+    runs.
+    """
     nodes = survivors
     stuck = kv_pb2.PutRequest(key=b"k", value=b"old", write_id=b"w" * 16, timestamp=wire.hlc())
     nodes.local.signal("n1", signal.SIGSTOP)
@@ -176,7 +179,7 @@ def test_a_write_stuck_in_a_halted_coordinator_never_buries_what_came_later(
         call(other, "KV/Put", kv_pb2.PutRequest(key=b"k", value=b"new"))
         nodes.local.signal("n1", signal.SIGCONT)
         kv_pb2.PutResponse.FromString(attempt.result(timeout=60))
-    nodes.wait_linked()  # reads with r=3 need all of them
+    nodes.wait_linked()  # Reads with r = 3 need all nodes.
     for name in nodes.ids:
         with nodes.channel(name) as channel:
             for r in (2, 3):
@@ -189,7 +192,7 @@ def test_a_write_stuck_in_a_halted_coordinator_never_buries_what_came_later(
 
 @contextmanager
 def serving(nodes: Nodes, name: str, data: Path, port: int) -> Iterator[subprocess.Popen[str]]:
-    """Run a node of the cluster from another folder, at another port."""
+    """Run a node of the cluster from the given data directory, on another port."""
     config = nodes.local.directory / "cluster.toml"
     options = ("--node", name, "--config", config, "--data", data, "--listen", f"127.0.0.1:{port}")
     process = subprocess.Popen(
@@ -204,7 +207,7 @@ def serving(nodes: Nodes, name: str, data: Path, port: int) -> Iterator[subproce
         yield process
 
 
-def test_a_node_on_an_older_folder_is_unproven_and_its_reads_do_not_count(
+def test_node_on_an_older_data_directory_is_unproven_and_does_not_count_for_r(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     nodes = cluster()
@@ -218,7 +221,7 @@ def test_a_node_on_an_older_folder_is_unproven_and_its_reads_do_not_count(
     shutil.rmtree(nodes.node("n3").folder)
     shutil.copytree(tmp_path / "backup", nodes.node("n3").folder)
 
-    nodes.kill("n1")  # without it the doubt lasts: too few can be compared with
+    nodes.kill("n1")  # Without n1, n3 has too few peers to compare with, and stays unproven.
     nodes.local.start(["n3"])
     until(lambda: is_unproven(nodes, "n3"), what="noticing the older folder")
     assert "store_is_older" in nodes.log("n3")
@@ -238,8 +241,8 @@ def is_unproven(nodes: Nodes, name: str) -> bool:
 # ---- a new topology ----------------------------------------------------------------------------
 
 
-def test_a_newer_topology_is_followed_passed_on_and_kept(cluster: Cluster) -> None:
-    """A member moves to another address; the tests speak as that member while it is away."""
+def test_newer_topology_is_applied_propagated_and_persisted(cluster: Cluster) -> None:
+    """A member moves to another address. The test acts as that member while it is stopped."""
     nodes = cluster()
     fill(nodes, "kept")
     nodes.stop("n3")
@@ -273,11 +276,11 @@ def test_a_client_of_the_older_epoch_is_given_the_newer_topology(cluster: Cluste
 
 
 UNKNOWN = b"\x9a\x06\x04more"
-"""A field that only a newer version knows, beside which these nodes are old: number 99."""
+"""Protobuf field 99, which stands for a field that only a newer version knows."""
 
 
 def told(nodes: Nodes, name: str) -> kv_pb2.Topology:
-    """Return the topology that a node hands on."""
+    """Return the topology that a node serves."""
     with nodes.channel(name) as channel:
         topology = call(channel, "Cluster/GetTopology", kv_pb2.GetTopologyRequest())
     assert isinstance(topology, kv_pb2.Topology)
@@ -294,7 +297,7 @@ def moved(nodes: Nodes, name: str, address: str) -> kv_pb2.Topology:
 
 
 def introduce(nodes: Nodes, name: str, newer: kv_pb2.Topology) -> None:
-    """Tell a node of a newer topology, as a peer that has heard of it."""
+    """Send a newer topology to a node, acting as its peer n3."""
     said = peer_pb2.Hello(node="n3", incarnation=1, start_number=0)
     frame = peer_pb2.PeerFrame(
         format=1, cluster=newer.cluster_id, epoch=newer.epoch, hello=said, topology=newer

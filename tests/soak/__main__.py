@@ -57,7 +57,7 @@ RETURNING = "tests/cluster/test_returning.py"
 ROLLING = "test_faults_in_turn_cost_no_operation_and_no_data"
 JOBS = (
     Job("main job", ("tests/cluster/test_main_job.py", "tests/cluster/test_readme.py")),
-    Job("readiness", (f"{COMMAND}::test_five_nodes_get_ready_and_up_tells_after_how_long",)),
+    Job("readiness", (f"{COMMAND}::test_up_starts_five_nodes_and_reports_the_startup_time",)),
     Job("model", ("tests/cluster/test_model.py::test_consecutive_seeds_agree_with_the_model",)),
     Job("crashes and power cuts", ("tests/cluster/test_crash.py",)),
     Job("overload", ("tests/cluster/test_overload.py",)),
@@ -90,7 +90,7 @@ JOBS = (
     Job("hints", (
         f"{RETURNING}::test_hints_all_arrive_under_a_load_and_no_faster_than_their_rate",
     )),
-    Job("hint kills", (f"{HINTS}::test_a_hint_that_counted_survives_a_kill_within_any_sync",)),
+    Job("hint kills", (f"{HINTS}::test_acknowledged_hint_survives_a_power_cut_during_any_sync",)),
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),

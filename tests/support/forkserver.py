@@ -160,7 +160,7 @@ def is_alike(variables: Mapping[str, str], ours: Mapping[str, str]) -> bool:
     return one == other and roots[0] <= roots[1]
 
 
-# ---- the fork server's process ----
+# ---- the fork server's process -------------------------------------------------------------------
 
 
 def _forks(line: socket.socket) -> list[str]:
