@@ -1,11 +1,9 @@
 #!/usr/bin/env python3
-"""Everything a fresh clone needs, with nothing but Python: `python3 dev.py VERB`.
+"""Sets up a fresh clone and runs development tasks, using only Python: `python3 dev.py VERB`.
 
-What it decides: where the environment lives (.venv), when it is current (a stamp over the lock
-files, pyproject.toml, the interpreter and this folder's path), and what "the tests" are.
-Laws: only hash-checked wheels named in a lock file are installed; a check that fails stops the
-run; a good `test` ends with pytest's summary line. Its test file is tests/unit/test_dev.py.
-It leaves out what people run every day: that is the kvnode command.
+The environment lives in .venv. It is rebuilt when the lock files, pyproject.toml, the interpreter
+or the path of this directory change. Dependencies are installed only as hash-checked wheels from a
+lock file. A failed static check stops the run before the tests.
 """
 
 from __future__ import annotations  # an older Python must get as far as take_fitting_python
@@ -23,16 +21,16 @@ from pathlib import Path
 from sysconfig import get_config_var
 
 PYTHON = Path(sys.executable).resolve()
-"""The interpreter behind any environment that this runs in: .venv cannot be made from itself."""
+"""The base interpreter, because .venv cannot be recreated by its own Python."""
 ROOT = Path(__file__).resolve().parent
 VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCKS = {"run": ROOT / "requirements.lock", "dev": ROOT / "requirements-dev.lock"}
 UV = "uv==0.13.9"
 COMPILE = ("-m", "compileall", "-qq", "-j", "0", "-x", "/(mypyc?|pygments/lexers|setuptools)/")
-"""What it leaves out is half of all, of which next to nothing is ever imported as Python."""
+"""Paths that are not precompiled. They are half of all files, and are rarely imported."""
 OLDEST, NEWEST = (3, 11), (3, 14)
-"""Versions of Python. rocksdict and grpcio have wheels for no newer one."""
+"""The supported Python versions. rocksdict and grpcio have no wheels for newer ones."""
 
 CHECKS = (
     ("lint", "ruff", "check", "."),
@@ -43,10 +41,10 @@ CHECKS = (
     ("generated reference pages", "python", "docs/generate.py", "--check"),
     ("types", "mypy"),
 )
-"""What runs before pytest, quickest first."""
+"""The static checks that run before pytest, fastest first."""
 
 CLUSTERS = "tests/cluster"
-"""Tests of real clusters. Their nodes need the processors, so these run alone, in one process."""
+"""Tests of real clusters. Their nodes need the CPU, so they run alone in one process."""
 PYTEST = ("python", "-m", "pytest")
 PARALLEL = ("--numprocesses", "auto", "--maxprocesses", "8", "--dist", "worksteal")
 NO_TESTS = 5
@@ -56,19 +54,21 @@ TIERS = {"--quick": ("-m", "not slow"), "--slow": ("-m", "slow"), "--all": ()}
 
 
 def fits() -> bool:
-    """Tell whether this interpreter will do: all that the lock files name is built for it."""
+    """Return whether this interpreter has wheels for all locked dependencies."""
     is_usual = sys.implementation.name == "cpython" and not get_config_var("Py_GIL_DISABLED")
     return is_usual and OLDEST <= sys.version_info[:2] <= NEWEST
 
 
 def would_fit(other: str) -> bool:
-    """Tell whether an interpreter is there (a launcher may be there without it) and will do."""
+    """Return whether `other` runs and is supported. A launcher can exist without its
+    interpreter.
+    """
     ask = [other, "-c", "import dev, sys; sys.exit(not dev.fits())"]
     return subprocess.run(ask, cwd=ROOT, stderr=subprocess.DEVNULL).returncode == 0
 
 
 def take_fitting_python(argv: list[str]) -> None:
-    """Go on with another interpreter of this machine if this one will not do."""
+    """Switch to another installed interpreter if this one is not supported."""
     if fits():
         return
     version = re.split("[(|]", sys.version)[0].strip()  # with "free-threading build", if it is one
@@ -85,7 +85,7 @@ def take_fitting_python(argv: list[str]) -> None:
 
 
 def stamp_of(kind: str) -> str:
-    """Return what a current environment of `kind` was built from."""
+    """Return a fingerprint of the inputs of an environment of `kind`."""
     digest = hashlib.sha256(f"{sys.version_info[:3]} {PYTHON} {ROOT}\n".encode())
     for path in (LOCKS[kind], ROOT / "pyproject.toml", *sorted(ROOT.glob("kvnode/**/*.c"))):
         digest.update(path.read_bytes())
@@ -93,25 +93,27 @@ def stamp_of(kind: str) -> str:
 
 
 def is_current(kind: str) -> bool:
-    """Tell whether .venv holds `kind`; the dev environment holds all of the run one."""
+    """Return whether .venv is up to date for `kind`. The dev environment includes the run
+    environment.
+    """
     stamp = VENV / "kvnode-stamp"
     return stamp.exists() and stamp.read_text() in (stamp_of(kind), stamp_of("dev"))
 
 
 def setup(kind: str) -> None:
-    """Make .venv hold exactly the lock file of `kind` and this project; do nothing if it does."""
+    """Install the lock file of `kind` and this project into .venv, unless it is up to date."""
     with open(__file__) as guard:
-        fcntl.flock(guard, fcntl.LOCK_EX)  # two terminals may begin at once
+        fcntl.flock(guard, fcntl.LOCK_EX)  # two terminals may run this at once
         if not is_current(kind):
             with step(f"setting up .venv from {LOCKS[kind].name}"):
-                if not is_current("run"):  # else nodes may live on it, and the tools only add to it
+                if not is_current("run"):  # running nodes may be using it, so only add the tools
                     make_venv()
                 install(kind)
             (VENV / "kvnode-stamp").write_text(stamp_of(kind))
 
 
 def make_venv() -> None:
-    """Create .venv anew: an environment of another Python or place cannot be mended."""
+    """Recreate .venv. An environment from another interpreter or path cannot be repaired."""
     if importlib.util.find_spec("ensurepip") is None:
         advice = "on Debian or Ubuntu: apt-get install python3-venv"
         sys.exit(f"{PYTHON} lacks ensurepip, without which it makes no environments; {advice}")
@@ -119,21 +121,21 @@ def make_venv() -> None:
 
 
 def install(kind: str) -> None:
-    """Install the locked wheels, then this project in place, asking no index for anything else."""
+    """Install the locked wheels, then this project in editable mode. Nothing else is downloaded."""
     pip = ("-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-deps")
     locked = ("--require-hashes", "--only-binary", ":all:", "--requirement", str(LOCKS[kind]))
     run("python", *pip, "--no-compile", *locked)
-    # On all processors, as pip would on one; what does not compile is not imported either.
+    # Compile on all cores; pip would use one. A file that fails to compile is never imported.
     subprocess.run([BIN / "python", *COMPILE, VENV / "lib"])
     run("python", *pip, "--no-index", "--no-build-isolation", "--editable", str(ROOT))
 
 
 class step:  # noqa: N801 - reads as a statement
-    """Names what is being done, and says how long it took."""
+    """Prints the name of a step, and afterwards its duration."""
 
     def __init__(self, name: str) -> None:
         self.name, self.began = name, time.monotonic()
-        print(f"-- {name}", flush=True)  # other processes write here next
+        print(f"-- {name}", flush=True)  # subprocesses write to the same output
 
     def __enter__(self) -> None: ...
 
@@ -143,7 +145,7 @@ class step:  # noqa: N801 - reads as a statement
 
 
 def run(tool: str, *args: str) -> None:
-    """Run a tool of .venv (or at an absolute path) here; exit with its status unless it is 0."""
+    """Run a tool from .venv, or one given by absolute path, and exit if it fails."""
     status = subprocess.run([BIN / tool, *args], cwd=ROOT, stdin=subprocess.DEVNULL).returncode
     if status != 0:
         print(f"dev.py: exit status {status} from: {tool} {' '.join(args)}", file=sys.stderr)
@@ -151,7 +153,9 @@ def run(tool: str, *args: str) -> None:
 
 
 def become(tool: str, *args: str) -> None:
-    """Turn this process into a tool of .venv, so that signals and the exit status are its own."""
+    """Replace this process with a tool from .venv, so that it gets signals and sets the exit
+    status.
+    """
     os.execv(BIN / tool, [str(BIN / tool), *args])
 
 
@@ -162,7 +166,7 @@ def up(args: list[str]) -> None:
 
 
 def check() -> None:
-    """Run what is quicker than a test."""
+    """Run the static checks."""
     for name, *command in CHECKS:
         with step(name):
             run(*command)
@@ -172,7 +176,7 @@ def test(args: list[str]) -> None:
     """Run the checks and the quick tests; --slow: only the rest; --all: both; ARGS: pytest ARGS."""
     setup("dev")
     os.chdir(ROOT)
-    # Hundreds of nodes start: without bytecode each compiles itself, a third of what a start costs.
+    # The tests start hundreds of nodes, and cached bytecode saves a third of each start.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     tier, *rest = args or ["--quick"]
     if tier != "--slow":
@@ -205,19 +209,19 @@ def test_tier(*selection: str) -> int | str:
 
 
 def prepare(args: list[str]) -> None:
-    """Set up .venv and nothing else; --run: without the tools for development."""
+    """Set up .venv only; --run: without the development tools."""
     setup("run" if args == ["--run"] else "dev")
 
 
 def tidy(args: list[str]) -> None:
-    """Mend what ruff can mend, and format everything."""
+    """Apply ruff's automatic fixes, and format the code."""
     setup("dev")
     run("ruff", "check", "--fix", *args, ".")
     run("ruff", "format", *args, ".")
 
 
 def proto(args: list[str]) -> None:
-    """Generate the protobuf code anew."""
+    """Regenerate the protobuf code."""
     setup("dev")
     become("python", str(ROOT / "proto/generate.py"), *args)
 
@@ -241,14 +245,14 @@ def soak(args: list[str]) -> None:
 
 
 def lock(args: list[str]) -> None:
-    """Renew the lock files from pyproject.toml; --upgrade: take newer releases."""
+    """Update the lock files from pyproject.toml; --upgrade: use newer releases."""
     setup("dev")
     run("python", "-m", "pip", "install", "--quiet", UV)
     compile_ = ("pip", "compile", "--quiet", "pyproject.toml", "--universal", "--no-annotate")
     exact = ("--python-version", "3.11", "--generate-hashes")
     head = ("--custom-compile-command", "python3 dev.py lock [--upgrade]")
     run("uv", *compile_, *exact, *head, *args, "--group", "build", "-o", LOCKS["run"].name)
-    # What is tested is what runs: the first file constrains the second.
+    # The first file constrains the second, so users run the versions that were tested.
     same = ("--constraint", LOCKS["run"].name)
     run("uv", *compile_, *exact, *head, *args, *same, "--group", "dev", "-o", LOCKS["dev"].name)
 
@@ -273,7 +277,7 @@ def usage() -> str:
 
 
 def main(argv: list[str]) -> None:
-    """Do what `argv` says."""
+    """Run the verb given in `argv`."""
     take_fitting_python(argv)
     verb, *args = argv or ["--help"]
     if verb in VERBS:

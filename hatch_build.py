@@ -71,10 +71,10 @@ def compiled(root: Path) -> Path | None:
 
 
 class CustomBuildHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Called by hatchling before it packs a wheel, or installs in place."""
+    """The hook that hatchling calls before it builds a wheel or an editable install."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Have what was compiled packed, and the wheel named for this machine."""
+        """Add the compiled extension to the wheel, and give the wheel this platform's tag."""
         if self.target_name == "wheel" and compiled(Path(self.root)) is not None:
             build_data["artifacts"].append("*.abi3.so")
             build_data["pure_python"] = False
