@@ -1,9 +1,10 @@
-/* What kvnode.core.replica.fast_path.encoded does in Python, `verify` and `told` of
-   kvnode.core.versions.record, for records of one version, and contexts without single dots
-   (kvnode.core.versions.context), and kvnode.core.scan.slices.sliced_py: each function gives the same, bit for bit, or None (is_sound: False)
-   where the Python text is to decide.
+/* C versions of the hottest functions, for records with one version and contexts without single dots.
 
-   Little-endian machines only. The layout is that of kvnode.core.versions.layout. */
+   The Python implementations are in kvnode.core.replica.fast_path.encoded, kvnode.core.versions.record,
+   kvnode.core.versions.context and kvnode.core.scan.slices. Each function here returns exactly the same
+   result, or None (False for is_sound) to leave the case to Python.
+
+   Only little-endian machines are supported. kvnode.core.versions.layout defines the layout. */
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
 #include <stdint.h>
@@ -23,7 +24,7 @@ static PyObject *none(void) { Py_IncRef(Py_None); return Py_None; }
 enum { HEAD = 6, META = 64, SEALED = 56, VOTE_HEAD = 10, VOTE = 5, ENTRIES = 512, VOTES = 1024 };
 static const uint32_t SEED = 0x6B766E6F, TREE_SEED = 0x74726565, DIGEST_SEED = 0x64696765;
 
-/* ---- MurmurHash3_x64_128 over bytes that come in pieces: its first 64 bits ---- */
+/* ---- MurmurHash3_x64_128 (incremental), truncated to its first 64 bits ---- */
 
 typedef struct { uint64_t h1, h2, size; uint8_t rest[16]; unsigned held; } Hash;
 
@@ -90,7 +91,7 @@ static uint64_t sum_of(uint32_t seed, const Bytes *parts, int count) {
     return ended(&hash);
 }
 
-/* Other threads run while a large value is hashed or copied: bytes do not change. */
+/* Release the GIL to hash or copy a value of this size. That is safe because bytes are immutable. */
 enum { LARGE = 1 << 16 };
 static PyThreadState *let_run(size_t size) { return size < LARGE ? NULL : PyEval_SaveThread(); }
 static void run_on(PyThreadState *own) { if (own) PyEval_RestoreThread(own); }
@@ -112,7 +113,7 @@ static int bytes_of(PyObject *object, Bytes *found) {
     return 1;
 }
 
-/* Read a sound record of one version, a blob, without single dots; 0: it is something else. */
+/* Parse and verify a record with one ordinary version and no single dots. Return 0 for any other. */
 static int read_lone(Bytes key, Bytes all, size_t most, Lone *lone) {
     const uint8_t *data = all.at;
     if (all.size < HEAD || data[0] != 1 || data[1] != 1 || data[4] || data[5]) return 0;
@@ -137,7 +138,7 @@ static int read_lone(Bytes key, Bytes all, size_t most, Lone *lone) {
 
 static int is_lasting(const Lone *lone) { return !lone->expires && !(lone->flags & 1); }
 
-/* Return what a context says of a life; `near`: where it may be, as both are in order. */
+/* Return a context's counter for an actor. `near` is the index at which the actor is expected. */
 static uint64_t latest(const Lone *lone, uint64_t life, size_t near) {
     const uint8_t *pairs = lone->all.at + HEAD;
     if (near < lone->entries && word(pairs + 16 * near) == life) return word(pairs + 16 * near + 8);
@@ -216,8 +217,8 @@ static PyObject *taken(PyObject *module, PyObject *const *args, Py_ssize_t count
 enum { ID = 16, CLIENT = 8, CLIENTS_MAX = 4, TAG = 2, MEMORY_MAX = 2 + ID * CLIENTS_MAX };
 typedef struct { uint64_t life, counter; } Entry;
 
-/* Write down whose puts a plain put replaces (kvnode.core.versions.duplicates), all of them plain;
-   return how long that is, or -1 if it is behind, or not so simple. */
+/* Encode the list of plain puts that a plain put replaces (kvnode.core.versions.duplicates).
+   Return its length, or -1 if the put is outdated or needs the general path. */
 static int remembered(const uint8_t *id, const Lone *held, uint8_t *memory) {
     const uint8_t *old = held->all.at + held->end - META + 24;
     const uint8_t *extra = held->all.at + held->payload;
@@ -239,7 +240,7 @@ static int remembered(const uint8_t *id, const Lone *held, uint8_t *memory) {
     return (int)(2 + ID * count);
 }
 
-/* Have a context cover a counter of a life; entries stay in order. Return how many there are. */
+/* Extend a context to cover an actor's counter, keeping it sorted. Return the number of entries. */
 static size_t covered(Entry *entries, size_t count, uint64_t life, uint64_t counter) {
     size_t at = count;
     while (at && entries[at - 1].life > life) at--;
@@ -326,7 +327,7 @@ static PyObject *is_sound(PyObject *module, PyObject *const *args, Py_ssize_t co
     return PyBool_FromLong(read_lone(key, data, most, &lone));
 }
 
-/* ---- what readers are told ---- */
+/* ---- reads ---- */
 
 static PyObject *told(PyObject *module, PyObject *const *args, Py_ssize_t count) {
     Bytes key, data;
@@ -398,7 +399,7 @@ static void compress(Blake *blake, const uint8_t *at, int is_last) {
 
 static void take(Blake *blake, const uint8_t *data, size_t size) {
     while (size) {
-        if (blake->held == BLOCK) {  /* not before more has come: the last block is marked */
+        if (blake->held == BLOCK) {  /* wait for more input, because the last block is marked */
             blake->size += BLOCK;
             compress(blake, blake->rest, 0);
             blake->held = 0;
@@ -465,12 +466,12 @@ static PyObject *opened(PyObject *module, PyObject *const *args, Py_ssize_t coun
     return made;
 }
 
-/* ---- slices of the store, for listings (kvnode.core.scan.slices) ---- */
+/* ---- slices of the store, for scans (kvnode.core.scan.slices) ---- */
 
 enum { TOKEN = 8, UNDECIDED = 1 };
 static const char HIDDEN[] = "\0\xffkvnode.part\0\xff";  /* as in kvnode.core.keys */
 
-/* Say whether a listing is about a key; -1: it is none. */
+/* Return whether a scan includes a key, or -1 if the bytes are not a storage key. */
 static int is_meant(Bytes key, Bytes head, int is_plain) {
     if (key.size < TOKEN + head.size || memcmp(key.at + TOKEN, head.at, head.size)) return 0;
     if (!is_plain) return 1;
@@ -490,7 +491,7 @@ static int append(PyObject *list, uint64_t number) {
     return is_done;
 }
 
-/* Add a record's fingerprint, and until when it has a value; 0: it is cut short, or an error. */
+/* Append a record's fingerprint and expiry. Return 0 if the record is truncated, or on an error. */
 static int add_state(PyObject *states, PyObject *lasts, Bytes key, Bytes data) {
     const uint8_t *from = data.at;
     if (data.size < HEAD) return 0;
@@ -528,14 +529,14 @@ static PyObject *sliced(PyObject *module, PyObject *const *args, Py_ssize_t coun
 }
 
 static PyMethodDef methods[] = {
-    {"sliced", (PyCFunction)(void (*)(void))sliced, METH_FASTCALL, "What a listing is about, with states."},
-    {"told", (PyCFunction)(void (*)(void))told, METH_FASTCALL, "What readers are told of a record."},
-    {"digest", (PyCFunction)(void (*)(void))digest, METH_FASTCALL, "What equal states have in common."},
-    {"sealed", (PyCFunction)(void (*)(void))sealed, METH_FASTCALL, "A context as clients hold it."},
-    {"opened", (PyCFunction)(void (*)(void))opened, METH_FASTCALL, "The context in such bytes."},
-    {"is_sound", (PyCFunction)(void (*)(void))is_sound, METH_FASTCALL, "Whether it is a sound record."},
-    {"taken", (PyCFunction)(void (*)(void))taken, METH_FASTCALL, "What an owner stores of a write."},
-    {"renewed", (PyCFunction)(void (*)(void))renewed, METH_FASTCALL, "What a write leaves."},
+    {"sliced", (PyCFunction)(void (*)(void))sliced, METH_FASTCALL, "Filter rows for a scan."},
+    {"told", (PyCFunction)(void (*)(void))told, METH_FASTCALL, "Extract a record's value."},
+    {"digest", (PyCFunction)(void (*)(void))digest, METH_FASTCALL, "Hash a record's state."},
+    {"sealed", (PyCFunction)(void (*)(void))sealed, METH_FASTCALL, "Encode and sign a context."},
+    {"opened", (PyCFunction)(void (*)(void))opened, METH_FASTCALL, "Verify and decode a context."},
+    {"is_sound", (PyCFunction)(void (*)(void))is_sound, METH_FASTCALL, "Verify a record's checksums."},
+    {"taken", (PyCFunction)(void (*)(void))taken, METH_FASTCALL, "Apply a write at a replica."},
+    {"renewed", (PyCFunction)(void (*)(void))renewed, METH_FASTCALL, "Apply a write at its coordinator."},
     {NULL, NULL, 0, NULL}};
 static struct PyModuleDef module = {PyModuleDef_HEAD_INIT, "_fast_record", NULL, -1, methods, NULL, NULL, NULL, NULL};
 PyMODINIT_FUNC PyInit__fast_record(void) { return PyModule_Create(&module); }
