@@ -68,7 +68,7 @@ _LATE_US = 5_000_000
 """As long as clients wait for an answer, unless they say otherwise."""
 _STALL_RETRY_S = 0.002
 _FULL_RETRY_S = 0.05
-BLOCKED = "nothing can be stored at this node for now"
+BLOCKED = "this node cannot store writes at the moment"
 
 
 class MessageSender(Protocol):
@@ -148,9 +148,9 @@ class Pump:
         """Why what was asked is not carried out in time; empty: it is. Any thread may ask."""
         now = now_us()
         for since, why in (
-            (self._waits_since, "operations have waited for their turn"),
-            (self.cold_reads.readers.since, "the disk has not given what was asked of it"),
-            (self._held_since, "answers have waited for the disk to sync"),
+            (self._waits_since, "operations have been queued"),
+            (self.cold_reads.readers.since, "a disk read has been pending"),
+            (self._held_since, "a disk sync has been pending"),
         ):
             if since and now - since > _LATE_US:
                 return f"{why} for {(now - since) // 1_000_000} s"
@@ -330,7 +330,7 @@ class Pump:
         is_long = now - self._stalled_at >= 1_000 * self._node.limits.failover_ms
         if is_long and not self.is_blocked:
             self.is_blocked = True
-            self._on_alarm(f"{BLOCKED}, others go around it: {why}")
+            self._on_alarm(f"{BLOCKED}, so requests bypass it: {why}")
             self.on_blocked()
         retry_s = _FULL_RETRY_S if isinstance(why, StorageFull) else _STALL_RETRY_S
         self._loop.call_later(retry_s, self._retry)

@@ -128,8 +128,8 @@ class Authority:
         own = self._certificate_of(key)
         if own is None:
             raise CommandError(
-                f"{key_file} is not the key of any authority in {self.file}: restore the wrong one "
-                "of the two from a node or a backup"
+                f"{key_file} is not the key of any authority in {self.file}: one of the two "
+                "files is wrong; restore it from a node or a backup"
             )
         if own.not_valid_after_utc < datetime.now(UTC):
             raise CommandError(

@@ -50,7 +50,7 @@ def test_who_waits_for_a_store_that_takes_nothing_for_long_is_turned_away_once(
             driven.pump._retry()
         assert (driven.pump.is_blocked, told) == (True, [True])
         (alarm,) = driven.alarms
-        assert alarm.startswith("nothing can be stored at this node for now")
+        assert alarm.startswith("this node cannot store writes at the moment")
         driven.engine.faults.is_stalled = False
         driven.pump._retry()
         assert not driven.pump.is_blocked
@@ -258,8 +258,8 @@ def test_it_says_what_has_waited_for_too_long(monkeypatch: pytest.MonkeyPatch) -
         said.append(driven.pump.why_late)
         assert [*dict.fromkeys(said)] == [
             "",
-            "the disk has not given what was asked of it for 0 s",
-            "answers have waited for the disk to sync for 0 s",
+            "a disk read has been pending for 0 s",
+            "a disk sync has been pending for 0 s",
         ]
         assert said[-1] == ""
         driven.pump.close()

@@ -152,7 +152,7 @@ def test_blocked_node_rejects_streams_and_calls_with_the_reason() -> None:
     async def test() -> None:
         async with Site(ALONE) as site:
             site.pump.is_blocked = True
-            why = (grpc.StatusCode.UNAVAILABLE, "nothing can be stored at this node for now")
+            why = (grpc.StatusCode.UNAVAILABLE, "this node cannot store writes at the moment")
             assert await site.open("KV/Pipeline").end() == why
             status, failure = await Unary(site).refused("Get", kv_pb2.GetRequest(key=b"k"))
             assert (status, failure.message) == why

@@ -236,7 +236,7 @@ async def full_disk(node: Node) -> AsyncIterator[str]:
     engine.write = refuse  # type: ignore[method-assign]
     writing = asyncio.create_task(put(node, b"k", b"v"))
     await until(lambda: pump.is_blocked)
-    yield "nothing can be stored"
+    yield "cannot store writes"
     engine.write = write  # type: ignore[method-assign]
     await until(lambda: not pump.is_blocked)
     await asyncio.gather(writing, return_exceptions=True)

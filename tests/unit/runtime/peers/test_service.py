@@ -274,7 +274,7 @@ def test_blocked_node_rejects_peers_until_it_is_unblocked() -> None:
             site.pump.is_blocked = True
             code, why = await site.open("Peer/Link").end()
             assert code is grpc.StatusCode.UNAVAILABLE
-            assert why == "nothing can be stored at this node for now"
+            assert why == "this node cannot store writes at the moment"
             site.pump.is_blocked = False
             await linked(site)
 
