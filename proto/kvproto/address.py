@@ -31,7 +31,7 @@ def read_address(text: str, port_max: int = PORT_MAX) -> str:
         raise ValueError(_unbracketed(host, address))
     elif not colon or not host.isprintable() or not host or set(host) & _NEVER:
         raise ValueError("write it as host:port")
-    # without leading zeros, the first six digits suffice to check the range
+    # Once leading zeros are stripped, the first six digits suffice to check the port's range.
     port = port.lstrip("0")
     if not (port.isascii() and port.isdigit() and int(port[:6]) <= port_max):
         raise ValueError(f"the port must be a whole number from 1 to {port_max}")

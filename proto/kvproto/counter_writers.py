@@ -21,11 +21,12 @@ from collections.abc import Callable, Hashable
 from typing import Generic, NamedTuple, TypeVar
 
 TOTAL_MAX = (1 << 62) - 1
-"""The maximum magnitude of an increment and of a writer's total. A writer that would exceed it
-switches to a new id.
+"""The largest absolute value of an increment, and of the total that one writer id has added.
+
+A writer whose total would exceed it switches to a new id.
 """
 LIFE_MS = 8 * 3_600_000
-"""How long a writer uses one id for new increments. Nodes accept the id for a day."""
+"""How long a writer keeps one writer id for new increments, in ms. Nodes accept an id for a day."""
 _MINUTE_MS = 60_000
 _CHANCE_BITS = 37
 _CHANCE_BYTES = 8
@@ -35,24 +36,24 @@ Rider = TypeVar("Rider")
 
 
 def is_total(value: bytes) -> bool:
-    """Return whether `value` is a valid total: a decimal integer within `TOTAL_MAX`."""
+    """Return whether `value` is a valid counter total: a decimal integer within `TOTAL_MAX`."""
     digits = value.removeprefix(b"-")
     return digits.isdigit() and len(digits) <= _DIGITS and int(digits) <= TOTAL_MAX
 
 
 class PendingIncrement(NamedTuple, Generic[Rider]):
-    """One write of a counter: the writer's new total, and the increments that it adds."""
+    """One write to a counter: the sum of all this writer's increments, and the newly added ones."""
 
     write_id: bytes
     """The writer id and the write's sequence number, 8 bytes each, big-endian."""
     value: bytes
-    """The total, in decimal digits."""
+    """The sum of all increments made under this writer id, in decimal digits."""
     added: int
     riders: tuple[Rider, ...]
 
 
 class CounterWriter(Generic[Rider]):
-    """The writer state for one counter."""
+    """Tracks this process's increments to one counter: their running total, and the unsent ones."""
 
     __slots__ = ("_born_ms", "_name", "_number", "_total", "under_way", "waiting")
 
@@ -61,7 +62,7 @@ class CounterWriter(Generic[Rider]):
         self._born_ms = 0
         self._number = self._total = 0
         self.waiting: list[tuple[int, Rider]] = []
-        """The increments that have not been sent yet, as (amount, rider)."""
+        """The increments that have not been sent yet, as (amount, the caller's handle)."""
         self.under_way: PendingIncrement[Rider] | None = None
 
     @property
@@ -72,8 +73,9 @@ class CounterWriter(Generic[Rider]):
     def leave(
         self, now_ms: int, random_bytes: Callable[[int], bytes]
     ) -> PendingIncrement[Rider] | None:
-        """Combine the waiting increments into the next write. Return None if one is in flight or
-        none wait.
+        """Combine the waiting increments into the next write, and return that write.
+
+        Return None if a write is already in flight, or if no increment is waiting.
         """
         if self.under_way is not None or not self.waiting:
             return None
@@ -88,18 +90,20 @@ class CounterWriter(Generic[Rider]):
     def leave_anew(
         self, now_ms: int, random_bytes: Callable[[int], bytes]
     ) -> PendingIncrement[Rider]:
-        """Return the write in flight again, under a new writer id.
+        """Reissue the write in flight under a new writer id, and return it.
 
-        This is needed when nodes know a later write under the current id. The process was then
-        rolled back or copied, and its total is wrong.
+        This is needed when the nodes already hold a later write with the current id. That means
+        that this process was rolled back or cloned, so its running total is wrong.
         """
         assert self.under_way is not None
         self._begin(now_ms, random_bytes)
         return self._send(self.under_way.added, self.under_way.riders)
 
     def end(self, *, may_count: bool) -> tuple[Rider, ...]:
-        """Finish the write in flight, and return its riders. `may_count` means it may have been
-        applied.
+        """Finish the write in flight, and return the callers' handles (riders) of its increments.
+
+        `may_count` is true if the write may have been applied. Otherwise its amount is subtracted
+        from the running total.
         """
         assert self.under_way is not None
         over, self.under_way = self.under_way, None
@@ -122,8 +126,9 @@ class CounterWriter(Generic[Rider]):
 
 
 class CounterWriters(Generic[Rider]):
-    """The counter writers of one process. Above `most`, the least recently used idle one is
-    dropped.
+    """The counter writers of one process, one per counter.
+
+    When there are more than `most`, the least recently used idle writer is dropped.
     """
 
     __slots__ = ("_most", "_of")

@@ -1,21 +1,25 @@
-"""How a write says "never expires" on the wire.
+"""How a write request encodes "never expires" on the wire.
 
 In a request, an expiry or TTL of 0 means "use the keyspace's default TTL". In a stored version and
-in a response, an expiry of 0 means "never". A request therefore says "never" with `NEVER`, which
-the node that receives it stores as 0.
+in a response, an expiry of 0 means "never". A request therefore encodes "never" as `NEVER`, which
+the receiving node stores as 0.
 
-Nodes of version 0.2.0 and older store `NEVER` as it is. It is later than any clock will show, so
+Nodes of version 0.2.0 and older store `NEVER` unchanged. It is later than any clock will show, so
 the value does not expire there either, and readers convert it with `stored_expiry`.
 """
 
 from __future__ import annotations
 
 NEVER = (1 << 64) - 1
-"""As `expires_ms` or `ttl_ms` of a write: no expiry, whatever the keyspace's default TTL is."""
+"""The `expires_ms` or `ttl_ms` of a write that never expires, even if the keyspace has a default
+TTL.
+"""
 
 
 def requested_expiry(expires_ms: int) -> int:
-    """Return the `expires_ms` of a request that stores exactly this expiry (0: never)."""
+    """Convert a stored expiry time, in which 0 means never, to the `expires_ms` of a write
+    request.
+    """
     return expires_ms or NEVER
 
 

@@ -29,17 +29,18 @@ ACK = END_STREAM = 0x1
 END_HEADERS, PADDED, PRIORITY = 0x4, 0x8, 0x20
 """Frame flags."""
 HEADER_TABLE, ENABLE_PUSH, INITIAL_WINDOW, MAX_FRAME = 1, 2, 4, 5
-"""The ids of settings."""
+"""The identifiers of parameters in an HTTP/2 SETTINGS frame."""
 SINGLE: Final = 0x6B76
-"""A kvnode-specific setting that announces a connection with only one stream. Other implementations
-ignore it.
+"""The id of kvnode's own HTTP/2 setting, which announces that a connection has only one stream.
+
+Other HTTP/2 implementations ignore it.
 """
 
 _SETTINGS_BYTES_MAX = 1 << 10
-"""The size limit for the first SETTINGS frame, while the peer is still unknown."""
+"""The size limit in bytes for a client's first SETTINGS frame, which `is_single` inspects."""
 
 HEAD: Final = Struct(">IBI")
-"""A frame header: the length and type in one word, the flags, and the stream id."""
+"""The layout of an HTTP/2 frame header: length and type in one 32-bit word, flags, stream id."""
 _setting = Struct(">HI")
 _NUMBER_MOST = (1 << 31) - 1
 STREAM_ID_MAX: Final = _NUMBER_MOST
@@ -72,8 +73,9 @@ def settings(payload: bytes) -> dict[int, int]:
 
 
 def is_single(first: bytes) -> bool | None:
-    """Return whether a client's first bytes announce a single stream, or None if more bytes are
-    needed.
+    """Return whether a client's first bytes announce a connection with only one HTTP/2 stream.
+
+    Return None if more bytes are needed to decide.
     """
     begin = len(PREFACE) + HEAD_BYTES
     if first[: len(PREFACE)] != PREFACE[: len(first)]:

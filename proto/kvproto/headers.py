@@ -13,22 +13,27 @@ from hpack.table import HeaderTable
 from kvproto.frames import ProtocolError
 
 HEADERS_BYTES_MAX: Final = 1 << 14
-"""The limit on a header block, both encoded and decoded. gRPC's own implementation has the same."""
+"""The size limit in bytes of a header block, encoded or decoded. gRPC's C core has the same
+limit.
+"""
 
-# At DEBUG level hpack logs whole blocks, so a program that logs everything would log its password.
+# At DEBUG level hpack logs whole header blocks, which would put passwords into the log.
 for _name in ("hpack.hpack", "hpack.table"):
     logging.getLogger(_name).setLevel(logging.INFO)
 
 
 class _EmptyTable(HeaderTable):
-    """Makes the encoder spell out every name: 0.2.0 knows only a part of the static table."""
+    """An HPACK table that matches nothing, so that the encoder writes every header name in full.
+
+    kvnode 0.2.0 can decode only a part of HPACK's static table.
+    """
 
     def search(self, name: bytes, value: bytes) -> None:
-        """Find nothing."""
+        """Report that the header is not in the table."""
 
 
 def encode_headers(headers: dict[str, str]) -> bytes:
-    """Return a block of plain literals, which neither uses nor changes the receiver's tables."""
+    """Encode headers as HPACK literals, which neither use nor change the receiver's tables."""
     encoder = Encoder()
     encoder.header_table = _EmptyTable()
     never_indexed = [(name, value, True) for name, value in headers.items()]
@@ -38,7 +43,8 @@ def encode_headers(headers: dict[str, str]) -> bytes:
 class HeaderDecoder:
     """Decodes the header blocks of one connection, in the order in which they arrive.
 
-    It keeps the default table of 4 KiB, which a sender may use until it has seen our settings.
+    The decoder keeps HPACK's default dynamic table of 4 KiB, because the sender may use that table
+    until it has received our SETTINGS frame.
     """
 
     def __init__(self) -> None:
@@ -50,7 +56,7 @@ class HeaderDecoder:
         Raises:
             ProtocolError: the block is malformed or too large.
         """
-        # The messages of hpack quote the block, which may hold a password.
+        # Hide hpack's error messages: they quote the header block, which may hold a password.
         try:
             pairs = self._decoder.decode(block, raw=True)
         except OversizedHeaderListError:

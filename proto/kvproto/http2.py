@@ -57,11 +57,12 @@ _DATA = int(Kind.DATA)
 _STREAM = 1
 """The id of the only stream."""
 _FRAME_FIRST = 1 << 14
-"""The initial maximum frame size. Settings can only raise it."""
+"""HTTP/2's initial maximum frame size in bytes. A SETTINGS frame can only raise it."""
 _WINDOW_FIRST, _WINDOW_MOST = (1 << 16) - 1, (1 << 31) - 1
 _WINDOW_AGAIN = 1 << 30
-"""The receive window is replenished after this many bytes. With one stream, TCP provides the
-backpressure.
+"""The number of received bytes after which the HTTP/2 receive window is replenished.
+
+The window can be this large because, with only one stream, TCP provides the backpressure.
 """
 
 _DETAILS_CHARS_MAX = 512
@@ -92,8 +93,9 @@ class Connection:
     """
 
     def __init__(self, *, is_single: bool = True) -> None:
-        """Create either end. `is_single` announces to the peer that there will be no other
-        stream.
+        """Create the client's or the server's end of a connection.
+
+        `is_single` announces to the peer that the connection will carry only one stream.
         """
         self._is_single = is_single
         self.out: list[bytes | memoryview] = []
@@ -105,22 +107,22 @@ class Connection:
         self.is_heard_out = False
         """Whether the peer has ended its side of the stream."""
         self.headers: dict[str, str] | None = None
-        """The first headers received: those of the request or of the response."""
+        """The first headers received: the request's on a server, the response's on a client."""
         self.status: Status | None = None
         """The status with which the server ended the stream, or with which the peer reset it."""
         self.pong = 0
-        """The number of the last acknowledged ping."""
+        """The sequence number of the last ping that the peer has acknowledged."""
         self.partial_bytes = 0
-        """The buffered bytes of an incomplete message or frame."""
+        """The number of bytes that are buffered for an incomplete message or frame."""
         self._pings = 0
         self._is_client = False
         self._must_send_headers = False
         """Whether a server still has to send its response headers."""
         self._rest = b""
-        """The start of an incomplete frame."""
+        """The bytes received so far of a frame that is still incomplete."""
         self._messages = Messages()
         self._lacking = 0
-        """The bytes still to come of a DATA frame whose start has been processed."""
+        """The number of bytes that are still missing from the partly received DATA frame."""
         self._ends_with_it = False
         self._block: bytes | None = None
         """The start of an incomplete header block."""
@@ -130,8 +132,9 @@ class Connection:
         self._frame_most = _FRAME_FIRST
         self._window_start = _WINDOW_FIRST
         self._window = self._window_all = _WINDOW_FIRST
-        """The send windows of the stream (which settings can make negative) and of the
-        connection.
+        """The bytes that flow control still allows us to send, on the stream and on the connection.
+
+        A SETTINGS frame can make the stream's window negative.
         """
 
     # ---- sending ----
@@ -234,7 +237,9 @@ class Connection:
         self.out.append(goaway(_STREAM))
 
     def ping(self) -> int:
-        """Send a ping, and return the number that `pong` will have once it is acknowledged."""
+        """Send a ping and return its sequence number. `pong` reaches that number on
+        acknowledgement.
+        """
         self._pings += 1
         self.out.append(frame(Kind.PING, 0, 0, self._pings.to_bytes(_PING_BYTES, "big")))
         return self._pings
@@ -281,7 +286,7 @@ class Connection:
             word, flags, stream = HEAD.unpack_from(data, at)
             size, kind = word >> 8, word & 0xFF
             if size > FRAME_BYTES_MAX:
-                # Plain text that is read as a frame header yields such a size.
+                # A peer that sends text instead of HTTP/2 appears to announce such a huge frame.
                 raise ProtocolError(
                     f"a frame of {size:,} bytes is too large" if self.is_met else _FOREIGN
                 )
@@ -300,7 +305,7 @@ class Connection:
         return messages
 
     def discard_input(self) -> None:
-        """Free what is kept of an incomplete message. `receive` must not be called again."""
+        """Free the buffers of an incomplete message. `receive` must not be called afterwards."""
         self._messages, self._rest, self.partial_bytes = Messages(), b"", 0
 
     def _take_data(
@@ -340,7 +345,7 @@ class Connection:
         return data[len(payload) :]
 
     def _take(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        """Process a frame other than the stream's DATA."""
+        """Process any frame except a DATA frame of the connection's one stream."""
         if kind in _OF_A_STREAM and stream != _STREAM:
             raise ProtocolError("the peer used more than one stream")
         match kind:
@@ -439,7 +444,7 @@ class Connection:
 _FOREIGN = "the peer does not speak HTTP/2; check the address and port"
 _NO_GRPC_STATUS = "the peer speaks HTTP/2, but returned no gRPC status"
 CLUSTER_HEADER = "kvnode-cluster"
-"""The metadata in which a unary call names the cluster that it is meant for."""
+"""The gRPC metadata key under which a unary call sends the id of its target cluster."""
 _KIND = "application/grpc"
 _HTTP_OK = "200"
 _ANSWER = {":status": _HTTP_OK, "content-type": _KIND}

@@ -14,13 +14,16 @@ from typing import Final
 from google.protobuf.message import Message
 
 LARGE_BYTES: Final = 64 << 10
-"""The value size from which `with_values` is worthwhile."""
+"""The value size in bytes from which `with_values` is faster than plain protobuf serialization."""
 _BYTES = 2
 """The protobuf wire type of bytes and embedded messages."""
 
 
 def with_values(message: Message, field: str, column: str, values: Sequence[bytes]) -> bytes:
-    """Serialize `message`, with `values` appended to the repeated field `column` of its `field`."""
+    """Serialize `message` as if `values` were appended to `message.<field>.<column>`.
+
+    `field` names an embedded message, and `column` a repeated bytes field in it.
+    """
     outer = message.DESCRIPTOR.fields_by_name[field]
     assert outer.message_type is not None
     mark = _varint(outer.message_type.fields_by_name[column].number << 3 | _BYTES)

@@ -44,11 +44,11 @@ class Messages:
         """The number of bytes that the current message still needs."""
         self._parts: list[bytearray | memoryview] = []
         self.kept = 0
-        """Bytes that have arrived of the incomplete message."""
+        """The number of bytes received so far of the incomplete message."""
 
     @property
     def is_between(self) -> bool:
-        """Whether no message is partially received."""
+        """Whether the stream is at a message boundary, with no message partly received."""
         return self._missing == _IN_ITS_HEAD and not self._head
 
     def take(self, piece: bytes) -> list[bytes]:

@@ -36,8 +36,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 PART_BYTES = 512 * 1024
-"""Half of the default value size limit, which leaves room for marks and for lower limits. If a
-cluster's `value_bytes` is below this, parts have that size instead.
+"""The size in bytes of each part into which a large value is split.
+
+It is half of the default value size limit, which leaves space for kvnode's prefixes and for lower
+limits. If a cluster's `value_bytes` limit is below this, parts have that size instead.
 """
 
 MARK = b"\0kvnode."
@@ -56,7 +58,9 @@ _CARD_HEAD = struct.Struct(">BQI")
 
 
 class BadManifest(Exception):
-    """A value starts with the reserved mark, but is not a manifest that this version can read."""
+    """A value starts with kvnode's reserved prefix, but is not a manifest that this version can
+    read.
+    """
 
 
 class Digest(Protocol):
@@ -71,12 +75,17 @@ class Digest(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """Describes a value that is stored in parts. It is stored under the value's key."""
+    """Describes a large value that is split into parts, each stored under a key of its own.
+
+    The manifest is stored under the value's key, in place of the value.
+    """
 
     size: int
     part_bytes: int
     name: bytes
-    """32 bytes, of which the first 16 are the value's checksum."""
+    """A 32-byte id from which the parts' keys are derived. The first 16 bytes are the value's
+    checksum.
+    """
 
     @property
     def count(self) -> int:
@@ -85,9 +94,10 @@ class Manifest:
 
     @property
     def is_standard(self) -> bool:
-        """Whether kvnode itself may have written it, under any `value_bytes` limit.
+        """Whether kvnode itself could have written this manifest, under some `value_bytes` limit.
 
-        The limit leaves room for the manifest, and the value did not fit into one record.
+        That requires a part size between the size of a manifest and `PART_BYTES`, and a value too
+        large for a single record.
         """
         return (
             MANIFEST_BYTES <= self.part_bytes <= PART_BYTES
@@ -101,7 +111,9 @@ class Manifest:
             yield _PART_KEY + id_ + _INDEX.pack(index)
 
     def card(self, key: bytes) -> bytes:
-        """Return the key of the parts' card."""
+        """Return the key of the card, the record that points from the parts back to the value's
+        key.
+        """
         return _PART_KEY + self._id(key) + CARD_KEY_END
 
     def _id(self, key: bytes) -> bytes:
@@ -119,16 +131,18 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """A record stored with a value's parts, by which they are found once no manifest refers to
-    them.
+    """A record that is stored with the parts of a large value, and points back to the value's key.
+
+    Nodes use it to find orphaned parts, which no manifest refers to any more.
     """
 
     count: int
     key: bytes
-    """The value's key."""
+    """The key of the large value that the parts belong to."""
     lost_ms: int = 0
-    """Since when the parts are unreferenced, in ms since 1970; 0 if they are, or will soon be, in
-    use.
+    """The time since which no manifest has referred to the parts, in ms since 1970.
+
+    It is 0 if the parts are in use, or soon will be.
     """
 
     def encoded(self) -> bytes:
@@ -142,27 +156,27 @@ class Card:
 
 
 def is_part_key(key: bytes) -> bool:
-    """Return whether a key is reserved for a part or a card."""
+    """Return whether a key is reserved for a part of a large value, or for its `Card` record."""
     return key.startswith(_PART_KEY)
 
 
 def is_card_key(key: bytes) -> bool:
-    """Return whether a key is reserved for a card."""
+    """Return whether a key is reserved for the `Card` record of a large value's parts."""
     return is_part_key(key) and key.endswith(CARD_KEY_END)
 
 
 def card_key_of(key: bytes) -> bytes:
-    """Return the key of the card that belongs to a part. A card belongs to itself."""
+    """Return the key of a large value's `Card` record, given that key or the key of any part."""
     return key[: -_INDEX.size] + CARD_KEY_END
 
 
 def first_part_of(key: bytes) -> bytes:
-    """Return the key of the first part of the value that a part or a card belongs to."""
+    """Return the key of a large value's first part, given the key of any part or of its `Card`."""
     return key[: -_INDEX.size] + _INDEX.pack(0)
 
 
 def card_of(stored: bytes) -> Card | None:
-    """Decode a stored card, or return None if the bytes are not a card."""
+    """Decode the stored `Card` record of a large value, or return None if the bytes are not one."""
     head = len(_CARD) + _CARD_HEAD.size
     if not stored.startswith(_CARD) or len(stored) <= head:
         return None
@@ -171,7 +185,9 @@ def card_of(stored: bytes) -> Card | None:
 
 
 def digest(data: bytes = b"") -> Digest:
-    """Return the incremental hash whose first half is a manifest's checksum."""
+    """Return an incremental BLAKE2b hash. The first half of its digest is a large value's
+    checksum.
+    """
     return hashlib.blake2b(data, digest_size=32)
 
 
@@ -182,12 +198,17 @@ def manifest_of(size: int, digest: Digest, part_bytes: int = PART_BYTES) -> Mani
 
 
 def whole(data: bytes) -> bytes:
-    """Return the bytes to store for a value that needs no parts, escaped if it starts with MARK."""
+    """Return the bytes to store for a value that fits in one record.
+
+    A value that starts with the reserved prefix `MARK` is escaped.
+    """
     return _PLAIN + data if data.startswith(MARK) else data
 
 
 def is_plain(stored: bytes) -> bool:
-    """Return whether the stored bytes are a value that `whole` has escaped."""
+    """Return whether the stored bytes are an ordinary value that the function `whole` has
+    escaped.
+    """
     return stored.startswith(_PLAIN + MARK)
 
 

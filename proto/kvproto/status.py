@@ -36,9 +36,10 @@ class Status(NamedTuple):
 
 
 def is_denial(status: Status) -> bool:
-    """Return whether a node refused a call because its caller lacks a right.
+    """Return whether a node refused a call because the caller lacks permission.
 
-    A node that belongs to another cluster answers some calls with the same code.
+    PERMISSION_DENIED alone does not prove that: a node of another cluster returns the same code for
+    some calls.
     """
     return status.code is Code.PERMISSION_DENIED and "another cluster" not in status.details
 
@@ -57,9 +58,10 @@ class Unanswered(StreamEnded):
 
 
 def login_failure(address: str, details: str) -> str:
-    """Return the message for an UNAUTHENTICATED status from the node at `address`.
+    """Return the error message for an UNAUTHENTICATED status from the node at `address`.
 
-    A node that rejects a user says so itself. Failed handshakes and older nodes give only a cause.
+    A node that rejects a user sends a complete message. A failed TLS handshake or an older node
+    gives only the cause, so "authentication failed" is put before it.
     """
     is_complete = details.startswith("authentication failed")
     return details if is_complete else f"authentication failed at {address}: {details}"

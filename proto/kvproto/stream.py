@@ -34,7 +34,7 @@ from kvproto.tls_transport import TlsTransport
 _UNREAD_BYTES_MAX = 1 << 20
 """Reading from the socket pauses while more than this many bytes of messages are unread."""
 _MESSAGE_BYTES = 64
-"""The memory overhead of one buffered message."""
+"""The memory overhead in bytes that is counted for each buffered message."""
 _UNSENT_BYTES_MAX = 2 * MESSAGE_BYTES_MAX
 """The limit on unsent bytes. Only a peer that keeps sending but never reads can exceed it."""
 _NEXT_S = 0.25
@@ -67,7 +67,10 @@ class Stream(asyncio.Protocol):
         self._heard_at = self._asked_at = 0.0
         self._watch: asyncio.TimerHandle | None = None
         self.on_partial: Callable[[int, bool], None] | None = None
-        """Receives the size of the incomplete message when it changes, and whether it is new."""
+        """A callback for changes in the number of buffered bytes of a partly received message.
+
+        Its arguments are that number, and whether the bytes belong to a new message.
+        """
         self._partial_bytes = 0
 
     async def read(self) -> bytes | None:
@@ -95,7 +98,7 @@ class Stream(asyncio.Protocol):
             StreamEnded: The stream has ended.
         """
         if not self.is_free:
-            await self._wait_writable()  # an earlier write was cancelled
+            await self._wait_writable()  # a cancelled earlier write may have left unsent data
         self.say(message)
         if self._is_full or self._connection.unsent:
             await self._wait_writable()
@@ -268,8 +271,8 @@ class Stream(asyncio.Protocol):
             if self._asked_at > self._heard_at and not self._is_paused:
                 self._lose(Status(Code.UNAVAILABLE, "the peer does not answer pings"))
                 return
-            # While reading is paused no reply can be seen, but the ping shows the peer we are
-            # alive.
+            # While reading is paused we cannot see the reply, but the ping still shows the peer
+            # that this end is alive.
             self._asked_at = now
             self._connection.ping()
             self._flush()
@@ -508,7 +511,8 @@ async def ask(
     stream = None
     try:
         async with asyncio.timeout(timeout_s):
-            # Not announced as a single stream, because gRPC's own server handles the unary methods.
+            # Do not announce a single-stream connection, so that the node passes the call to its
+            # general gRPC server, which handles the unary methods.
             stream = await dial(
                 address,
                 path,

@@ -31,10 +31,13 @@ from typing import Final, Generic, NoReturn, Self, TypeVar
 T = TypeVar("T")
 
 AUTHORITY_KEY: Final = "ca.key"
-"""The key that signs certificates. It lies next to cluster.toml, not with the certificates."""
+"""The file name of the certificate authority's private key.
+
+The file is kept next to cluster.toml, not in the directory of certificates.
+"""
 AUTHORITY: Final = "ca.crt"
 ADMIN: Final = "admin"
-"""The built-in administrator."""
+"""The name of the built-in administrator user."""
 NODE_URI, USER_URI = "kvnode://node/", "kvnode://user/"
 """The prefixes of the URIs that identify a certificate's node or user."""
 PLAIN_USER: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
@@ -61,8 +64,10 @@ class Reloadable(Generic[T]):
         self._made: T | None = None
 
     def __call__(self) -> T:
-        """Return the latest object that could be built. Raise OSError or ValueError if none ever
-        was.
+        """Return the cached object, after rebuilding it if its files have changed.
+
+        If the rebuild fails, return the previous object. If there is none, raise OSError or
+        ValueError.
         """
         current = stamps(self._files)
         if self._made is not None and current == self._stamps:
@@ -135,7 +140,7 @@ class TLS:
         self.context: Callable[[], ssl.SSLContext] = Reloadable(self._made, self.files)
         """Returns the SSL context for the next connection."""
         self._missing = ""
-        """The explanation to give if the certificate that `of` chose does not exist."""
+        """The error text to use if the certificate file selected by `TLS.of` does not exist."""
 
     @classmethod
     def of(cls, folder: str | Path, user: str | None = None, password: str | None = None) -> Self:
@@ -186,7 +191,7 @@ def client_context(files: Sequence[Path]) -> ssl.SSLContext:
     """Return a context for outgoing connections. The argument and errors are those of `load`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     load(context, files)
-    context.set_alpn_protocols(["h2"])  # gRPC servers require it.
+    context.set_alpn_protocols(["h2"])  # gRPC servers require ALPN.
     return context
 
 
@@ -204,7 +209,7 @@ def load(context: ssl.SSLContext, files: Sequence[Path]) -> None:
     for file in files:  # OpenSSL does not report which file it could not open.
         read_file(file)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # An intermediate in ca.crt is trusted by itself, without the root and all else that it signs.
+    # Trust an intermediate CA in ca.crt directly, so that its root CA need not be trusted.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(authority)

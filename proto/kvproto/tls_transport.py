@@ -77,7 +77,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._why: HandshakeFailed | None = None
         self._is_lost = False
         self._is_over = False
-        """Whether TLS has failed or the connection is lost, so that `_tls` is of no use."""
+        """Whether TLS has failed or the connection is lost, so that `_tls` must no longer be
+        used.
+        """
 
     # ---- asyncio.Protocol, called by the transport below ----
 
@@ -90,7 +92,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Process incoming encrypted bytes."""
         if self._is_over:
-            return  # Nothing after a failure can be decrypted, so none of it is kept.
+            return  # Data that arrives after a TLS failure cannot be decrypted, so drop it.
         if self._early_data is None:
             self._read(data)
         else:
@@ -123,7 +125,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._is_over or self._below.is_closing():
             return
         left = memoryview(data)
-        while left:  # a record at a time
+        while left:  # encrypt one TLS record at a time
             left = left[self._tls.write(left) :]
         self._below.write(self._out.read())
 
@@ -220,7 +222,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:
             self._fail(error)
             return
-        self._flush()  # a key update may need a reply
+        self._flush()  # a TLS 1.3 key update from the peer may need a reply
         is_over = bool(chunks) and not chunks[-1]
         if data := chunks[0] if len(chunks) == 1 else b"".join(chunks):
             self._above.data_received(data)

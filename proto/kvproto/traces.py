@@ -27,7 +27,7 @@ _STATE_MEMBER: Final = re.compile(
 )
 SAMPLED: Final = 1
 STATE_CHARS_MAX: Final = 512
-"""The longest `tracestate` that is passed on. W3C asks for at least this much."""
+"""The maximum length of a forwarded `tracestate` header. W3C requires support for this length."""
 _STATE_MEMBERS_MAX: Final = 32
 _LONG_MEMBER_CHARS: Final = 128
 
@@ -49,7 +49,7 @@ class Carrier(Protocol):
 
     @property
     def trace_state(self) -> MutableMapping[int, str]:
-        """The `tracestate` of the operations that have one, by id."""
+        """The W3C `tracestate` header of each operation that has one, by operation id."""
 
 
 def inject(message: Carrier, traced: Sequence[tuple[int, Trace]]) -> None:
@@ -69,9 +69,10 @@ def extract(message: Carrier) -> dict[int, Trace]:
 
 
 def valid_state(header: str) -> str:
-    """Return the part of a `tracestate` header to pass on, which is empty if it is malformed.
+    """Return the part of a W3C `tracestate` header to forward, or "" if the header is malformed.
 
-    A header that is too long loses whole members: first the long ones, then those at its end.
+    If the header is too long, whole list entries are dropped: first the long ones, then those at
+    the end.
     """
     parts = header.split(",", _STATE_MEMBERS_MAX)
     members = [member for part in parts if (member := part.strip(" \t"))]
