@@ -42,17 +42,23 @@ from kvnode.storage.rocks import CHUNKS, UNKNOWN, RocksStore
 
 CHUNK_BYTES = 64 << 10
 _RECENT_MAX = 4_096
-"""How many recently used chunked entries are remembered: far more than one turn reads."""
+"""How many keys of recently used chunked values are remembered.
+
+This is far more than the node reads in one turn (one batch of events).
+"""
 _SWEPT = 128
-"""Titles checked per step of the sweep, which takes a few milliseconds."""
+"""The number of chunked values that one step of the orphan sweep checks, in a few milliseconds."""
 _MARK, _FIRST_TITLE = b"\x00", b"\x01"
 _SPACES = {Family.RECORDS: b"\x01", Family.HINTS: b"\x02"}
-"""The column families whose values can be chunked, with the first byte of their titles."""
+"""The column families whose values can be chunked, each with the first byte of its chunk keys."""
 _FAMILIES = {space[0]: family for family, space in _SPACES.items()}
 _BEHIND = b"\xff" * 3
-"""Appended to a title, this sorts after all of its chunks."""
+"""Appended to the key prefix (title) of a value's chunks, this sorts after all of those chunks."""
 _END = b"\x00\x01"
-"""Ends an entry's key inside a title. 00 in the key is escaped as 00 FF, which keeps key order."""
+"""Terminates the entry's key inside a chunk key.
+
+A 00 byte in the entry's key is escaped as 00 FF, which preserves key order.
+"""
 _FIRST = CHUNK_REFERENCE[0]
 _WHERE = Struct("<QH")
 _HEAD = len(CHUNK_REFERENCE) + _WHERE.size
@@ -61,7 +67,7 @@ _Place = tuple[Family, bytes]
 
 
 class _Chunks(NamedTuple):
-    """The chunks that hold the tail of one entry."""
+    """Identifies the chunks that hold the tail of one large record or hint."""
 
     number: int
     total: int
@@ -74,17 +80,19 @@ class _Chunks(NamedTuple):
 
     @property
     def mark(self) -> Change:
-        """The change that marks the chunks as staged."""
+        """The write that marks the chunks as staged: stored, but not yet referenced by an entry."""
         return (CHUNKS, _MARK + self.number.to_bytes(8), self.total.to_bytes(2) + self.title)
 
     @property
     def begin(self) -> list[Change]:
-        """The changes that are written with the first chunk: the mark and the title."""
+        """The writes that accompany the first chunk: the staging marker and the header key
+        (title).
+        """
         return [self.mark, (CHUNKS, self.title, self.total.to_bytes(2))]
 
     @property
     def removal(self) -> list[Change]:
-        """The changes that delete the chunks, their title and their mark."""
+        """The deletes that remove the chunks, their header key (title) and their staging marker."""
         return [(CHUNKS, name, None) for name in (self.mark[1], self.title, *self.names)]
 
 
@@ -102,28 +110,35 @@ class ChunkedStore(RocksStore):
     )  # fmt: skip
 
     def __init__(self, *where: Any, read_only: bool = False, **how: Any) -> None:
-        """Open the store like `RocksStore`, and remove staged chunks whose entry never arrived."""
+        """Open the store like `RocksStore`, and delete chunks whose record or hint was never
+        stored.
+        """
         super().__init__(*where, read_only=read_only, **how)
         self._staged: dict[_Place, _Staged] = {}
-        """Staged values by entry. The thread that pops one owns it."""
+        """Values whose chunks are written but whose entry is not, by column family and key.
+
+        The thread that pops an item is responsible for its chunks.
+        """
         self._waiting: set[int] = set()
-        """The numbers of the values that were staged at the last `drop_unclaimed`."""
+        """The ids of the values that were already staged when `drop_unclaimed` last ran."""
         self._left: list[_Chunks] = []
-        """Chunks that the next batch deletes."""
+        """Abandoned chunks, which the next write batch deletes."""
         self._recent: dict[bytes, None] = {}
         self._recent_before: dict[bytes, None] = {}
         """The keys of chunked entries that were recently read or written, in two generations."""
         self._swept: bytes | None = _FIRST_TITLE
-        """The title at which the sweep continues, or None if it has finished."""
+        """The chunk key at which the sweep for orphaned chunks continues; None if it has
+        finished.
+        """
         self._has_missed = False
-        """Whether chunks of replaced entries may have been missed, so that another sweep is due."""
+        """Whether overwrites may have left orphaned chunks behind, so that another sweep is due."""
         self._emptied = 0
         """The number of range deletions so far."""
         if self.has_chunks and not read_only:
             self._remove_staged()
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Write the tail of a future entry, one chunk per step of the iterator.
+        """Write the tail of a large record or hint in advance, one chunk per step of the iterator.
 
         Raises:
             StorageError: A chunk could not be written. The entry is then stored unchunked.
@@ -141,19 +156,19 @@ class ChunkedStore(RocksStore):
                 has_begun = True
                 yield
                 if emptied != self._emptied:
-                    return  # the range deletion may have removed some chunks
+                    return  # a range deletion since the last step may have removed some chunks
             self._abandon((family, key))
             self._staged[family, key] = _Staged(end, chunks)
             is_staged = True
         finally:
-            # with nothing written, the next value may reuse the number
+            # If no chunk was written, delete nothing: the next value may get the same id.
             if has_begun and not is_staged:
                 self._left.append(chunks)
 
     def drop_unclaimed(self) -> None:
-        """Abandon the values staged before the previous call whose entries have not arrived.
+        """Abandon staged chunks that have waited for their entry since the previous call.
 
-        Any thread may call this, but only one.
+        Any thread may call this method, but only one thread may do so.
         """
         for place, staged in [*self._staged.items()]:
             if staged.chunks.number in self._waiting:
@@ -164,12 +179,12 @@ class ChunkedStore(RocksStore):
             self._recent_before, self._recent = self._recent, {}
 
     def sweep(self) -> None:
-        """Run one step of the sweep, if one is due, deleting the chunks that no entry refers to.
+        """Run one step of the sweep that deletes orphaned chunks, if a sweep is due.
 
-        Any thread may call this, but only one.
+        Any thread may call this method, but only one thread may do so.
 
         Raises:
-            StorageError: A read or write failed. The next call continues from the same title.
+            StorageError: A read or write failed. The next call continues from the same key.
         """
         if not self.has_chunks:
             self._swept = None  # all future chunks will be tracked from the start
@@ -186,7 +201,11 @@ class ChunkedStore(RocksStore):
             self._swept = title + _BEHIND
 
     def write(self, changes: list[Change], ranges: Sequence[Range] = ()) -> None:
-        """Like `RocksStore.write`, but also link staged chunks and delete replaced ones."""
+        """Like `RocksStore.write`, but also maintain the chunks of large values.
+
+        An entry whose tail was written in advance is stored as a reference to those chunks. The
+        chunks of overwritten entries are deleted.
+        """
         if not self.has_chunks or not self._concerns(changes, ranges):
             super().write(changes, ranges)  # the usual case
             return
@@ -226,7 +245,7 @@ class ChunkedStore(RocksStore):
         return found
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
-        """Like `RocksStore.cold`. A chunked record always counts as cold."""
+        """Return the keys that may need a disk read, which includes every chunked record."""
         if family is not Family.RECORDS or not self.has_chunks:
             return super().cold(family, keys)
         look: Any = self._families[family].key_may_exist
@@ -283,7 +302,7 @@ class ChunkedStore(RocksStore):
         return not is_new
 
     def _take(self, entries: Mapping[_Place, bytes | None]) -> dict[_Place, _Staged]:
-        """Remove and return the staged values that match these entries."""
+        """Remove and return the staged (already written) tails that belong to these entries."""
         taken = {}
         for place, staged in [*self._staged.items()]:
             value = entries.get(place)
@@ -293,7 +312,7 @@ class ChunkedStore(RocksStore):
         return taken
 
     def _take_left(self) -> list[_Chunks]:
-        """Remove and return the chunks to delete. Each is returned once, even with two threads."""
+        """Remove and return the abandoned chunks. If two threads call this, only one gets each."""
         left: list[_Chunks] = []
         with suppress(IndexError):
             while True:
@@ -305,7 +324,9 @@ class ChunkedStore(RocksStore):
             self._left.append(staged.chunks)
 
     def _replaced(self, entries: Mapping[_Place, bytes | None]) -> Iterator[_Chunks]:
-        """Yield the known chunks of the values that these entries replace."""
+        """Yield the chunks of the old values that these entries overwrite, as far as they are
+        known.
+        """
         for family, key in entries:
             if key not in self._recent and key not in self._recent_before:
                 continue
@@ -318,13 +339,15 @@ class ChunkedStore(RocksStore):
                 yield chunks
 
     def _is_referenced(self, title: bytes) -> bool:
-        """Return whether an entry refers to these chunks, or they are still staged.
+        """Return whether the chunks with key prefix `title` are in use: referenced, or still
+        staged.
 
         Raises:
-            StorageError: The mark or the entry is unreadable.
+            StorageError: The staging marker or the entry is unreadable.
         """
         family, key, number = _split(title)
-        # Check the mark first, because the batch that stores the entry removes it.
+        # Check the staging marker first, because the batch that stores the entry removes the
+        # marker.
         if super().get(CHUNKS, [_MARK + number]) != [None]:
             return True
         (value,) = super().get(family, [key])
@@ -332,7 +355,9 @@ class ChunkedStore(RocksStore):
         return chunks is not None and chunks.title == title
 
     def _remove_staged(self) -> None:
-        """Delete all chunks that are still marked as staged."""
+        """Delete all chunks that are still marked as staged, because their entry was never
+        stored.
+        """
         while marks := super().scan(CHUNKS, _MARK, _FIRST_TITLE, 100):
             for name, value in marks:
                 number, total = int.from_bytes(name[1:]), int.from_bytes(value[:2])
@@ -352,19 +377,23 @@ def _chunks_in(family: Family, key: bytes, value: bytes) -> _Chunks | None:
 
 
 def _title_in(name: bytes) -> bytes:
-    """Return the title at the start of a chunk's or a title's key."""
+    """Return the key prefix (title) that all chunks of one value share, given any of their keys."""
     return name[: name.index(_END) + len(_END) + 8]
 
 
 def _split(title: bytes) -> tuple[Family, bytes, bytes]:
-    """Split a title into the entry's column family, its key and the number."""
+    """Split a chunk key prefix (title) into the entry's column family, its key and the value's
+    id.
+    """
     end = title.index(_END)
     key = title[1:end].replace(b"\x00\xff", b"\x00")
     return _FAMILIES[title[0]], key, title[end + len(_END) :]
 
 
 def _reference(staged: _Staged, entry: bytes) -> bytes:
-    """Return the value to store for an entry whose tail is staged."""
+    """Return the value to store for a chunked entry: a reference to its chunks, then its first
+    bytes.
+    """
     number, total, _ = staged.chunks
     return CHUNK_REFERENCE + _WHERE.pack(number, total) + entry[: -len(staged.end)]
 

@@ -25,7 +25,7 @@ from kvnode.storage.port import Position
 
 _START = Position(0)
 _TIDY_S = 5.0
-"""The interval between calls of `tidy` while nothing is written."""
+"""The interval in seconds between the engine's housekeeping calls (`tidy`) while it is idle."""
 
 
 class Flushes(Protocol):
@@ -86,8 +86,9 @@ class Committer:
         """Request a flush up to `position` within `periodic_s`."""
         if position > self._wanted_later:
             self._wanted_later = position
-            # If a deadline is set, the thread wakes by itself. No request is missed: the flag is
-            # read after the assignment above, and the thread checks again after setting the flag.
+            # If a flush deadline is set, the storage thread wakes by itself. No request is missed:
+            # `_is_idle` is read after the assignment above, and the thread checks for requests
+            # again after it sets `_is_idle`.
             if self._is_idle and self._later_due is None:
                 self._ring()
 
@@ -106,7 +107,7 @@ class Committer:
         try:
             while self._wait_for_work():
                 self._durable = self._engine.flush()
-                # Requests that arrived during the flush start a new period.
+                # Reset the deadline, so that periodic requests made during the flush get a new one.
                 self._later_due = None
                 self._notify(self._durable)
                 self._engine.tidy()
@@ -119,7 +120,7 @@ class Committer:
             if self._is_closing:
                 return False
             self._is_idle = True
-            # Check again, because a request made before the flag was set sent no wake-up.
+            # Check again, because a request made before `_is_idle` was set sent no wake-up.
             if not self._is_due() and not self._is_closing:
                 self._sleep()
             self._is_idle = False

@@ -67,7 +67,7 @@ class Compactor:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._written = 0
-        """The sequence number at the last poll."""
+        """RocksDB's latest write sequence number at the time of the last poll."""
         self._merges_each = False
         """Whether every new level-0 file of records is compacted immediately."""
         self._collected: set[Family] = set()
@@ -75,7 +75,9 @@ class Compactor:
         self.has_emptied = False
         """Whether a range of records, of unknown size, was deleted since the last poll."""
         self._calm: int | None = None
-        """Polls since the last range deletion, or None if its compaction has been requested."""
+        """The number of polls since the last range deletion; None if no deleted range awaits
+        compaction.
+        """
 
     def poll(self, store: CompactableStore) -> None:
         """Start and stop compactions as needed.
@@ -91,14 +93,14 @@ class Compactor:
     def _write_out_changes(self, store: CompactableStore, free: int) -> None:
         """Flush and compact the memtables if their deletes and overwrites would free much space."""
         written = store.last_write()
-        # While writes continue, memtables flush by themselves, so only deletes count.
+        # Under write load memtables are flushed anyway, so count only deletes, not overwrites.
         what = "entries" if written == self._written else "deletes"
         changed = store.int_property(Family.RECORDS, f"num-{what}-active-mem-table")
         size = store.size_bytes()
         is_due = self._is_emptied_due(is_needed=free < size) or compaction_policy.are_changes_due(
             changed, records=store.count(), size=size, free=free
         )
-        # The records, and the chunks of large ones.
+        # The column families of the records and, if it exists, of the chunks of large records.
         families = [Family.RECORDS, *store.families[len(Family) :]]
         is_in_progress = any(
             store.int_property(each, name) for each in families for name in _IN_PROGRESS
@@ -126,8 +128,8 @@ class Compactor:
 
     def _collect(self, store: CompactableStore, family: Family, free: int) -> None:
         """Enable blob garbage collection while a column family has much garbage."""
-        # It is not always on, because every compaction, however small, then rewrites the oldest
-        # blob files.
+        # Blob garbage collection is normally off, because it makes every compaction, however small,
+        # rewrite the oldest blob files.
         size = store.int_property(family, "live-blob-file-size")
         superseded = store.int_property(family, "live-blob-file-garbage-size")
         is_on = family in self._collected
@@ -143,7 +145,8 @@ class Compactor:
             }
             store.set_options(family, options)
         if family in self._collected and compaction_policy.is_short(size=size, free=free):
-            # Force a compaction of a whole level, with a file whose deletes span all keys.
+            # Force a compaction of a whole level: flush a file that spans the entire key range,
+            # made of one delete at each end.
             with suppress(StorageStalled):  # the next poll retries
                 store.write([(family, b"", None), (family, BEHIND_ALL, None)])
                 store.write_out(family)

@@ -16,10 +16,10 @@ import os
 from pathlib import Path
 
 _BUFFERS_A_DISK, _BUFFER_LEAST = 64, 4 << 20
-"""The fewest write buffers that a disk must be able to hold, and the smallest write buffer.
+"""A write buffer (memtable) is limited to 1/64 of the disk, but is at least 4 MiB.
 
-A compaction temporarily needs the space of about ten buffers. A smaller buffer would be full after
-a few large values, and stall writes.
+A compaction temporarily needs the disk space of about ten buffers. A buffer below the minimum would
+be full after a few large values, and stall writes.
 """
 COLLECT_OLDEST = 0.5
 """The share of the blob files, oldest first, that a compaction rewrites if there is space."""
@@ -66,7 +66,7 @@ def collected_share(*, size: int, free: int) -> float:
 
 
 def is_short(*, size: int, free: int) -> bool:
-    """Return whether space is too low to wait for the compactions that writes trigger."""
+    """Return whether free disk space is so low that a compaction must be forced now."""
     return free < size * _MUCH
 
 

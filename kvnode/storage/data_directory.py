@@ -1,4 +1,4 @@
-"""A node's data directory: its owner, its lock, and how it was last shut down.
+"""A node's data directory: the node it belongs to, its lock, and how it was last shut down.
 
     identity.json    cluster, node and format version; written once, before anything else
     lock             locked with flock by the process that uses the directory; holds its pid
@@ -33,7 +33,7 @@ from pathlib import Path
 from kvnode.storage.durable import make_folder, remove_file, write_file
 
 FORMAT_VERSION = 1
-"""Incremented whenever an older kvnode could misread the directory."""
+"""The data directory's format version, raised whenever an older kvnode could misread the files."""
 
 _IDENTITY = "identity.json"
 _LOCK = "lock"
@@ -119,13 +119,15 @@ class DataDirectory:
         return self.path / _STORE
 
     def mark_clean_stop(self) -> None:
-        """Record a clean stop and seal the store, which must be synced and closed."""
+        """Record a clean stop, with a fingerprint of each file of the synced and closed store."""
         write_file(self.path / _CLEAN_STOP, json.dumps(_seal_of(self.store_path), indent=0) + "\n")
 
     def check_seal(self) -> str:
-        """Compare the store's files with the seal of its clean stop, before the store is opened.
+        """Check that the store's files match the fingerprints (the seal) saved at the last clean
+        stop.
 
-        Return a one-line description of any mismatch, or "" if they match or there is no seal.
+        Call this before the store is opened. Return a one-line description of any mismatch, or ""
+        if the files match or no fingerprints were saved.
         """
         try:
             sealed = json.loads((self.path / _CLEAN_STOP).read_text(encoding="utf-8") or "{}")
@@ -144,15 +146,16 @@ class DataDirectory:
         return f"files changed since the clean stop: {', '.join(sorted(wrong))}" if wrong else ""
 
     def break_seal(self) -> None:
-        """Discard the seal before the store is opened, once any mismatch has been recorded.
+        """Discard the file fingerprints (the seal) that were saved at the last clean stop.
 
-        The empty marker stays, because the last stop was still clean if the node crashes right now.
+        Call this after recording any mismatch, and before opening the store. The emptied clean-stop
+        file stays, because the last stop was still clean if the node crashes right now.
         """
         if (marker := self.path / _CLEAN_STOP).exists():
             write_file(marker, "")
 
     def note_begun(self) -> None:
-        """Record that a node has started on the store."""
+        """Record that a store has existed here, so that a later start notices if it is missing."""
         if not (self.path / _BEGUN).exists():
             write_file(self.path / _BEGUN, "")
 
@@ -185,9 +188,10 @@ class DataDirectory:
         remove_file(self.path / _REBUILD)
 
     def check_there(self) -> None:
-        """Raise DataDirectoryError if the directory was moved or deleted. Costs one stat call.
+        """Raise DataDirectoryError if the data directory was moved or deleted while in use.
 
-        Writes acknowledged after that would be lost.
+        Writes acknowledged after such a move or deletion would be lost. The check costs one stat
+        call.
         """
         assert self._lock is not None
         try:
@@ -207,7 +211,7 @@ class DataDirectory:
 
 
 def read_identity(path: Path) -> DirectoryIdentity:
-    """Return the owner of a data directory without locking it.
+    """Return the cluster and node that a data directory belongs to, without locking it.
 
     Raises:
         DataDirectoryError: The path is not a data directory that this version can read.

@@ -126,7 +126,7 @@ def is_stream(path: AnyPath) -> bool:
 
 @contextmanager
 def _naming(path: Path) -> Iterator[None]:
-    """Add the file's name to an error about its size, which a write reports without one."""
+    """Add the file name to disk-full, quota and file-too-large errors, which come without one."""
     try:
         yield
     except OSError as error:
@@ -152,7 +152,8 @@ def _descriptor_of(path: Path) -> int | None:
 
 
 def _copy_permissions(status: os.stat_result, descriptor: int) -> None:
-    # Only root may give a file away, and some file systems have neither owners nor modes.
+    # Ignore failures: only root may change a file's owner, and some file systems have neither
+    # owners nor modes.
     for owner, group in ((-1, status.st_gid), (status.st_uid, -1)):
         with suppress(OSError):
             os.fchown(descriptor, owner, group)
@@ -169,7 +170,7 @@ def _link(draft: Path, target: Path) -> None:
             raise
         if target.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(target)) from None
-        draft.replace(target)  # Of two writers at this very moment, the later one wins.
+        draft.replace(target)  # If two writers race here, the later one wins.
 
 
 def remove_file(path: Path) -> bool:

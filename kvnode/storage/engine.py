@@ -52,11 +52,11 @@ from kvnode.storage.rocks import Tuning
 
 _LOGS = "*.log"
 _CHECK_CACHE_EVERY = 64
-"""Turns between checks of whether the store fits in the cache, which changes slowly."""
+"""The number of calls to `cold` between checks of whether the store fits in the block cache."""
 _TIDY_EVERY_S = 5.0
 _DONE = object()
 _UNREADABLE = "Input/output error"
-"""The text of an error in which the disk itself failed a read."""
+"""The error text that shows that the disk itself failed a read (EIO)."""
 
 
 class RocksReader:
@@ -142,17 +142,21 @@ class RocksEngine(RocksReader):
 
     @property
     def free_bytes(self) -> int:
-        """The free disk space at the last check."""
+        """The free disk space in bytes at the last check."""
         return self._free
 
     @property
     def is_full(self) -> bool:
-        """Whether the free space was below the watermark at the last check."""
+        """Whether free disk space was below the configured minimum (watermark) at the last
+        check.
+        """
         return self._is_below(self._watermark)
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the free space was below half the watermark, so that all writes are rejected."""
+        """Whether free disk space was below half the configured minimum, so that all writes
+        fail.
+        """
         return self._is_below(self._watermark // 2)
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
@@ -206,7 +210,7 @@ class RocksEngine(RocksReader):
         return self._index.scan(self._scan_records, keyspace, start, end, limit, total=total)
 
     def stage(self, family: Family, key: bytes, end: bytes) -> Iterator[None]:
-        """Write the tail of a future entry in steps; see `Engine.stage`."""
+        """Write the tail of a large record or hint in advance, in steps; see `Engine.stage`."""
         check_stage(family, key, end)
         store = self._store
         if store is None or self.fenced is not None or self.is_full:
@@ -233,7 +237,7 @@ class RocksEngine(RocksReader):
                 f"the disk is full: {self._free} bytes are free, and the reserve is "
                 f"{self._watermark // 2}"
             )
-        # Before the write, because one that fails may still have been applied.
+        # Update the keyspace index first, because a write that fails may still have been applied.
         records = Family.RECORDS
         self._index.mark([key for family, key, _ in batch.changes if family == records])
         try:
@@ -279,9 +283,9 @@ class RocksEngine(RocksReader):
         if self._store is None or time.monotonic() - self._tidied_at <= _TIDY_EVERY_S:
             return
         self._tidied_at = time.monotonic()
-        self._ahead.places.clear()  # drop the records that no turn has claimed
+        self._ahead.places.clear()  # drop the prefetched records that were never used
         self._store.drop_unclaimed()
-        # This can wait. If the disk is failing, the next write or flush reports it.
+        # Ignore housekeeping errors. If the disk is failing, the next write or flush reports it.
         with suppress(StorageError):
             self._store.sweep()
             self._store.tidy()
@@ -308,7 +312,8 @@ class RocksEngine(RocksReader):
             try:
                 super().close(clean)
             except StorageError:
-                # A fenced store repeats its old error, which the flush above has already raised.
+                # After a failed write or sync, closing repeats that error, which the flush above
+                # has already raised.
                 if clean and self.fenced is None:
                     raise
 
@@ -398,7 +403,8 @@ def _open_tolerantly(
     logs = ", ".join(f"{name} ({length} bytes)" for name, length in _log_lengths(path))
     damage = (*known, f"{refusal}; only the part of {logs} before the damage was kept")
     if not read_only:
-        # Record it before the opening that drops the data, in case of a crash in between.
+        # Record the damage first: the next open truncates the log, and a crash could hide that
+        # loss.
         note_damage(path, damage)
     store = ChunkedStore(path, tuning=tuning, read_only=read_only, keep_readable_prefix=True)
     return store, damage

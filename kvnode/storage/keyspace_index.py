@@ -25,14 +25,20 @@ from kvnode.core.constants import SCAN_BYTES
 
 Pairs: TypeAlias = list[tuple[bytes, bytes]]
 Read: TypeAlias = Callable[[bytes, bytes | None, int], Pairs]
-"""A forward scan of the records, with start, end and limit."""
+"""A function that scans records in ascending order, given a start key, an end key and a limit."""
 
 _TOKEN_BYTES = 8
 _BUCKET_BITS = 18
 BUCKETS = 1 << _BUCKET_BITS
-"""The number of buckets. A map of marks takes one byte for each."""
+"""The number of equal buckets into which the token range is divided.
+
+A keyspace's bucket map takes one byte per bucket.
+"""
 _MAPS_MAX = 128
-"""This many keyspaces get their own map. Further ones share these maps, and skip less."""
+"""The number of keyspaces that get a bucket map of their own.
+
+Further keyspaces share these maps, so their scans skip fewer buckets.
+"""
 _SEEK_RECORDS = 32
 """Starting another read costs about as much as reading this many records."""
 
@@ -43,15 +49,15 @@ class KeyspaceIndex:
     __slots__ = ("_by_name", "_maps", "_read_until", "_unknown")
 
     def __init__(self, *, is_empty: bool) -> None:
-        """Start without marks. `is_empty` says that the store has no records."""
+        """Create an empty index. `is_empty` means that the store has no records to discover."""
         self._unknown = bytearray([not is_empty]) * BUCKETS
         self._maps: list[bytearray] = []
         self._by_name: dict[bytes, bytearray] = {}
         self._read_until: dict[int, bytes] = {}
-        """For unknown buckets in which a scan stopped: the key before which all is marked."""
+        """For each partly scanned bucket, the storage key up to which its records are indexed."""
 
     def mark(self, keys: Iterable[bytes]) -> None:
-        """Note that these storage keys may exist. Cost: about 0.3 microseconds each."""
+        """Add these storage keys to the index. This costs about 0.3 microseconds per key."""
         by_name = self._by_name
         for key in keys:
             end = key.find(0, _TOKEN_BYTES)
@@ -63,13 +69,14 @@ class KeyspaceIndex:
     def learn(
         self, start: bytes, end: bytes | None, pairs: Sequence[tuple[bytes, bytes]], limit: int
     ) -> None:
-        """Index the result of a forward scan that skipped nothing."""
+        """Index the records returned by an ascending scan that skipped no buckets."""
         first = _bucket_of(start)
         last = BUCKETS if end is None else _bucket_of(end)
         if self._unknown.find(1, first, last + 1) < 0:
             return
         if not is_end(pairs, limit):
-            # The keys that share the token and keyspace of the last key would add the same mark.
+            # Treat further keys with the last key's token and keyspace as read, because they would
+            # set the same index entry.
             key = pairs[-1][0]
             name_end = key.find(0, _TOKEN_BYTES)
             end = key[:name_end] + b"\x01" if name_end > 0 else key
@@ -138,7 +145,7 @@ class KeyspaceIndex:
         return unknown, _find(self._unknown, gap, unknown, stop)
 
     def _existing_map(self, name: bytes) -> bytearray | None:
-        """Return the marks of a keyspace, or None if it has none."""
+        """Return the map of the buckets that a keyspace uses, or None if it has no map yet."""
         if name not in self._by_name and len(self._maps) == _MAPS_MAX:
             return self._maps[zlib.crc32(name) % _MAPS_MAX]
         return self._by_name.get(name)

@@ -28,7 +28,7 @@ from typing import NewType, Protocol, TypeAlias
 from kvnode.core.batch import Change, Family, Range, WriteBatch, is_end
 
 Position = NewType("Position", int)
-"""The number of writes since the engine was opened. 0 is the position before the first."""
+"""A write's sequence number, counted from 1 since the engine was opened. 0 means no write yet."""
 
 
 class StorageError(Exception):
@@ -67,12 +67,12 @@ class ReadFailure:
 _PAGE = 4_096
 
 BEHIND_ALL = b"\xff" * 9
-"""Every stored key sorts below this, so it can serve as the end of a range that has none."""
+"""A key that sorts after every stored key, used as the end of an unbounded range."""
 CHUNK_REFERENCE = b"\xffchunks1"
 """The prefix that marks a value as stored in chunks (kvnode.storage.chunks). No record or hint
 starts with it, because their first byte is a format number."""
 STAGED_FAMILIES = (Family.RECORDS, Family.HINTS)
-"""The families whose values can be staged and stored in chunks."""
+"""The column families whose large values can be written in advance (staged), in chunks."""
 
 Found: TypeAlias = bytes | ReadFailure | None
 """The result of reading one key: its value, a failure, or None if it is absent."""
@@ -141,19 +141,21 @@ class Engine(Reader, Protocol):
 
     @property
     def written(self) -> Position:
-        """The position of the newest write."""
+        """The sequence number (position) of the newest write, which may not be durable yet."""
         ...
 
     @property
     def durable(self) -> Position:
-        """The position that the last completed flush made durable."""
+        """The sequence number (position) of the newest write that a flush has made durable."""
         ...
 
     @property
     def damage(self) -> tuple[str, ...]:
-        """The data losses found at this or an earlier opening, until `forget_damage` clears them.
+        """Descriptions of the data losses that were found when the store was opened, now or
+        earlier.
 
-        If there are any, every partition is unproven.
+        They are kept until `forget_damage`. If there are any, every partition is unproven: it may
+        be missing acknowledged writes.
         """
         ...
 
@@ -164,12 +166,17 @@ class Engine(Reader, Protocol):
 
     @property
     def is_full(self) -> bool:
-        """Whether free space is below the watermark. The node then rejects puts but not deletes."""
+        """Whether free disk space is below the configured minimum (the watermark).
+
+        The node then rejects puts, but still accepts deletes.
+        """
         ...
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the reserve below the watermark is used up too, so that every write fails."""
+        """Whether even the disk space reserved for deletes is used up, so that every write
+        fails.
+        """
         ...
 
     def cold(self, family: Family, keys: Sequence[bytes]) -> list[bytes]:
@@ -181,10 +188,10 @@ class Engine(Reader, Protocol):
         ...
 
     def warm(self, family: Family, keys: Sequence[bytes], on_read: OnRead | None = None) -> None:
-        """Load the values of `keys` into memory, as far as there is space. This waits for the disk.
+        """Prefetch the values of `keys` into memory, as far as they fit. This waits for the disk.
 
-        `on_read` is called for each readable key, and only its exceptions are raised. An unreadable
-        key is skipped, and `multi_get` reports it later.
+        `on_read` is called for each readable key. The method raises only exceptions from `on_read`:
+        an unreadable key is skipped, and `multi_get` reports it later.
         """
         ...
 
@@ -200,7 +207,7 @@ class Engine(Reader, Protocol):
         ...
 
     def write(self, batch: WriteBatch) -> Position:
-        """Apply a batch atomically, without syncing it, and return its position.
+        """Apply a batch atomically, without syncing it, and return its sequence number (position).
 
         This never waits for the disk or for compaction.
 
@@ -213,7 +220,10 @@ class Engine(Reader, Protocol):
         ...
 
     def forget_damage(self) -> None:
-        """Durably clear `damage`, after the node has marked its partitions as unproven."""
+        """Durably clear the list of data losses (`damage`).
+
+        Call this after the node has marked its partitions as unproven (possibly missing writes).
+        """
         ...
 
     def flush(self) -> Position:
@@ -247,7 +257,7 @@ def check_warm(family: Family, keys: Sequence[bytes]) -> None:
 
 
 def check_stage(family: Family, key: bytes, end: bytes) -> None:
-    """Assert the preconditions of `stage`. Engines check them at the first step."""
+    """Assert the preconditions of `stage`, when its iterator is first advanced."""
     assert family in STAGED_FAMILIES, f"only records and hints can be staged, not {family.name}"
     assert type(key) is type(end) is bytes, "a staged key and its value must be bytes"
 

@@ -21,11 +21,18 @@ from kvnode.storage.port import Found
 from kvnode.storage.rocks import BLOB_BYTES
 
 _BYTES_MAX = COLD_READERS * TURN_BYTES
-"""The size limit of the buffer, enough for a few turns. Concurrent reads may exceed it slightly."""
+"""The prefetch buffer's size limit in bytes, enough for a few turns (batches of events).
+
+Concurrent reads may exceed it slightly.
+"""
 
 
 class ReadAhead:
-    """Large records by key. Any thread may call `read`; only the writer `take` and `forget`."""
+    """A buffer of prefetched large records, by key.
+
+    Any thread may call `read`. Only the thread that writes to the store may call `take` and
+    `forget`.
+    """
 
     __slots__ = ("places",)
 
@@ -47,7 +54,9 @@ class ReadAhead:
             return found
         finally:
             if not place:
-                self.places.pop(key, None)  # if it is another thread's slot, the turn reads again
+                # This may drop another thread's slot, which only causes a second read from the
+                # store.
+                self.places.pop(key, None)
 
     def take(self, key: bytes) -> bytes | None:
         """Remove and return a buffered record, or return None if the store must be read."""

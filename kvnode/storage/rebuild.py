@@ -50,13 +50,13 @@ log = logging.getLogger(__name__)
 REBUILDS_MAX = 5
 _MARK = "rebuilt: "
 _SLICE = 64
-"""Pairs read at a time. It is small because each may hold the largest value."""
+"""The number of key-value pairs read at a time. It is small because each value may be huge."""
 _BATCH_BYTES = 4 << 20
 _LOG_EVERY_S = 10.0
 _GAPS_MAX = 10_000
-"""After this many unreadable ranges, the rest of a column family is given up."""
+"""After this many unreadable key ranges, the rebuild skips the rest of the column family."""
 _REACH_BYTES = 16
-"""The length of the key prefix that is searched for the end of an unreadable range."""
+"""How many leading key bytes are varied when searching for the end of an unreadable key range."""
 _REACH = 1 << 8 * _REACH_BYTES
 _COPIED = (Family.META, Family.RECORDS, Family.HINTS, Family.CONFLICT_LOG)
 
@@ -121,13 +121,15 @@ def finish_rebuild(store: Path) -> None:
 
 
 def forget_old(store: Path) -> None:
-    """Delete the damaged store, once the rebuilt one is proven."""
+    """Delete the old, damaged store, once the rebuilt one has caught up with the other replicas."""
     shutil.rmtree(old_store(store), ignore_errors=True)
     forget_rebuilds(store)
 
 
 def forget_rebuilds(store: Path) -> None:
-    """Reset the count of consecutive rebuilds, once the store is proven."""
+    """Reset the count of consecutive rebuilds, once the store has caught up with the other
+    replicas.
+    """
     remove_file(_rebuilds(store))
 
 
@@ -158,7 +160,7 @@ def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
             "and keep the original, which may hold data that no other node has"
         )
     if not before:
-        # The store was proven after the last rebuild, so the old one only takes up needed space.
+        # The store has caught up since the last rebuild, so free the space of the old damaged copy.
         shutil.rmtree(old_store(store), ignore_errors=True)
     new = _new_store(store)
     shutil.rmtree(new, ignore_errors=True)
@@ -166,7 +168,7 @@ def rebuild(store: Path, why: str, *, tuning: Tuning) -> Salvage:
         salvage = _fill(store, new, tuning)
         told = " ".join(f"{_MARK}{why}; {salvage}".split())
         write_file(rebuilds, f"{before}{told}\n")
-        # Write this last, because it marks the new store as finished.
+        # Write the damage file last, because its presence marks the new store as finished.
         note_damage(new, (*known_damage(store), told))
     except BaseException:
         shutil.rmtree(new, ignore_errors=True)
@@ -226,7 +228,9 @@ def copy_readable(
                 salvage.damaged += 1
                 continue
             if family is Family.META and key == CLEANED:
-                continue  # cleanup must run again, because a lost table may have held its deletes
+                # Drop the "cleanup done" marker: a lost SST file may have held the cleanup's
+                # deletes.
+                continue
             batch.put(family, key, value)
             salvage.kept += 1
             size += len(key) + len(value)
@@ -240,7 +244,9 @@ def copy_readable(
 
 
 def _index(batch: WriteBatch, name: bytes, value: bytes) -> bool:
-    """Return whether a record is valid, and if it has an open conflict, add it to that index."""
+    """Return whether a record is valid. If it has an unresolved conflict, add it to the conflict
+    index.
+    """
     key = StorageKey(name)
     try:
         record = decode(key, value)
@@ -278,7 +284,8 @@ def _reads_at(source: SalvageSource, family: Family, start: bytes) -> bool:
 
 
 def _end_of_gap(reads_at: Callable[[bytes], bool], start: bytes) -> bytes | None:
-    """Return the first readable position after an unreadable one, or None if there is none.
+    """Return the first readable key after the unreadable range at `start`, or None if there is
+    none.
 
     This uses exponential search and then bisection, with at most about 250 probes.
     """

@@ -74,11 +74,15 @@ COLUMNS = {
 }
 """The on-disk name of each column family. Existing stores use these, so they must never change."""
 CHUNKS: Any = len(Family)
-"""The column family for chunks (kvnode.storage.chunks). It is created on demand, unknown to the
-core.
+"""The index of the column family for the chunks of large values (kvnode.storage.chunks).
+
+The family is created on demand, and kvnode.core does not know about it.
 """
 _CHUNKS = "chunks"
-"""The on-disk name of `CHUNKS`. An older kvnode fails on such a store with `_NEWER`."""
+"""The on-disk name of the column family for chunks.
+
+An older kvnode fails to open a store that has this family, with the error in `_NEWER`.
+"""
 _NEWER = "Column families not opened"
 """RocksDB's error for a store with column families that this version does not know."""
 
@@ -97,7 +101,7 @@ def translate(error: Exception) -> StorageError:
 
 @contextmanager
 def _translated() -> Iterator[None]:
-    # For calls off the hot path. rocksdict raises nothing narrower than Exception.
+    # Translates rocksdict's exceptions, which are plain `Exception`s, outside the hot path.
     try:
         yield
     except StorageError:
@@ -113,7 +117,7 @@ def _table_options(cache: rocksdict.Cache) -> rocksdict.BlockBasedOptions:
     table = rocksdict.BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(10, False)
-    # Keep these in the cache, so that its capacity bounds them too.
+    # Keep index and filter blocks in the block cache, so that its capacity bounds them too.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
     # Delta-encode index keys. Otherwise the index of ten million records fills the cache.
@@ -144,8 +148,8 @@ def _options(tuning: Tuning, cache: rocksdict.Cache) -> rocksdict.Options:
     options.set_level_zero_slowdown_writes_trigger(tuning.stop_at_files)
     options.set_max_write_buffer_number(3)
     options.set_soft_pending_compaction_bytes_limit(0)
-    # Flush all column families together. After a damaged log none is then ahead of another, so the
-    # node clock never covers records that were lost.
+    # Flush all column families together, so that they stay consistent if the log is damaged. The
+    # node clock (the summary of the writes seen) then never covers records that were lost.
     options.set_atomic_flush(True)
     # Keep large values out of the tables. A block holds whole records, so reading a neighbor would
     # read a large value too, and every compaction would rewrite it.
@@ -221,7 +225,9 @@ class RocksStore:
 
     @property
     def families(self) -> Sequence[Family]:
-        """The core's column families, and `CHUNKS` if the store has it."""
+        """The store's column families, including the one for chunks of large values if it
+        exists.
+        """
         return [*Family, CHUNKS] if self.has_chunks else [*Family]
 
     @property
@@ -238,7 +244,7 @@ class RocksStore:
 
     def get(self, family: Family, keys: list[bytes]) -> list[Found]:
         """Return the values of `keys`. One unreadable key makes the whole call raise."""
-        wanted: list[Any] = keys  # rocksdict types this as an invariant list of a union
+        wanted: list[Any] = keys  # only for mypy: rocksdict expects a list of a union type
         try:
             # Always use the list form, which releases the GIL during disk reads.
             found: Any = self._families[family].get(wanted)
@@ -252,8 +258,8 @@ class RocksStore:
 
         Each key costs as much as a cached read.
         """
-        # This is the only call that never reads the disk. It cannot report errors, so the values
-        # that it finds are never used.
+        # `key_may_exist` is the only RocksDB call that never reads the disk. It cannot report
+        # errors, so the values that it finds are never used.
         look = self._families[family].key_may_exist
         return [key for key in keys if look(key, True) == UNKNOWN]
 
@@ -322,7 +328,8 @@ class RocksStore:
 
     def write_out(self, family: Family) -> None:
         """Start flushing the memtables to files, without waiting."""
-        # Flushing one family flushes all. The database's own call flushes only the default family.
+        # With atomic flush, flushing one column family flushes all of them. `Rdict.flush` on the
+        # database itself would flush only the default family.
         with _translated():
             self._families[family].flush(wait=False)
 
@@ -356,7 +363,8 @@ class RocksStore:
         bounds = rocksdict.ReadOptions()
         bounds.set_readahead_size(0 if is_reverse else self._ahead)
         if end is not None:
-            bounds.set_iterate_upper_bound(end)  # else it steps over all deleted keys after `end`
+            # Without an upper bound, RocksDB would step over all deleted keys after `end`.
+            bounds.set_iterate_upper_bound(end)
         cursor = self._families[family].iter(bounds)
         pairs: list[tuple[bytes, bytes]] = []
         size = 0
@@ -366,7 +374,8 @@ class RocksStore:
             else:
                 cursor.seek(start)
             go_on = cursor.prev if is_reverse else cursor.next
-            # Check the lower bound here, because rocksdict sets it as the upper bound.
+            # Check the lower bound here, because rocksdict's lower-bound option wrongly sets the
+            # upper bound.
             while cursor.valid() and (key := cursor.key()) >= start:
                 value = cursor.value()
                 pairs.append((key, value))
@@ -378,7 +387,7 @@ class RocksStore:
         except Exception as error:  # noqa: BLE001 (translated: rocksdict raises nothing narrower)
             return pairs, translate(error)
         finally:
-            # Otherwise the exception's traceback would keep it, and the directory, locked.
+            # Otherwise a traceback would keep the iterator alive, and the directory locked.
             del cursor
         return pairs, None
 
@@ -400,7 +409,7 @@ class RocksStore:
             with _translated():
                 database.close()
         finally:
-            del database  # else the exception's frames would keep it alive
+            del database  # else a traceback would keep the database object alive
 
     def _total(self, names: Iterable[str]) -> int:
         return sum(self.int_property(family, name) for family in self.families for name in names)

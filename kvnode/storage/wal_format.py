@@ -26,7 +26,7 @@ from struct import Struct
 from kvnode.storage.port import StorageDamaged
 
 BLOCK_BYTES = 32_768
-"""The size of a block. A fragment never crosses a block boundary."""
+"""The size in bytes of a block in a RocksDB log. No record fragment crosses a block boundary."""
 HEADER_BYTES = 7
 """The size of a fragment header: 4 bytes of checksum, 2 of length and 1 of type."""
 NOTHING, WHOLE, FIRST, MIDDLE, LAST = range(5)
@@ -36,11 +36,13 @@ _HEADER = Struct("<HB")
 _ALL, _POLYNOMIAL, _MASKED_BY = 0xFFFF_FFFF, 0x82F6_3B78, 0xA282_EAD8
 """Constants of the checksum, a CRC-32C of type and content that is rotated and offset."""
 _DAMAGED = _HEADER.pack(0, 0x7F)
-"""A length and type that fail the checksum, and that RocksDB gives no special meaning."""
+"""The length and type that overwrite an invalid header, so that RocksDB reports a checksum
+error.
+"""
 
 
 def disarm(store: Path, *, may_write: bool) -> None:
-    """Neutralize the invalid headers that would make RocksDB hang or silently drop data.
+    """Overwrite the invalid log record headers that would make RocksDB hang or silently drop data.
 
     This reads the logs and the manifest, and takes about 0.3 us per fragment.
 
@@ -91,10 +93,10 @@ def _strange_headers(file: Path) -> Iterator[int]:
 
 
 def _is_whole(fragment: bytes) -> bool:
-    """Return whether a fragment that looks truncated is complete, so that its length is corrupt.
+    """Return whether a log fragment that looks truncated is really complete, with a corrupt length.
 
-    This is wrong for about one in 100,000 truncated fragments. It costs about 100 ns per byte, for
-    at most one block.
+    The test is whether some prefix matches the checksum. It is wrong for about one in 100,000
+    truncated fragments. It costs about 100 ns per byte, for at most one block.
     """
     stored = int.from_bytes(fragment[:4], "little") - _MASKED_BY
     wanted = ~(stored >> 17 & 0x7FFF | stored << 15) & _ALL

@@ -37,7 +37,7 @@ class TornLog(NamedTuple):
 
     log: str
     dropped: int
-    """The number of incomplete bytes at its end."""
+    """The number of bytes of the incomplete record at the end of the log."""
 
 
 class SequenceRange(NamedTuple):
@@ -53,7 +53,9 @@ class WalTail(NamedTuple):
     """The result of checking a store's logs."""
 
     torn: TornLog | None
-    """The write that was in progress when the node died. It was never acknowledged."""
+    """The log whose last write was cut off by a crash, if any. That write was never
+    acknowledged.
+    """
     missing: str
     """A one-line description of a gap in the logs, or "" if there is none."""
 
@@ -78,10 +80,10 @@ def tail_of(store: Path) -> WalTail:
 
 
 def find_hole(runs: Iterable[SequenceRange]) -> tuple[SequenceRange, SequenceRange] | None:
-    """Return the first two ranges with a gap between them, or None.
+    """Return the first two neighboring ranges of sequence numbers that have a gap, or None.
 
-    An empty older log has lost all its data, because RocksDB starts no new log while the current
-    one is empty.
+    An empty log that is followed by later writes counts as a gap, because RocksDB starts no new log
+    while the current one is empty.
     """
     held = list(runs)
     while held and not held[-1].end:
@@ -90,7 +92,9 @@ def find_hole(runs: Iterable[SequenceRange]) -> tuple[SequenceRange, SequenceRan
 
 
 class _Log:
-    """The sequence ranges and the torn end of one log."""
+    """Parses one write-ahead log, to find its sequence number ranges and any incomplete last
+    record.
+    """
 
     def __init__(self, path: Path) -> None:
         self.runs: list[SequenceRange] = []
