@@ -1,4 +1,4 @@
-"""Exchanges between owners in memory: what differs is found and mended, and nothing else."""
+"""Tests that in-memory exchanges between replicas find and repair exactly the keys that differ."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def of(key: StorageKey, *names: str, **more: object) -> Record:
 
 
 def fill(keys: list[StorageKey], *sides: Side) -> None:
-    """Have sides hold the same version of each key, under dots of their own."""
+    """Store the same version of each key on the given nodes, with a distinct dot per key."""
     for at, key in enumerate(keys):
         for side in sides:
             side.hold(key, of(key, f"a{at + 1}"))
@@ -69,7 +69,7 @@ def settle(sides: Sides, seconds: float = 3 * SWEEP_S) -> None:
         )
 
 
-# ---- what differs -------------------------------------------------------------------------------
+# ---- kinds of difference -------------------------------------------------------------------------
 
 K = keys_of(0, 1)[0]
 
@@ -101,7 +101,7 @@ DIFFERENCES: dict[str, tuple[Record, Record, Record]] = {
 
 @pytest.mark.parametrize("swapped", [False, True])
 @pytest.mark.parametrize("what", DIFFERENCES)
-def test_whatever_differs_is_mended_from_either_side(what: str, swapped: bool) -> None:
+def test_every_kind_of_difference_is_repaired_in_both_directions(what: str, swapped: bool) -> None:
     left, right, expected = DIFFERENCES[what]
     sides, one, two = pair()
     for side, state in zip((two, one) if swapped else (one, two), (left, right), strict=True):
@@ -113,8 +113,8 @@ def test_whatever_differs_is_mended_from_either_side(what: str, swapped: bool) -
 
 
 @pytest.mark.parametrize("reaper", [1, 2])
-def test_what_was_reaped_at_one_goes_at_the_other(reaper: int) -> None:
-    """It has seen the dot and holds it no more: that is how it is known to be superseded."""
+def test_tombstone_reaped_on_one_replica_is_removed_from_the_other(reaper: int) -> None:
+    """A replica that has seen a dot but no longer stores it shows that it was superseded."""
     sides, one, two = pair()
     for side in (one, two):
         side.hold(K, record(tombstone("a2", key=K), seen=context("a2")))
@@ -125,7 +125,7 @@ def test_what_was_reaped_at_one_goes_at_the_other(reaper: int) -> None:
     assert_equal(one, two)
 
 
-def test_a_version_that_one_never_saw_is_not_taken_for_reaped() -> None:
+def test_version_that_the_peer_never_saw_is_not_treated_as_reaped() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     one.floors.add(P, dot("b7"))
@@ -134,7 +134,7 @@ def test_a_version_that_one_never_saw_is_not_taken_for_reaped() -> None:
     assert two.state(K) == of(K, "a1")
 
 
-def test_a_sibling_that_was_settled_away_at_one_goes_at_the_other() -> None:
+def test_sibling_pruned_on_one_replica_is_removed_from_the_other() -> None:
     sides, one, two = pair()
     both = record(version("a1", key=K), version("b1", key=K), seen=context("a1", "b1"))
     one.hold(K, both)
@@ -144,7 +144,7 @@ def test_a_sibling_that_was_settled_away_at_one_goes_at_the_other() -> None:
     assert one.state(K) == two.state(K) == of(K, "b1", seen=context("a1", "b1"))
 
 
-def test_differences_in_many_keys_over_many_pages_are_all_mended() -> None:
+def test_differences_across_many_pages_are_all_repaired() -> None:
     sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3 * PAGE)
     for at, key in enumerate(keys):
@@ -157,7 +157,7 @@ def test_differences_in_many_keys_over_many_pages_are_all_mended() -> None:
     assert one.records.keys() == {key for at, key in enumerate(keys) if at % 3 or at % 2}
 
 
-def test_after_one_exchange_nothing_differs_and_nothing_is_repaired_any_more() -> None:
+def test_no_further_repairs_happen_after_one_complete_exchange() -> None:
     sides, one, two = pair()
     fill(keys_of(0, 20), one)
     settle(sides, SWEEP_S)
@@ -166,10 +166,10 @@ def test_after_one_exchange_nothing_differs_and_nothing_is_repaired_any_more() -
     assert (one.writes + two.writes, one.schedule.progress.exchanges) == (writes, exchanges)
 
 
-# ---- floors -------------------------------------------------------------------------------------
+# ---- node clocks ---------------------------------------------------------------------------------
 
 
-def test_a_gap_that_was_superseded_elsewhere_is_closed() -> None:
+def test_exchange_closes_node_clock_gap_left_by_a_superseded_version() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     one.hold(K, of(K, "a2"))
@@ -178,11 +178,12 @@ def test_a_gap_that_was_superseded_elsewhere_is_closed() -> None:
     settle(sides)
     assert two.floors.floor(P, 1) == 2
     assert_equal(one, two)
-    assert one.schedule.progress.exchanges == 0  # the records were equal: no tree was walked
+    # The records were equal, so no hash tree was traversed.
+    assert one.schedule.progress.exchanges == 0
 
 
-def test_what_one_saw_after_the_exchange_began_is_not_taken_over() -> None:
-    """Else a value that is under way could pass for superseded."""
+def test_dots_seen_after_the_exchange_began_are_not_merged_into_the_node_clock() -> None:
+    """Otherwise a write that is still in flight could be mistaken for a superseded one."""
     sides, one, two = pair()
     late = next(key for key in keys_of(0, 2) if key != K)
     one.hold(K, of(K, "a1"))
@@ -202,13 +203,13 @@ def test_what_one_saw_after_the_exchange_began_is_not_taken_over() -> None:
     assert_equal(one, two)
 
 
-# ---- writes under way ---------------------------------------------------------------------------
+# ---- writes in flight ----------------------------------------------------------------------------
 
 
-def test_a_write_that_is_under_way_is_left_alone() -> None:
+def test_write_in_flight_is_not_repaired() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
-    sides.run(2.5)  # the exchange has begun, and pauses
+    sides.run(2.5)  # The exchange has started and is waiting out the grace period.
     assert one.schedule.exchanges.under_way == 1
     two.hold(K, of(K, "a1"))
     settle(sides)
@@ -217,7 +218,7 @@ def test_a_write_that_is_under_way_is_left_alone() -> None:
     assert_equal(one, two)
 
 
-def test_a_key_that_keeps_changing_is_left_alone_and_the_exchange_incomplete() -> None:
+def test_constantly_changing_key_is_skipped_and_leaves_the_exchange_incomplete() -> None:
     sides, one, two = pair()
     one.floors.add(P, dot("z9"))
     one.hold(K, of(K, "a1"))
@@ -238,11 +239,11 @@ def test_a_key_that_keeps_changing_is_left_alone_and_the_exchange_incomplete() -
     assert_equal(one, two)
 
 
-def test_a_key_that_stands_still_later_is_mended_in_the_same_exchange() -> None:
+def test_key_that_stops_changing_is_repaired_in_the_same_exchange() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     sides.run(2.5)
-    one.hold(K, of(K, "a2"))  # between the first look and the second
+    one.hold(K, of(K, "a2"))  # between the first and the second comparison
     sides.run(SWEEP_S / 2)
     assert one.schedule.progress.line(2, P).completed == 1
     assert_equal(one, two)
@@ -251,28 +252,28 @@ def test_a_key_that_stands_still_later_is_mended_in_the_same_exchange() -> None:
 # ---- cost ---------------------------------------------------------------------------------------
 
 
-def test_equal_partitions_cost_one_ask_and_no_walk() -> None:
+def test_equal_partitions_cost_one_request_and_no_tree_traversal() -> None:
     sides, one, two = pair()
     fill(keys_of(0, 50) + keys_of(1, 50), one, two)
     sides.run(5)
     assert sides.asked == {"RootsRequest": 1, "RootsResponse": 1}
 
 
-def test_one_difference_among_thousands_costs_asks_by_the_depth() -> None:
+def test_one_difference_among_thousands_costs_one_request_per_tree_level() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 4_000)
     fill(keys, one, two)
     two.hold(keys[1_234], of(keys[1_234], "b1"))
     sides.run(5)
     assert_equal(one, two)
-    # Roots; groups, leaves; the keys, and once more; then the mending.
+    # The requests are: roots, groups, leaves, the keys twice, and then the repair.
     assert sides.asked["HashesRequest"] == 2
     assert sides.asked["KeysRequest"] == 2
     assert sides.asked["ReplicaWrite"] == 1
     assert sides.asked["RootsRequest"] == 1
 
 
-def test_d_differences_cost_no_more_than_d_times_the_depth() -> None:
+def test_request_count_is_bounded_by_differences_times_tree_depth() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 4_000)
     fill(keys, one, two)
@@ -285,19 +286,19 @@ def test_d_differences_cost_no_more_than_d_times_the_depth() -> None:
     assert sides.asked["KeysRequest"] <= 2 * len(changed)
 
 
-def test_differences_all_over_a_partition_wait_out_one_grace_together() -> None:
+def test_differences_across_a_partition_share_one_grace_period() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 2_000)
     fill(keys, one, two)
     for at, key in enumerate(keys[::20]):
         two.hold(key, of(key, f"b{at + 1}"))
-    sides.run(2 + GRACE_S + 1)  # the first sweep comes after two seconds
+    sides.run(2 + GRACE_S + 1)  # The first round starts after two seconds.
     assert one.schedule.progress.mended == 100
     assert_equal(one, two)
 
 
 @pytest.mark.slow
-def test_more_differences_than_share_a_pause_are_all_mended() -> None:
+def test_more_differences_than_fit_in_one_grace_period_are_all_repaired() -> None:
     sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 3_000)
     fill(keys, one, two)
@@ -308,19 +309,19 @@ def test_more_differences_than_share_a_pause_are_all_mended() -> None:
     assert_equal(one, two)
 
 
-def test_a_partition_that_one_side_lost_comes_in_slices_of_whole_records() -> None:
+def test_lost_partition_is_streamed_in_slices_of_whole_records() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 2 * SLICE + 1)
     fill(keys, one, two)
     one.lose(P)
-    sides.run(4)  # the first sweep comes after two seconds
+    sides.run(4)  # The first round starts after two seconds.
     assert_equal(one, two)
     assert one.proving.is_whole
     assert sides.asked["KeysRequest"] == 3
     assert sides.asked["ReplicaRead"] == 0
 
 
-def test_copying_that_was_broken_off_goes_on_with_what_is_missing() -> None:
+def test_interrupted_streaming_resumes_with_the_missing_records() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 4 * SLICE)
     fill(keys, one, two)
@@ -334,11 +335,11 @@ def test_copying_that_was_broken_off_goes_on_with_what_is_missing() -> None:
     sides.link(1, 2)
     sides.run(10)
     assert_equal(one, two)
-    # What is there is not sent again, but for the rest of a leaf in which it ended.
+    # Received records are not resent, except in the leaf where streaming stopped.
     assert one.schedule.exchanges.copies.records <= 4 * SLICE + PAGE
 
 
-def test_an_owner_in_doubt_that_lacks_little_has_only_that_mended() -> None:
+def test_unproven_replica_missing_few_keys_is_repaired_without_streaming() -> None:
     sides, one, two = pair()
     keys = keys_of(0, 1_000)
     fill(keys, one, two)
@@ -352,8 +353,8 @@ def test_an_owner_in_doubt_that_lacks_little_has_only_that_mended() -> None:
     assert one.schedule.progress.mended == 20
 
 
-def test_a_node_that_tells_only_fingerprints_is_compared_with_key_by_key() -> None:
-    """One of 0.1 does not know that records were asked for."""
+def test_peer_that_returns_only_fingerprints_is_compared_key_by_key() -> None:
+    """A 0.1 node ignores the flag that requests whole records."""
     sides, one, two = pair(Limits(exchange_keys_per_s=100_000))
     keys = keys_of(0, 300)
     fill(keys, one, two)
@@ -374,19 +375,19 @@ def test_a_node_that_tells_only_fingerprints_is_compared_with_key_by_key() -> No
     assert one.schedule.exchanges.copies.records == 0
 
 
-def test_runs_join_over_leaves_that_are_empty_on_both_sides() -> None:
+def test_differing_leaf_ranges_merge_across_leaves_empty_on_both_sides() -> None:
     mine, other = [0] * LEAVES, [0] * LEAVES
     mine[3], mine[9], other[12], mine[20], other[20] = 1, 2, 3, 4, 4
     mine[30] = 5
     assert runs_of(mine, other) == [(3, 12), (30, 30)]
 
 
-# ---- keyspaces with another n -------------------------------------------------------------------
+# ---- keyspaces with a different n ----------------------------------------------------------------
 
 MIXED = (Keyspace(name="default"), Keyspace(name="single", n=1, r=1, w=1))
 
 
-def test_records_that_only_one_of_them_owns_are_neither_compared_nor_sent() -> None:
+def test_keys_replicated_by_only_one_node_are_neither_compared_nor_sent() -> None:
     topology = three_owners(*MIXED)
     sides = Sides(topology)
     first, second, third = topology.owner_numbers[P]
@@ -399,7 +400,7 @@ def test_records_that_only_one_of_them_owns_are_neither_compared_nor_sent() -> N
     assert all(side.schedule.progress.exchanges == 0 for side in sides.sides.values())
 
 
-def test_floors_are_taken_over_only_from_who_owns_all_that_they_speak_of_here() -> None:
+def test_node_clock_is_merged_only_from_a_peer_replicating_all_local_keyspaces() -> None:
     topology = three_owners(*MIXED)
     first, second, third = topology.owner_numbers[P]
     to_first, to_second = shared(topology, first, second, P), shared(topology, second, first, P)
@@ -412,7 +413,7 @@ def test_floors_are_taken_over_only_from_who_owns_all_that_they_speak_of_here() 
     assert (equals.least_n, equals.may_take, equals.may_give) == (3, True, True)
 
 
-def test_a_node_shares_nothing_with_itself_or_with_who_owns_nothing() -> None:
+def test_node_shares_no_data_with_itself_or_with_a_non_replica() -> None:
     topology = three_owners(nodes=4)
     row = topology.owner_numbers[P]
     other = next(n for n in range(1, 5) if n not in row)
@@ -421,13 +422,13 @@ def test_a_node_shares_nothing_with_itself_or_with_who_owns_nothing() -> None:
     assert shared(topology, other, row[0], P) is None
 
 
-# ---- what goes wrong ----------------------------------------------------------------------------
+# ---- failures ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     "kind", ["RootsResponse", "HashesResponse", "KeysResponse", "ReplicaWriteReply"]
 )
-def test_a_lost_answer_costs_time_and_nothing_else(kind: str) -> None:
+def test_lost_response_only_delays_convergence(kind: str) -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     left = [1]
@@ -443,7 +444,7 @@ def test_a_lost_answer_costs_time_and_nothing_else(kind: str) -> None:
     assert_equal(one, two)
 
 
-def test_a_peer_that_is_lost_leaves_nothing_under_way_and_nothing_taken_over() -> None:
+def test_losing_the_peer_aborts_the_exchange_without_merging_node_clocks() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     two.floors.add(P, dot("z9"))
@@ -455,7 +456,7 @@ def test_a_peer_that_is_lost_leaves_nothing_under_way_and_nothing_taken_over() -
     assert two.records == {}
 
 
-def test_a_damaged_record_leaves_the_exchange_incomplete_and_the_others_mended() -> None:
+def test_damaged_record_leaves_the_exchange_incomplete_but_other_keys_are_repaired() -> None:
     sides, one, two = pair()
     bad, good = keys_of(0, 2)
     one.hold(good, of(good, "a3"))
@@ -468,7 +469,7 @@ def test_a_damaged_record_leaves_the_exchange_incomplete_and_the_others_mended()
     assert (line.completed, line.mended) == (0, 1)
 
 
-def test_trees_that_are_not_known_are_not_compared() -> None:
+def test_unknown_hash_trees_are_not_compared_until_rebuilt() -> None:
     sides, one, two = pair()
     one.hold(K, of(K, "a1"))
     two.trees.doubt(P)
@@ -480,7 +481,7 @@ def test_trees_that_are_not_known_are_not_compared() -> None:
     assert_equal(one, two)
 
 
-def test_what_became_equal_since_the_roots_were_compared_is_complete_at_once() -> None:
+def test_exchange_completes_immediately_if_trees_became_equal_after_root_comparison() -> None:
     side = Sides(three_owners(nodes=2))[1]
     fill(keys_of(0, 5), side)
     view = shared(side.topology, 1, 2, P)

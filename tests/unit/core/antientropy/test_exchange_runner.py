@@ -1,4 +1,4 @@
-"""Exchanges under way: few at a time, and none for ever."""
+"""Tests that the exchange runner limits concurrent exchanges and times them out."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def many_partitions() -> Topology:
 
 
 class Ended:
-    """Exchanges of node 1, and which ended."""
+    """Node 1's exchange runner, with the result of each exchange that has ended."""
 
     def __init__(self) -> None:
         topology = many_partitions()
@@ -64,13 +64,13 @@ class Ended:
         return out.peers.get(2, [])
 
     def asked(self, at: int) -> list[PeerMessage]:
-        """Return what waits for the log, while clients are served."""
+        """Advance time under client load, and return the requests that wait for the WAL sync."""
         out = Outbox()
         self.runs.on_time(Instant(at), out, is_busy=True)
         return out.held_peers.get(2, [])
 
 
-def test_eight_run_at_a_time_and_the_others_wait() -> None:
+def test_eight_exchanges_run_concurrently_and_the_rest_are_queued() -> None:
     ended = Ended()
     asks = ended.time(0)
     assert len(asks) == 8
@@ -79,7 +79,7 @@ def test_eight_run_at_a_time_and_the_others_wait() -> None:
     assert ended.time(1) == []
 
 
-def test_while_clients_are_served_one_runs_at_a_time_and_rests_three_times_as_long() -> None:
+def test_under_client_load_exchanges_run_singly_and_pause_three_times_their_duration() -> None:
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
     assert ended.time(40_000, is_busy=True) == []
@@ -92,7 +92,7 @@ def test_while_clients_are_served_one_runs_at_a_time_and_rests_three_times_as_lo
 
 
 def in_doubt() -> Ended:
-    """Node 1 is new to all partitions, and reads ask others."""
+    """Return a runner whose node is a pending replica of all partitions and serves no reads."""
     ended = Ended()
     ended.side.proving.doubt(map(Partition, range(32)))
     for name, begun in ended.runs._queue.items():
@@ -109,18 +109,16 @@ def answer(ended: Ended, ask: PeerMessage, at: int, *, is_last: bool) -> None:
     ended.runs.on_tell(2, tell, Instant(at), Outbox())
 
 
-def test_while_clients_are_served_a_newcomer_takes_more_and_more_small_partitions_at_a_time() -> (
-    None
-):
+def test_under_client_load_pending_replica_ramps_up_streaming_of_small_partitions() -> None:
     ended = in_doubt()
     asks = ended.asked(0)
     assert len(asks) == 8
     for ask in asks:
         answer(ended, ask, 100_000, is_last=True)
-    assert len(ended.asked(100_000)) == 16  # without a rest: they took the way there and back
+    assert len(ended.asked(100_000)) == 16  # no pause: the time was spent on the round trip
 
 
-def test_while_clients_are_served_what_an_altered_keyspace_waits_for_runs_together() -> None:
+def test_under_client_load_exchanges_for_an_altered_keyspace_run_concurrently() -> None:
     ended, out = Ended(), Outbox()
     for name, begun in ended.runs._queue.items():
         ended.runs._queue[name] = begun._replace(since=2)
@@ -128,7 +126,7 @@ def test_while_clients_are_served_what_an_altered_keyspace_waits_for_runs_togeth
     assert len(out.peers[2]) == 8
 
 
-def test_while_clients_are_served_a_newcomer_takes_one_slice_of_a_large_one_and_rests() -> None:
+def test_under_client_load_pending_replica_pauses_between_slices_of_large_partitions() -> None:
     ended = in_doubt()
     for ask in ended.asked(0):
         answer(ended, ask, 40_000, is_last=False)
@@ -140,7 +138,7 @@ def test_while_clients_are_served_a_newcomer_takes_one_slice_of_a_large_one_and_
     assert len(ended.asked(200_000)) == 1
 
 
-def test_a_rest_lasts_no_longer_than_a_second_and_ends_when_clients_are_gone() -> None:
+def test_throttle_pause_is_capped_at_one_second_and_ends_with_the_client_load() -> None:
     ended = Ended()
     (ask,) = ended.time(0, is_busy=True)
     ended.runs.on_tell(2, HashesResponse(ask.id, False, ()), Instant(4_000_000), Outbox())
@@ -149,7 +147,7 @@ def test_a_rest_lasts_no_longer_than_a_second_and_ends_when_clients_are_gone() -
     assert len(ended.time(4_000_001)) == 8
 
 
-def test_what_is_never_answered_is_broken_off_and_makes_room() -> None:
+def test_unanswered_exchange_times_out_and_frees_its_slot() -> None:
     ended = Ended()
     ended.time(0)
     wake = ended.runs.next_wake()
@@ -159,17 +157,18 @@ def test_what_is_never_answered_is_broken_off_and_makes_room() -> None:
     assert not any(ended.complete.values())
 
 
-def test_a_lost_peer_ends_what_runs_and_what_waits() -> None:
+def test_losing_the_peer_ends_running_and_queued_exchanges() -> None:
     ended = Ended()
     ended.time(0)
     ended.runs.on_down(2)
     assert ended.runs.under_way == 0
-    assert len(ended.complete) == 32  # told of each: progress has them all as under way
+    # Each is reported, because progress counts them all as running.
+    assert len(ended.complete) == 32
     assert not any(ended.complete.values())
     assert ended.runs.next_wake() is None
 
 
-def test_stopping_some_partitions_leaves_the_others_alone() -> None:
+def test_stopping_some_partitions_does_not_affect_the_others() -> None:
     ended = Ended()
     ended.time(0)
     ended.runs.stop({Partition(0), Partition(31)})
@@ -177,7 +176,7 @@ def test_stopping_some_partitions_leaves_the_others_alone() -> None:
     assert ended.runs.under_way == 30
 
 
-def test_a_partition_is_known_to_be_under_way_from_the_queue_on() -> None:
+def test_queued_partition_counts_as_in_progress() -> None:
     ended = Ended()
     assert ended.runs.is_under_way(2, Partition(31))
     assert not ended.runs.is_under_way(3, Partition(31))
@@ -185,14 +184,14 @@ def test_a_partition_is_known_to_be_under_way_from_the_queue_on() -> None:
     assert ended.runs.is_under_way(2, Partition(0))
 
 
-def test_hashes_of_another_number_than_was_asked_for_break_it_off() -> None:
+def test_response_with_wrong_number_of_hashes_aborts_the_exchange() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
     ended.runs.on_tell(2, HashesResponse(ask.id, True, (1, 2, 3)), Instant(1), Outbox())
     assert ended.complete == {Partition(0): False}
 
 
-def test_an_answer_is_taken_once_and_only_from_who_was_asked() -> None:
+def test_response_is_accepted_once_and_only_from_the_requested_peer() -> None:
     sides = Sides(three_owners(nodes=2))
     answers: list[tuple[int, int, PeerMessage]] = []
 
@@ -220,8 +219,10 @@ GRACE_US = 1_000 * Limits().exchange_grace_ms
 
 
 def to_a_pause(ended: Ended, at: int) -> int:
-    """Answer all that is asked, as a peer that has one key more in each partition, until every run
-    that may run pauses; return how many do."""
+    """Answer requests until every exchange is in its grace period, and return their number.
+
+    The responses are those of a peer that has one extra key in each partition.
+    """
     paused = 0
     asks = ended.time(at)
     while asks:
@@ -243,20 +244,20 @@ def to_a_pause(ended: Ended, at: int) -> int:
     return paused
 
 
-def test_those_that_pause_make_room_for_others() -> None:
+def test_paused_exchanges_free_their_slots() -> None:
     ended = Ended()
     assert to_a_pause(ended, 0) == 32
     assert ended.runs.next_wake() == GRACE_US
     assert ended.complete == {}
 
 
-def test_after_their_pauses_eight_run_again_at_a_time() -> None:
+def test_paused_exchanges_resume_eight_at_a_time() -> None:
     ended = Ended()
     to_a_pause(ended, 0)
     asks = ended.time(GRACE_US)
     assert len(asks) == 8
     assert all(isinstance(ask, KeysRequest) for ask in asks)
-    # The others are due, and do not keep the node awake: they go on when one of the eight is done.
+    # The other exchanges are due but do not wake the node. They resume when a slot is free.
     wake = ended.runs.next_wake()
     assert wake is not None
     assert wake > GRACE_US
@@ -266,21 +267,22 @@ def test_after_their_pauses_eight_run_again_at_a_time() -> None:
     assert len(ended.time(GRACE_US + 1)) == 1
 
 
-# ---- what cannot go on --------------------------------------------------------------------------
+# ---- aborted exchanges ---------------------------------------------------------------------------
 
 
-def test_what_nobody_waits_for_is_ignored() -> None:
+def test_unexpected_responses_and_scan_results_are_ignored() -> None:
     ended = Ended()
     asks = ended.time(0)
     out = Outbox()
     ended.runs.on_tell(2, HashesResponse(EXCHANGE_ID | 999, True, ()), Instant(1), out)
     ended.runs.on_tell(3, HashesResponse(asks[0].id, True, (1, 2, 3)), Instant(1), out)
     ended.runs.on_scanned(EXCHANGE_ID | 999, [], Instant(1), out)
-    ended.runs.on_scanned(asks[0].id, [], Instant(1), out)  # it waits for the peer, not for a scan
+    # The exchange is waiting for the peer, not for a scan.
+    ended.runs.on_scanned(asks[0].id, [], Instant(1), out)
     assert (ended.complete, out.peers, out.scans) == ({}, {}, [])
 
 
-def test_a_range_that_cannot_be_read_here_breaks_it_off() -> None:
+def test_unreadable_local_range_aborts_the_exchange() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
     out = Outbox()
@@ -295,7 +297,7 @@ def test_a_range_that_cannot_be_read_here_breaks_it_off() -> None:
     assert ended.complete == {Partition(0): False}
 
 
-def test_what_waits_for_its_turn_wakes_at_once_while_there_is_room() -> None:
+def test_queued_exchange_wakes_the_node_immediately_if_a_slot_is_free() -> None:
     ended = Ended()
     assert ended.runs.next_wake() == 0
     ended.time(0)
@@ -304,7 +306,7 @@ def test_what_waits_for_its_turn_wakes_at_once_while_there_is_room() -> None:
     assert wake > 0
 
 
-def test_what_came_into_doubt_while_it_waited_is_never_begun() -> None:
+def test_queued_exchange_is_dropped_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
     ended.side.proving.doubt([Partition(0)])
     asks = ended.time(0)
@@ -312,7 +314,7 @@ def test_what_came_into_doubt_while_it_waited_is_never_begun() -> None:
     assert ended.complete == {Partition(0): False}
 
 
-def test_what_came_into_doubt_while_it_was_compared_is_broken_off_at_the_next_answer() -> None:
+def test_running_exchange_aborts_on_next_response_if_its_partition_becomes_unproven() -> None:
     ended = Ended()
     ask = ended.time(0)[0]
     ended.side.proving.doubt([Partition(0)])

@@ -1,4 +1,6 @@
-"""Copies of what others own: they go once those have all of it, and not before."""
+"""Tests that a former replica drops a partition only once the current replicas have all its
+data.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ A, B, C, D = 1, 2, 3, 4
 
 
 def rows(epoch: int, read: tuple[int, ...], *transfers: Transfer, since: int = 2) -> Topology:
-    """Return an epoch of a cluster in which D takes A's place in one partition."""
+    """Return one epoch of a cluster in which D replaces A in one partition."""
     born = three_owners(nodes=4)
     return replace(
         born,
@@ -34,7 +36,7 @@ KEYS = keys_of(P, 40)
 
 
 def cluster(*linked: int) -> Sides:
-    """Return four nodes, of which the first three hold the same."""
+    """Return four nodes, of which the first three store the same records."""
     sides = Sides(BEFORE)
     for at, key in enumerate(KEYS):
         for number in (A, B, C):
@@ -47,7 +49,7 @@ def cluster(*linked: int) -> Sides:
 
 
 def move(sides: Sides) -> None:
-    """Have D take A's place, as soon as it may."""
+    """Run the transfer in which D replaces A."""
     sides.follow(FILLING)
     sides.run(5)
     assert sides[D].proving.is_proven(P)
@@ -57,8 +59,8 @@ def move(sides: Sides) -> None:
     sides.follow(AFTER)
 
 
-def test_until_it_has_looked_it_may_keep_something() -> None:
-    """Else a member that leaves would be let go, and with it what others have yet to hear."""
+def test_node_is_assumed_to_hold_former_partitions_until_it_has_checked() -> None:
+    """Otherwise a leaving member could be removed while it has data that no replica has."""
     sides = cluster()
     former = FormerReplica(sides[D].holdings)
     assert former.keeps_any
@@ -70,7 +72,7 @@ def test_until_it_has_looked_it_may_keep_something() -> None:
     assert former.keeps_any
 
 
-def test_while_copies_move_reads_may_not_ask_for_what_a_node_holds() -> None:
+def test_node_reports_data_that_reads_may_miss_during_rebalancing() -> None:
     sides = cluster()
     former, told = FormerReplica(sides[A].holdings), []
     for topology in (BEFORE, FILLING, HANDING_OVER, AFTER):
@@ -80,13 +82,13 @@ def test_while_copies_move_reads_may_not_ask_for_what_a_node_holds() -> None:
     assert told == [False, True, True, True]
 
 
-def test_nobody_brings_its_copy_to_who_owns_nothing() -> None:
+def test_data_is_never_sent_to_a_non_replica() -> None:
     sides = cluster(A, B, C, D)
     sides.run(30)
     assert sides[D].records == {}
 
 
-def test_a_copy_goes_once_the_new_owners_have_it() -> None:
+def test_former_replica_drops_its_data_once_the_new_replicas_have_it() -> None:
     sides = cluster(A, B, C, D)
     move(sides)
     assert sides[A].schedule.former.keeps_any
@@ -98,7 +100,7 @@ def test_a_copy_goes_once_the_new_owners_have_it() -> None:
     assert sides[B].records == sides[C].records == sides[D].records
 
 
-def test_its_owners_take_what_they_lack_and_give_nothing() -> None:
+def test_current_replicas_take_missing_data_from_a_former_replica_and_send_none_back() -> None:
     sides = cluster(A, B, C, D)
     sides.follow(FILLING)
     sides.run(5)
@@ -115,7 +117,7 @@ def test_its_owners_take_what_they_lack_and_give_nothing() -> None:
     assert sides[B].records == sides[C].records == sides[D].records
 
 
-def test_it_stays_while_too_few_owners_can_be_reached() -> None:
+def test_former_replica_keeps_its_data_while_too_few_replicas_are_reachable() -> None:
     sides = cluster(A, B, C, D)
     sides.follow(FILLING)
     sides.run(5)
@@ -131,8 +133,8 @@ def test_it_stays_while_too_few_owners_can_be_reached() -> None:
     assert not sides[A].schedule.former.keeps_for(B)
 
 
-def test_what_comes_during_the_comparison_is_compared_too() -> None:
-    """From who had not heard that others are the owners."""
+def test_write_reaching_a_former_replica_during_the_comparison_is_handed_over() -> None:
+    """Such a write comes from a node that has not yet learned of the new replicas."""
     sides = cluster(A, B, C, D)
     move(sides)
     late = keys_of(P, 41)[-1]
@@ -148,7 +150,7 @@ def test_what_comes_during_the_comparison_is_compared_too() -> None:
     assert late in sides[B].records
 
 
-def test_who_is_an_owner_again_keeps_what_it_has() -> None:
+def test_former_replica_keeps_its_data_if_it_becomes_a_replica_again() -> None:
     sides = cluster(B, C, D)
     sides.follow(FILLING)
     sides.run(5)
@@ -161,7 +163,7 @@ def test_who_is_an_owner_again_keeps_what_it_has() -> None:
     assert not sides[A].schedule.former.keeps_any
 
 
-def test_a_tombstone_that_the_owners_have_reaped_does_not_return() -> None:
+def test_former_replica_does_not_bring_back_a_reaped_tombstone() -> None:
     sides = cluster(A, B, C, D)
     gone = KEYS[0]
     for number in (A, B, C):
@@ -176,7 +178,7 @@ def test_a_tombstone_that_the_owners_have_reaped_does_not_return() -> None:
     assert all(gone not in sides[number].records for number in (B, C, D))
 
 
-def test_each_keyspace_must_be_where_its_writes_would_be() -> None:
+def test_former_replica_waits_for_the_write_quorum_of_every_keyspace() -> None:
     spaces = [Keyspace(name="default"), Keyspace(name="all", w=3)]
     sides = cluster(A, B, C, D)
     sides.follow(FILLING)

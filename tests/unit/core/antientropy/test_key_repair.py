@@ -1,4 +1,4 @@
-"""Mending one key at two sides: by asking and merging, within window and rate."""
+"""Tests for repairing one key on two replicas by read and merge, within window and rate limits."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ NOTHING = Encoded(b"")
 
 
 class Told:
-    """What a mender said, and was told to say."""
+    """Drives a KeyRepairer and records its messages and results."""
 
     def __init__(self, *, window: int = 4, per_s: int = 1_000) -> None:
         self.mender = KeyRepairer(ME, RequestIdAllocator(0), window=window, per_s=per_s)
@@ -76,7 +76,7 @@ def is_repair(message: PeerMessage, record: Encoded) -> bool:
     )
 
 
-def test_our_state_goes_to_the_peer_and_what_it_makes_of_it_comes_back() -> None:
+def test_local_record_is_sent_to_the_peer_and_the_merged_result_is_applied_locally() -> None:
     told = Told()
     told.mend()
     ((node, read),) = told.time(0)
@@ -92,7 +92,7 @@ def test_our_state_goes_to_the_peer_and_what_it_makes_of_it_comes_back() -> None
     assert told.mender.under_way == 0
 
 
-def test_who_only_gives_takes_nothing_back() -> None:
+def test_one_way_repair_does_not_apply_the_merged_result_locally() -> None:
     told = Told()
     told.mend(only_gives=True)
     told.time(0)
@@ -101,7 +101,7 @@ def test_who_only_gives_takes_nothing_back() -> None:
     assert told.done == [True]
 
 
-def test_what_only_the_peer_holds_is_asked_of_it_and_merged_here() -> None:
+def test_record_only_on_the_peer_is_fetched_and_merged_locally() -> None:
     told = Told()
     told.mend(is_held=False)
     ((node, read),) = told.time(0)
@@ -113,7 +113,7 @@ def test_what_only_the_peer_holds_is_asked_of_it_and_merged_here() -> None:
     assert told.done == [True]
 
 
-def test_what_the_first_merge_showed_to_be_superseded_is_told_to_its_holder() -> None:
+def test_peer_is_repaired_if_the_local_merge_shows_its_record_is_stale() -> None:
     told = Told()
     told.mend(is_held=False)
     told.time(0)
@@ -124,8 +124,10 @@ def test_what_the_first_merge_showed_to_be_superseded_is_told_to_its_holder() ->
 
 
 @pytest.mark.parametrize("is_held", [True, False])
-def test_what_was_reaped_here_meanwhile_may_be_held_anew_by_the_peer(is_held: bool) -> None:
-    """Where only the peer held it there is nothing left to merge."""
+def test_missing_record_fails_the_repair_only_if_it_was_reaped_locally(is_held: bool) -> None:
+    """After a local reap the peer may have a new record. If only the peer had the record, there is
+    nothing left to merge.
+    """
     told = Told()
     told.mend(is_held=is_held)
     told.time(0)
@@ -134,7 +136,7 @@ def test_what_was_reaped_here_meanwhile_may_be_held_anew_by_the_peer(is_held: bo
 
 
 @pytest.mark.parametrize("status", [Status.ABSTAINED, Status.REFUSED_LATE])
-def test_a_side_that_cannot_read_its_record_leaves_the_key_as_it_is(status: Status) -> None:
+def test_repair_fails_without_writing_if_the_record_cannot_be_read(status: Status) -> None:
     told = Told()
     told.mend()
     told.time(0)
@@ -142,7 +144,7 @@ def test_a_side_that_cannot_read_its_record_leaves_the_key_as_it_is(status: Stat
     assert told.done == [False]
 
 
-def test_a_refused_merge_is_no_mending() -> None:
+def test_refused_merge_fails_the_repair() -> None:
     told = Told()
     told.mend()
     told.time(0)
@@ -151,7 +153,7 @@ def test_a_refused_merge_is_no_mending() -> None:
     assert told.done == [False]
 
 
-def test_two_sides_that_never_agree_are_given_up() -> None:
+def test_repair_gives_up_if_the_replicas_never_converge() -> None:
     told = Told()
     told.mend()
     told.time(0)
@@ -162,7 +164,7 @@ def test_two_sides_that_never_agree_are_given_up() -> None:
     assert told.done == [False]
 
 
-def test_an_answer_of_someone_else_is_not_taken_for_the_awaited_one() -> None:
+def test_response_from_the_wrong_node_is_ignored() -> None:
     told = Told()
     told.mend()
     told.time(0)
@@ -173,7 +175,7 @@ def test_an_answer_of_someone_else_is_not_taken_for_the_awaited_one() -> None:
     assert told.done == []
 
 
-def test_a_late_answer_does_nothing() -> None:
+def test_response_after_the_timeout_is_ignored() -> None:
     told = Told()
     told.mend()
     told.time(0)
@@ -183,7 +185,7 @@ def test_a_late_answer_does_nothing() -> None:
     assert told.merged(PEER) == []
 
 
-def test_no_more_than_the_window_is_under_way() -> None:
+def test_repairs_in_flight_are_limited_by_the_window() -> None:
     told = Told(window=4)
     for _ in range(10):
         told.mend()
@@ -193,14 +195,14 @@ def test_no_more_than_the_window_is_under_way() -> None:
     assert len(told.time(1_000_001)) == 1
 
 
-def test_no_more_than_the_rate_is_begun() -> None:
+def test_repairs_start_no_faster_than_the_rate_limit() -> None:
     told = Told(window=4, per_s=2)
     for _ in range(8):
         told.mend()
     begun = len(told.time(0))
     for number in range(1, 5):
         told.read(ME, NOTHING, number=number)
-    assert begun == 4  # what had been earned, at most a window
+    assert begun == 4  # the initial burst, which is at most one window
     assert told.time(100_000) == []
     wake = told.mender.next_wake(told.now)
     assert wake is not None
@@ -209,7 +211,7 @@ def test_no_more_than_the_rate_is_begun() -> None:
     assert len(told.time(2_000_002)) == 3
 
 
-def test_a_lost_peer_ends_what_is_under_way_and_what_waits() -> None:
+def test_losing_the_peer_fails_running_and_queued_repairs() -> None:
     told = Told(window=1)
     for _ in range(3):
         told.mend()
@@ -221,5 +223,5 @@ def test_a_lost_peer_ends_what_is_under_way_and_what_waits() -> None:
     assert told.mender.under_way == 0
 
 
-def test_nothing_to_do_needs_no_wake() -> None:
+def test_idle_repairer_schedules_no_wakeup() -> None:
     assert Told().mender.next_wake(NOW) is None

@@ -1,4 +1,4 @@
-"""Collections that hold very many records are compared by the sums of their runs."""
+"""Tests that very large collections are compared by their chunk digests."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def pair() -> tuple[Sides, Side, Side]:
 
 
 def listed(sides: Sides) -> list[StorageKey]:
-    """Note the keys that are listed from here on."""
+    """Return a list that collects the keys of all later key listings."""
     told: list[StorageKey] = []
 
     def note(source: int, target: int, message: PeerMessage) -> bool:
@@ -45,7 +45,7 @@ def listed(sides: Sides) -> list[StorageKey]:
     return told
 
 
-def test_one_difference_among_thousands_of_entries_has_few_of_them_listed() -> None:
+def test_one_difference_in_a_large_collection_lists_few_keys() -> None:
     sides, one, two = pair()
     fill(ENTRIES, one, two)
     two.hold(ENTRIES[4_321], of(ENTRIES[4_321], "b1"))
@@ -54,7 +54,7 @@ def test_one_difference_among_thousands_of_entries_has_few_of_them_listed() -> N
     assert_equal(one, two)
     assert len(told) < 1_500
     assert one.schedule.progress.narrowed == 1
-    # From now on sums are known, and follow what changes.
+    # The chunk digests now exist, and writes keep them up to date.
     told.clear()
     two.hold(ENTRIES[4_321], of(ENTRIES[4_321], "b2"))
     sides.run(SWEEP_S)
@@ -63,7 +63,7 @@ def test_one_difference_among_thousands_of_entries_has_few_of_them_listed() -> N
 
 
 @pytest.mark.slow
-def test_entries_that_one_side_lacks_are_found_wherever_they_are() -> None:
+def test_missing_collection_entries_are_found_at_any_position() -> None:
     sides, one, two = pair()
     for at, key in enumerate(ENTRIES):
         for side in (one, two):
@@ -73,13 +73,15 @@ def test_entries_that_one_side_lacks_are_found_wherever_they_are() -> None:
     assert_equal(one, two)
 
 
-def test_a_peer_that_knows_of_no_sums_has_all_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_without_chunk_digests_is_compared_by_listing_all_keys(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sides, one, two = pair()
     fill(ENTRIES[:2_000], one, two)
     two.hold(ENTRIES[1_234], of(ENTRIES[1_234], "b1"))
 
     def first(_: ExchangeResponder, ask: KeysRequest) -> KeysResponse:
-        """Answer as 0.1 does: by one key."""
+        """Respond with a single key, as a 0.1 node does."""
         key = min(two.records)
         return KeysResponse(ask.id, True, (key,), (1,), is_last=False, covered=key)
 

@@ -32,18 +32,18 @@ def test_smaller_collections_in_one_range_are_listed_in_full() -> None:
     assert refused(listing(15) + listing(15, b"hall")[1:] + listing(15)) == []
 
 
-def test_a_second_look_between_two_pages_does_not_reset_the_count() -> None:
+def test_recheck_between_two_pages_does_not_reset_the_page_count() -> None:
     asks = listing(16)
     asks.insert(8, FIRST_PAGE._replace(limit=512))
     assert refused(asks) == [17]
 
 
-def test_upgraded_peers_and_copies_of_whole_records_are_never_refused() -> None:
+def test_upgraded_peers_and_streaming_requests_are_never_refused() -> None:
     assert refused([ask._replace(is_legacy=False) for ask in listing(20)]) == []
     assert refused([ask._replace(wants_records=True) for ask in listing(20)]) == []
 
 
-def test_peers_are_counted_separately() -> None:
+def test_pages_are_counted_separately_for_each_peer() -> None:
     guard = LegacyGuard()
     assert not any(guard.must_refuse(peer, ask) for ask in listing(15) for peer in (2, 3))
 

@@ -1,4 +1,4 @@
-"""Progress: lines for people, and their sums."""
+"""Tests for anti-entropy progress: the status of each peer and partition, and the totals."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode.core.messages import Instant
 P, Q = Partition(0), Partition(1)
 
 
-def test_an_exchange_that_is_complete_is_told_with_what_it_mended() -> None:
+def test_complete_exchange_is_reported_with_its_repair_counts() -> None:
     progress = AntiEntropyProgress()
     progress.on_begin(2, P)
     assert progress.line(2, P).is_running
@@ -22,7 +22,7 @@ def test_an_exchange_that_is_complete_is_told_with_what_it_mended() -> None:
     assert (progress.exchanges, progress.differing, progress.mended) == (1, 5, 5)
 
 
-def test_one_that_was_broken_off_is_told_from_one_that_is_complete() -> None:
+def test_aborted_exchange_is_counted_separately_from_complete_ones() -> None:
     progress = AntiEntropyProgress()
     progress.on_begin(2, P)
     progress.on_end(2, P, ExchangeStats(differing=5, mended=1), is_complete=False)
@@ -30,14 +30,14 @@ def test_one_that_was_broken_off_is_told_from_one_that_is_complete() -> None:
     assert (line.completed, line.broken_off, line.mended) == (0, 1, 1)
 
 
-def test_lines_come_by_peer_and_partition() -> None:
+def test_progress_is_sorted_by_peer_and_partition() -> None:
     progress = AntiEntropyProgress()
     for peer, partition in ((3, P), (2, Q), (2, P)):
         progress.on_refused(peer, partition)
     assert [(peer, partition) for peer, partition, _ in progress] == [(2, P), (2, Q), (3, P)]
 
 
-def test_other_owners_begin_other_lines_and_the_sums_stay() -> None:
+def test_forgetting_a_partition_removes_its_progress_but_keeps_the_totals() -> None:
     progress = AntiEntropyProgress()
     progress.on_begin(2, P)
     progress.on_end(2, P, ExchangeStats(1, 1), is_complete=True)

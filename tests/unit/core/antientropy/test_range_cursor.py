@@ -1,4 +1,4 @@
-"""The way of an exchange: on through its ranges, and around what is equal of a large collection."""
+"""Tests that an exchange's cursor walks its ranges and skips equal chunks of large collections."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def entry(number: int) -> StorageKey:
     return encode_key("default", b"room", b"%05d" % number)
 
 
-def test_it_goes_through_each_range_to_its_end() -> None:
+def test_cursor_walks_each_range_to_its_end() -> None:
     way = RangeCursor([(b"a", b"c"), (b"d", None)])
     assert way.next == (b"a", b"c")
     assert way.go_on(entry(1)) == entry(1) + b"\x00"
@@ -37,14 +37,14 @@ def test_a_long_collection_is_returned_every_few_pages_until_it_is_narrowed() ->
         assert way.long_one() is None
 
 
-def test_pages_of_many_keys_are_of_no_collection() -> None:
+def test_pages_of_unrelated_keys_are_not_treated_as_a_large_collection() -> None:
     way = RangeCursor([(b"", None)])
     for number in range(2 * FEW):
         way.go_on(encode_key("default", b"%d" % number))
         assert way.long_one() is None
 
 
-def test_what_is_equal_is_left_out_and_what_lies_behind_is_not() -> None:
+def test_cursor_skips_equal_chunks_but_not_the_keys_after_the_collection() -> None:
     way = RangeCursor([(ROOM[:8], b"\xff"), (b"\xff", None)])
     way.go_on(entry(10))
     way.keep_to(ROOM, [(entry(5), entry(8)), (entry(9), entry(20)), (entry(30), end_of(ROOM))])

@@ -1,4 +1,7 @@
-"""What comparisons go by is made anew, slice by slice; trees alone: test_background.py."""
+"""Tests for rebuilding hash trees and chunk digests slice by slice.
+
+test_background.py covers the rebuilding of hash trees alone.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ HELD = {
 
 
 class Desk:
-    """A node that makes things anew, and its store."""
+    """A replica with a TreeRebuilder and an in-memory store."""
 
     def __init__(self) -> None:
         self.replica = Replica(1, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
@@ -36,7 +39,7 @@ class Desk:
         self.each.on_scanned(Scanned(scan.id, answer_scan(scan, HELD)), Instant(now))
 
 
-def test_sums_are_grown_slice_by_slice_and_then_nothing_is_due() -> None:
+def test_chunk_digests_are_built_slice_by_slice_until_no_work_remains() -> None:
     desk = Desk()
     sums = desk.replica.trees.sums
     assert desk.each.next_wake() is None
@@ -45,13 +48,13 @@ def test_sums_are_grown_slice_by_slice_and_then_nothing_is_due() -> None:
         at = desk.each.next_wake()
         assert at is not None
         [scan] = desk.due(max(at, NOW))
-        assert desk.due(NOW + 10**9) == []  # awaited
+        assert desk.due(NOW + 10**9) == []  # The previous scan is still in flight.
         desk.read(scan, NOW)
     assert sums.told(ROOM) is not None
     assert desk.each.next_wake() is None
 
 
-def test_trees_go_first_and_sums_go_on_behind_them() -> None:
+def test_hash_trees_are_rebuilt_before_chunk_digests() -> None:
     desk = Desk()
     trees = desk.replica.trees
     trees.sums.told(ROOM)
@@ -69,7 +72,7 @@ def test_trees_go_first_and_sums_go_on_behind_them() -> None:
     assert trees.sums.told(ROOM) is not None
 
 
-def test_while_clients_are_served_it_rests_as_it_worked() -> None:
+def test_under_client_load_rebuild_pauses_in_proportion_to_its_work() -> None:
     desk = Desk()
     desk.replica.trees.sums.told(ROOM)
     [scan] = desk.due(NOW, is_busy=True)
@@ -77,7 +80,7 @@ def test_while_clients_are_served_it_rests_as_it_worked() -> None:
     assert desk.each.next_wake() == NOW + 16_000
 
 
-def test_a_collection_that_cannot_be_read_is_wanted_anew() -> None:
+def test_digests_of_an_unreadable_collection_are_retried_later_on_request() -> None:
     desk = Desk()
     sums = desk.replica.trees.sums
     sums.told(ROOM)

@@ -1,4 +1,4 @@
-"""Repairs: what counts as done, what a cancelled one keeps, what is left out."""
+"""Tests for manual repair: completion, cancellation and the choice of partitions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SELDOM = Limits(exchange_interval_ms=3_600_000)
 
 
 def linked(nodes: int = 3) -> Sides:
-    """Return owners whose first sweeps are over, and the next ones an hour away."""
+    """Return replicas that have finished their first round, with the next one an hour away."""
     sides = Sides(three_owners(nodes=nodes), SELDOM)
     for a in sides.sides:
         for b in range(a + 1, nodes + 1):
@@ -24,7 +24,7 @@ def linked(nodes: int = 3) -> Sides:
 
 
 def spread(sides: Sides, partition: int, count: int, *, at: int = 1) -> None:
-    """Have one owner alone hold some keys."""
+    """Store some keys on only one replica."""
     for number, key in enumerate(keys_of(partition, count)):
         sides[at].hold(key, record(version(f"a{number + 1}", key=key)))
 
@@ -38,7 +38,7 @@ def look(repair: Repair, sides: Sides) -> list[RepairPair]:
 
 
 def state_of(repair: Repair) -> RepairState:
-    """Return the state, whatever a test has shown it to be before."""
+    """Return the state without the type narrowing of earlier assertions."""
     return repair.state
 
 
@@ -46,7 +46,7 @@ def start(repair: Repair, sides: Sides, *partitions: int) -> None:
     repair.start(partitions, sides.now, WALL_MS + sides.now // 1_000)
 
 
-def test_nothing_was_asked_for_at_first() -> None:
+def test_repair_state_is_initially_none() -> None:
     repair = repair_of(linked())
     assert repair.look(SIDES_NOW, WALL_MS) == []
     assert (repair.state, repair.began_ms, repair.ended_ms) == (RepairState.NONE, 0, 0)
@@ -55,7 +55,7 @@ def test_nothing_was_asked_for_at_first() -> None:
 SIDES_NOW = Sides().now
 
 
-def test_a_repair_compares_at_once_and_tells_what_it_mended() -> None:
+def test_repair_starts_immediately_and_reports_the_repaired_keys() -> None:
     sides = linked()
     spread(sides, P, 12)
     repair = repair_of(sides)
@@ -72,7 +72,7 @@ def test_a_repair_compares_at_once_and_tells_what_it_mended() -> None:
     assert sides[1].records == sides[2].records == sides[3].records
 
 
-def test_it_ended_when_the_last_pair_was_equal_however_late_one_looks() -> None:
+def test_repair_end_time_is_when_the_last_pair_converged_not_when_it_is_polled() -> None:
     sides = linked(2)
     repair = repair_of(sides)
     start(repair, sides)
@@ -82,7 +82,7 @@ def test_it_ended_when_the_last_pair_was_equal_however_late_one_looks() -> None:
     assert began <= repair.ended_ms < began + 1_000
 
 
-def test_what_was_compared_before_the_start_does_not_count() -> None:
+def test_exchanges_completed_before_the_repair_started_do_not_count() -> None:
     sides = linked(2)
     assert sides[1].schedule.progress.line(2, P).completed == 1
     repair = repair_of(sides)
@@ -90,7 +90,7 @@ def test_what_was_compared_before_the_start_does_not_count() -> None:
     assert {part.state for part in look(repair, sides)} == {RepairPairState.WAITING}
 
 
-def test_partitions_can_be_chosen() -> None:
+def test_repair_can_be_limited_to_chosen_partitions() -> None:
     sides = linked()
     repair = repair_of(sides)
     start(repair, sides, Q, 99)
@@ -99,7 +99,7 @@ def test_partitions_can_be_chosen() -> None:
     assert state_of(repair) is RepairState.DONE
 
 
-def test_of_two_owners_the_one_that_asks_repairs() -> None:
+def test_each_replica_pair_is_repaired_by_the_lower_numbered_node() -> None:
     sides = linked()
     every = [
         (number, part.peer)
@@ -115,7 +115,7 @@ def _started(repair: Repair, sides: Sides) -> list[RepairPair]:
     return look(repair, sides)
 
 
-def test_a_peer_that_is_away_is_waited_for() -> None:
+def test_repair_waits_for_an_unreachable_peer() -> None:
     sides = linked()
     sides.part(1, 3)
     repair = repair_of(sides)
@@ -132,7 +132,7 @@ def test_a_peer_that_is_away_is_waited_for() -> None:
     assert state_of(repair) is RepairState.DONE
 
 
-def test_what_was_broken_off_is_hurried_on_while_somebody_looks() -> None:
+def test_polling_a_repair_retries_aborted_exchanges() -> None:
     sides = linked(2)
     spread(sides, P, 3)
     sides.lost = lambda *_: True
@@ -147,7 +147,7 @@ def test_what_was_broken_off_is_hurried_on_while_somebody_looks() -> None:
     assert state_of(repair) is RepairState.DONE
 
 
-def test_a_cancelled_repair_breaks_off_and_goes_on_where_it_was() -> None:
+def test_cancelled_repair_stops_and_resumes_where_it_left_off() -> None:
     sides = linked(2)
     spread(sides, Q, 5)
     repair = repair_of(sides)
@@ -176,7 +176,7 @@ def test_a_cancelled_repair_breaks_off_and_goes_on_where_it_was() -> None:
     assert state_of(repair) is RepairState.DONE
 
 
-def test_a_repair_of_other_partitions_begins_anew() -> None:
+def test_repair_of_different_partitions_does_not_resume_the_cancelled_one() -> None:
     sides = linked(2)
     repair = repair_of(sides)
     start(repair, sides, P)
@@ -186,7 +186,7 @@ def test_a_repair_of_other_partitions_begins_anew() -> None:
     assert look(repair, sides) == [RepairPair(Q, 2, RepairPairState.WAITING, 0, 0)]
 
 
-def test_cancelling_what_does_not_run_changes_nothing() -> None:
+def test_cancelling_a_repair_that_is_not_running_changes_nothing() -> None:
     sides = linked(2)
     repair = repair_of(sides)
     repair.cancel(WALL_MS)
@@ -198,9 +198,9 @@ def test_cancelling_what_does_not_run_changes_nothing() -> None:
     assert state_of(repair) is RepairState.DONE
 
 
-def test_other_owners_meanwhile_do_not_keep_it_from_ending() -> None:
+def test_repair_completes_despite_a_replica_change() -> None:
     sides = linked(2)
-    sides.run(7_200)  # several sweeps: the count of completed ones is above 1
+    sides.run(7_200)  # several rounds, so the count of completed exchanges is above 1
     repair = repair_of(sides)
     start(repair, sides)
     sides[1].schedule.follow({P, Q}, sides.now)

@@ -1,4 +1,4 @@
-"""What a node tells of its partitions, and what it refuses to."""
+"""Tests for how a node answers or refuses anti-entropy requests."""
 
 from __future__ import annotations
 
@@ -63,13 +63,13 @@ def filled() -> Side:
     return side
 
 
-def test_equal_summaries_are_the_same_and_tell_the_asker_s_floors() -> None:
+def test_equal_summaries_return_same_and_record_the_requesters_node_clock() -> None:
     side = filled()
     assert compared(side, line(side, is_proven=False)) == (RootComparison.SAME, b"")
     assert side.heard[ASKER, P] == (side.floors.report(P), False)
 
 
-def test_other_floors_are_told_with_the_report() -> None:
+def test_differing_node_clocks_return_the_local_node_clock() -> None:
     side = filled()
     summary = line(side)
     side.floors.add(P, dot("b1"))
@@ -77,12 +77,12 @@ def test_other_floors_are_told_with_the_report() -> None:
     assert side.heard == {}
 
 
-def test_other_records_are_told_with_the_report() -> None:
+def test_differing_roots_return_the_local_node_clock() -> None:
     side = filled()
     assert compared(side, line(side, root=1)) == (RootComparison.DIFFER, side.floors.report(P))
 
 
-def test_it_says_whether_it_is_proven_itself() -> None:
+def test_response_reports_whether_the_responder_is_proven() -> None:
     side = filled()
     for is_proven in (True, False):
         if not is_proven:
@@ -92,7 +92,7 @@ def test_it_says_whether_it_is_proven_itself() -> None:
         assert told.answers[0].is_proven is is_proven
 
 
-def test_floors_are_told_only_once_they_are_durable() -> None:
+def test_node_clock_is_sent_only_once_it_is_durable() -> None:
     side = filled()
     _, out = asked(side, RootsRequest(9, (line(side),)))
     assert out.peers == {}
@@ -100,14 +100,14 @@ def test_floors_are_told_only_once_they_are_durable() -> None:
 
 
 @pytest.mark.parametrize("partition", [-1, 2, 1 << 40])
-def test_a_partition_that_is_not_there_is_not_compared(partition: int) -> None:
+def test_nonexistent_partition_is_not_compared(partition: int) -> None:
     side = filled()
     summary = PartitionRoot(Partition(partition), 0, 0, is_proven=True)
     assert compared(side, summary) == (RootComparison.NOT_NOW, b"")
 
 
-def test_an_asker_that_owns_nothing_compares_and_hears_of_no_floors() -> None:
-    """It may still hold what this owner lacks."""
+def test_non_replica_can_compare_roots_but_exchanges_no_node_clocks() -> None:
+    """The requester may still have data that this replica lacks."""
     side = filled()
     for root, verdict in ((line(side).root, RootComparison.SAME), (5, RootComparison.DIFFER)):
         (told,), _ = asked(
@@ -123,7 +123,7 @@ def test_an_asker_that_owns_nothing_compares_and_hears_of_no_floors() -> None:
     assert side.heard == {}
 
 
-def test_two_that_own_nothing_have_nothing_to_compare() -> None:
+def test_two_non_replicas_do_not_compare() -> None:
     sides = Sides(three_owners(Keyspace(name="default", n=1, r=1, w=1)))
     here, there = sorted({1, 2, 3} - {*sides.topology.owner_numbers[P]})
     (told,), _ = asked(
@@ -140,7 +140,7 @@ def test_unknown_trees_are_not_compared() -> None:
     assert compared(side, summary) == (RootComparison.NOT_NOW, b"")
 
 
-def test_groups_and_leaves_are_told_in_order() -> None:
+def test_group_and_leaf_hashes_are_returned_in_request_order() -> None:
     side = filled()
     (told,), _ = asked(side, HashesRequest(9, P, ()))
     assert told == HashesResponse(9, is_known=True, hashes=tuple(side.trees.groups(P, 2)))
@@ -154,7 +154,7 @@ def test_groups_and_leaves_are_told_in_order() -> None:
 
 
 @pytest.mark.parametrize("groups", [(0,) * (GROUPS + 1), (GROUPS,)])
-def test_groups_that_cannot_be_are_refused(groups: tuple[int, ...]) -> None:
+def test_request_for_invalid_groups_is_refused(groups: tuple[int, ...]) -> None:
     (told,), _ = asked(filled(), HashesRequest(9, P, groups))
     assert told == HashesResponse(9, is_known=False, hashes=())
 
@@ -171,7 +171,7 @@ def listed(side: Side, ask: KeysRequest) -> tuple[Scan, KeysResponse]:
     return scan, told
 
 
-def test_a_listing_gives_keys_with_their_fingerprints_page_by_page() -> None:
+def test_key_listing_returns_keys_and_fingerprints_page_by_page() -> None:
     side = filled()
     keys = sorted(side.records)
     _, told = listed(side, KeysRequest(9, P, b"", b"", 4))
@@ -182,7 +182,7 @@ def test_a_listing_gives_keys_with_their_fingerprints_page_by_page() -> None:
     assert side.answers.under_way == 0
 
 
-def test_whole_records_are_told_as_they_are_stored_and_only_once_they_are_durable() -> None:
+def test_streamed_records_are_sent_as_stored_and_only_once_durable() -> None:
     side = filled()
     keys = sorted(side.records)
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4, wants_records=True))
@@ -193,7 +193,7 @@ def test_whole_records_are_told_as_they_are_stored_and_only_once_they_are_durabl
     assert told == KeysResponse(9, True, tuple(keys[:4]), (), False, keys[3], records)
 
 
-def test_a_listing_never_leaves_the_partition() -> None:
+def test_key_listing_stays_within_the_partition() -> None:
     side = filled()
     first, end = side.trees.leaf_bounds(P, 0, LEAVES - 1)
     scan, _ = listed(side, KeysRequest(9, P, b"", b"\xff" * 9, 4))
@@ -201,12 +201,12 @@ def test_a_listing_never_leaves_the_partition() -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -5, 1 << 30])
-def test_a_page_is_bounded_whatever_is_asked(limit: int) -> None:
+def test_page_size_is_bounded_for_any_requested_limit(limit: int) -> None:
     scan, _ = listed(filled(), KeysRequest(9, P, b"", b"", limit))
     assert 1 <= scan.limit <= 512
 
 
-def test_a_range_that_cannot_be_read_is_said_to_be_unknown() -> None:
+def test_unreadable_range_is_reported_as_unknown() -> None:
     side = filled()
     _, out = asked(side, KeysRequest(9, P, b"", b"", 4))
     later = Outbox()
@@ -216,7 +216,7 @@ def test_a_range_that_cannot_be_read_is_said_to_be_unknown() -> None:
     assert not told.is_known
 
 
-def test_scans_for_others_are_bounded() -> None:
+def test_concurrent_scans_for_peers_are_bounded() -> None:
     side = filled()
     scans = 0
     for number in range(100):
@@ -226,7 +226,7 @@ def test_scans_for_others_are_bounded() -> None:
     assert scans == side.answers.under_way == 64
 
 
-def test_what_a_complete_exchange_tells_is_taken_over() -> None:
+def test_node_clock_is_merged_after_a_complete_exchange() -> None:
     side, other = filled(), filled()
     other.floors.add(P, dot("b1"))
     compared(side, line(other))
@@ -235,7 +235,7 @@ def test_what_a_complete_exchange_tells_is_taken_over() -> None:
     assert side.heard[ASKER, P] == (other.floors.report(P), True)
 
 
-def test_what_was_compared_in_an_earlier_life_is_not_taken_over() -> None:
+def test_node_clock_is_not_merged_if_an_earlier_incarnation_did_the_comparison() -> None:
     before, other, wiped = filled(), filled(), one()
     other.floors.add(P, dot("b1"))
     compared(before, line(other))
@@ -244,12 +244,12 @@ def test_what_was_compared_in_an_earlier_life_is_not_taken_over() -> None:
     assert wiped.floors.report(P) == b""
     assert wiped.heard == {}
     (told,), _ = asked(wiped, RootsRequest(10, (line(other),)))
-    asked(wiped, over)  # another question has been answered since
+    asked(wiped, over)  # The node has answered a different request since.
     assert isinstance(told, RootsResponse)
     assert wiped.floors.report(P) == b""
 
 
-def test_what_was_compared_before_records_were_lost_is_not_taken_over() -> None:
+def test_node_clock_is_not_merged_if_records_were_lost_after_the_comparison() -> None:
     side, other = filled(), filled()
     other.floors.add(P, dot("b1"))
     compared(side, line(other))
@@ -258,7 +258,7 @@ def test_what_was_compared_before_records_were_lost_is_not_taken_over() -> None:
     assert side.floors.report(P) == b""
 
 
-def test_a_report_that_cannot_be_is_an_alarm_and_changes_nothing() -> None:
+def test_malformed_node_clock_raises_an_alarm_and_changes_nothing() -> None:
     side = filled()
     before = side.floors.report(P)
     compared(side, line(side, digest=1))
@@ -268,7 +268,7 @@ def test_a_report_that_cannot_be_is_an_alarm_and_changes_nothing() -> None:
     assert side.heard == {}
 
 
-def test_a_listing_leaves_out_what_the_asker_does_not_own() -> None:
+def test_key_listing_omits_keys_that_the_requester_does_not_replicate() -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="two", n=2))
     sides = Sides(topology)
     first, _, third = topology.owner_numbers[P]
@@ -282,13 +282,13 @@ def test_a_listing_leaves_out_what_the_asker_does_not_own() -> None:
     assert told.keys == (keys_of(0, 1)[0],)
 
 
-def test_a_slice_that_nobody_asked_for_is_ignored() -> None:
+def test_unrequested_scan_result_is_ignored() -> None:
     side, out = filled(), Outbox()
     side.answers.on_scanned(ANSWER_ID | 99, [], out)
     assert out.peers == {}
 
 
-def test_a_stranger_s_report_is_not_taken_over() -> None:
+def test_node_clock_of_a_non_replica_is_not_merged() -> None:
     side, other = filled(), filled()
     other.floors.add(P, dot("b1"))
     asked(side, TakeOver(9, P, other.floors.report(P), is_proven=True), asker=7)

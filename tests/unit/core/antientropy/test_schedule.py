@@ -1,4 +1,4 @@
-"""When what is compared with whom, and what a doubt changes about that."""
+"""Tests for when exchanges are scheduled and with which peer, including for unproven replicas."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def fill(sides: Sides, count: int = 30) -> None:
             side.hold(key, record(version(f"a{at + 1}", key=key)))
 
 
-def test_of_two_owners_the_lower_number_asks_once_in_an_interval() -> None:
+def test_lower_numbered_replica_starts_one_round_per_interval() -> None:
     sides = linked(2, Limits(exchange_interval_ms=1_000))
     sides.run(12.5)
     assert sides.asked == {
@@ -54,7 +54,7 @@ def test_of_two_owners_the_lower_number_asks_once_in_an_interval() -> None:
     assert sides[2].schedule.progress.line(1, P).completed == 0
 
 
-def test_nothing_is_compared_with_a_peer_that_is_lost() -> None:
+def test_no_exchange_is_scheduled_with_a_disconnected_peer() -> None:
     sides = linked(2)
     sides.part(1, 2)
     sides.run(60)
@@ -62,15 +62,15 @@ def test_nothing_is_compared_with_a_peer_that_is_lost() -> None:
     assert sides[1].schedule.next_wake() is None
 
 
-def test_a_kick_begins_at_once() -> None:
+def test_kick_starts_a_round_immediately() -> None:
     sides = linked(2)
     sides[1].schedule.kick(sides.now)
     sides.run(0)
     assert sides.asked["RootsRequest"] == 1
 
 
-def test_exchanges_that_wait_for_room_go_on_as_soon_as_others_have_mended() -> None:
-    # Ten of them, of which eight run at a time once they have paused.
+def test_queued_exchanges_resume_as_soon_as_others_finish_repairing() -> None:
+    # There are ten exchanges, of which eight run at a time after the grace period.
     sides = Sides(three_owners(Keyspace(name="default", n=6), nodes=6))
     for number in (0, 1):
         for at, key in enumerate(keys_of(number, 30)):
@@ -82,7 +82,7 @@ def test_exchanges_that_wait_for_room_go_on_as_soon_as_others_have_mended() -> N
     assert [len(side.records) for side in sides.sides.values()] == [60] * 6
 
 
-def test_ids_are_told_from_all_others() -> None:
+def test_round_request_ids_have_their_own_prefix() -> None:
     sides = linked(2)
     out = Outbox()
     sides[1].schedule.kick(sides.now)
@@ -91,10 +91,10 @@ def test_ids_are_told_from_all_others() -> None:
     assert message.id >> 60 == SWEEP_ID >> 60
 
 
-# ---- doubt --------------------------------------------------------------------------------------
+# ---- unproven replicas ---------------------------------------------------------------------------
 
 
-def test_an_owner_in_doubt_asks_everybody_at_once_and_is_proven_partition_by_partition() -> None:
+def test_unproven_replica_contacts_all_peers_immediately_and_is_proven_per_partition() -> None:
     sides = linked()
     fill(sides)
     sides[3].lose(P)
@@ -109,7 +109,7 @@ def test_an_owner_in_doubt_asks_everybody_at_once_and_is_proven_partition_by_par
     assert sides[3].floors.report(P) == sides[1].floors.report(P)
 
 
-def test_one_proven_other_of_two_does_not_prove() -> None:
+def test_exchange_with_only_one_of_two_peers_does_not_prove_a_replica() -> None:
     sides = linked()
     fill(sides)
     sides.part(3, 2)
@@ -122,10 +122,10 @@ def test_one_proven_other_of_two_does_not_prove() -> None:
     assert sides[3].proving.is_proven(P)
 
 
-def test_owners_that_are_all_in_doubt_settle_it_among_themselves() -> None:
+def test_replicas_that_are_all_unproven_prove_each_other() -> None:
     sides = linked()
     keys = keys_of(0, 30)
-    for at, key in enumerate(keys):  # each write is at two of three
+    for at, key in enumerate(keys):  # Each write is on two of the three replicas.
         for number in (1 + at % 3, 1 + (at + 1) % 3):
             sides[number].hold(key, record(version(f"a{at + 1}", key=key)))
     for side in sides.sides.values():
@@ -138,7 +138,7 @@ def test_owners_that_are_all_in_doubt_settle_it_among_themselves() -> None:
         assert side.records.keys() == set(keys)
 
 
-def test_an_exchange_that_began_before_the_doubt_neither_proves_nor_is_taken_over() -> None:
+def test_exchange_started_before_the_partition_became_unproven_is_aborted() -> None:
     sides = linked(2)
     fill(sides)
     sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
@@ -147,11 +147,11 @@ def test_an_exchange_that_began_before_the_doubt_neither_proves_nor_is_taken_ove
     sides[1].lose(P)
     sides[2].floors.add(P, dot("c1"))
     assert sides[1].schedule.progress.line(2, P).completed == 0
-    sides.run(0.8)  # the pause is over, the next sweep not yet due
+    sides.run(0.8)  # The grace period is over, and the next round is not yet due.
     assert sides[1].schedule.progress.line(2, P).broken_off == 1
 
 
-def test_other_owners_begin_all_anew() -> None:
+def test_replica_change_restarts_the_exchanges_of_that_partition() -> None:
     sides = linked()
     fill(sides)
     sides[1].hold(keys_of(0, 31)[-1], record(version("b1", key=keys_of(0, 31)[-1])))
@@ -165,8 +165,8 @@ def test_other_owners_begin_all_anew() -> None:
     assert sides[1].records == sides[2].records == sides[3].records
 
 
-def test_what_a_peer_has_seen_is_heard_also_where_an_exchange_is_never_complete() -> None:
-    """Else one key that never stands still would keep all tombstones of its partition."""
+def test_peer_node_clock_is_recorded_even_if_the_exchange_never_completes() -> None:
+    """Otherwise one constantly changing key would block all reaping in its partition."""
     sides = linked(2)
     fill(sides)
     key = keys_of(0, 31)[-1]
@@ -182,11 +182,11 @@ def test_what_a_peer_has_seen_is_heard_also_where_an_exchange_is_never_complete(
     assert sides[1].heard[2, P].report == sides[2].floors.report(P)
 
 
-# ---- answers ------------------------------------------------------------------------------------
+# ---- responses -----------------------------------------------------------------------------------
 
 
 class Asking:
-    """Node 1, which compares 64 partitions with node 2; what it asks is answered by hand."""
+    """Node 1, comparing 64 partitions with node 2. The test supplies the responses."""
 
     def __init__(self) -> None:
         self.topology = three_owners(nodes=2, bits=6)
@@ -226,10 +226,10 @@ def answer(
 
 
 @pytest.mark.parametrize(("epoch", "completed"), [(0, 1), (1, 0), (2, 1), (3, 0)])
-def test_what_was_compared_by_another_topology_completes_nothing(
+def test_comparison_made_under_a_different_topology_does_not_complete(
     epoch: int, completed: int
 ) -> None:
-    """Either may count more copies as shared. In epoch 0 is who knows of none."""
+    """The nodes may disagree on which data they share. Epoch 0 means that the peer sent none."""
     asking = Asking()
     (ask,) = asking.asks()
     asking.topology = replace(asking.topology, epoch=2)
@@ -238,7 +238,7 @@ def test_what_was_compared_by_another_topology_completes_nothing(
     assert asking.schedule.progress.line(2, P).completed == completed
 
 
-def test_a_sweep_of_more_partitions_than_go_at_once_goes_on_without_a_pause() -> None:
+def test_round_with_several_batches_of_partitions_continues_without_a_pause() -> None:
     asking = Asking()
     (first,) = asking.asks()
     assert asking.asks() == []  # one at a time
@@ -250,7 +250,7 @@ def test_a_sweep_of_more_partitions_than_go_at_once_goes_on_without_a_pause() ->
     assert partitions == list(range(64))
 
 
-def test_answers_of_partitions_that_were_not_asked_for_are_ignored() -> None:
+def test_results_for_unrequested_partitions_are_ignored() -> None:
     asking = Asking()
     (ask,) = asking.asks()
     asking.tell(ask, answer(partition=Partition(63)), answer(), answer())
@@ -258,7 +258,7 @@ def test_answers_of_partitions_that_were_not_asked_for_are_ignored() -> None:
     assert told == {P: 1}
 
 
-def test_what_came_into_doubt_since_it_was_asked_about_is_not_completed() -> None:
+def test_partition_that_became_unproven_after_the_request_is_not_completed() -> None:
     asking = Asking()
     (ask,) = asking.asks()
     asking.side.proving.doubt([P])
@@ -267,14 +267,14 @@ def test_what_came_into_doubt_since_it_was_asked_about_is_not_completed() -> Non
     assert not asking.side.proving.is_proven(P)
 
 
-def test_a_peer_in_doubt_is_left_to_ask_unless_this_node_is_in_doubt_too() -> None:
-    """Else all that a newcomer lacks comes twice, and once of that key by key."""
+def test_unproven_peer_must_start_the_exchange_unless_this_node_is_also_unproven() -> None:
+    """Otherwise a pending replica would receive its data twice: streamed, and key by key."""
     asking = Asking()
     (ask,) = asking.asks()
     lacking = answer(RootComparison.DIFFER)._replace(is_proven=False)
     asking.tell(ask, lacking)
     assert asking.schedule.exchanges.under_way == 0
-    asking.tell(*asking.asks())  # of all others
+    asking.tell(*asking.asks())  # the remaining partitions
     asking.side.proving.doubt([P])
     asking.schedule.kick(asking.now)
     (ask,) = asking.asks()
@@ -282,7 +282,7 @@ def test_a_peer_in_doubt_is_left_to_ask_unless_this_node_is_in_doubt_too() -> No
     assert asking.schedule.exchanges.under_way == 1
 
 
-def test_a_report_that_cannot_be_is_no_completion_and_changes_nothing() -> None:
+def test_malformed_node_clock_does_not_complete_the_exchange_or_change_state() -> None:
     asking = Asking()
     (ask,) = asking.asks()
     out = asking.tell(ask, answer(RootComparison.FLOORS, report=b"nonsense"))
@@ -296,7 +296,7 @@ def test_a_report_that_cannot_be_is_no_completion_and_changes_nothing() -> None:
 
 
 def returned(*, hints: int) -> Asking:
-    """Return node 1 two seconds after node 2 came back, for which it keeps hints."""
+    """Return node 1, which has hints for node 2, just after node 2 has reconnected."""
     asking = Asking()
     asking.hints = hints
     asking.schedule.on_down(2)
@@ -305,7 +305,7 @@ def returned(*, hints: int) -> Asking:
     return asking
 
 
-def test_while_a_peer_gets_its_hints_nothing_is_compared_with_it() -> None:
+def test_exchange_with_a_peer_waits_while_its_hints_are_being_delivered() -> None:
     asking = returned(hints=100)
     for left in (100, 60, 1):
         asking.hints = left
@@ -315,29 +315,29 @@ def test_while_a_peer_gets_its_hints_nothing_is_compared_with_it() -> None:
     assert asking.now == 4 * 2_000_000
 
 
-def test_hints_that_do_not_leave_hold_a_comparison_up_once() -> None:
+def test_stalled_hint_delivery_delays_the_exchange_only_once() -> None:
     asking = returned(hints=100)
     assert asking.asks_at_next_wake() == []
     assert len(asking.asks_at_next_wake()) == 1
 
 
-def test_who_asks_for_a_comparison_now_waits_for_no_hints() -> None:
+def test_kicked_exchange_does_not_wait_for_hints() -> None:
     asking = returned(hints=100)
     asking.schedule.kick(asking.now)
     assert len(asking.asks()) == 1
 
 
-def test_a_node_in_doubt_waits_for_no_hints() -> None:
+def test_unproven_node_does_not_wait_for_hints() -> None:
     asking = returned(hints=100)
     asking.side.proving.doubt([P])
     assert len(asking.asks_at_next_wake()) == 1
 
 
-# ---- newcomers ----------------------------------------------------------------------------------
+# ---- pending replicas ----------------------------------------------------------------------------
 
 
 def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
-    """Have D begin to fill; returns where it will be noted whom it asks for records."""
+    """Start streaming to D, and return a list that collects the nodes it requests records from."""
     asked: list[int] = []
 
     def is_lost(source: int, target: int, message: object) -> bool:
@@ -350,7 +350,7 @@ def asked_for_records(sides: Sides, silent: int = 0) -> list[int]:
     return asked
 
 
-def test_a_newcomer_copies_from_whom_it_replaces_though_others_answer_first() -> None:
+def test_pending_replica_streams_from_the_node_it_replaces_even_if_others_answer_first() -> None:
     sides = cluster(B, C, D)
     sides.link(A, D)
     asked = asked_for_records(sides)
@@ -359,14 +359,14 @@ def test_a_newcomer_copies_from_whom_it_replaces_though_others_answer_first() ->
     assert sides[D].proving.is_proven(P)
 
 
-def test_a_newcomer_waits_for_no_predecessor_that_is_down() -> None:
+def test_pending_replica_does_not_wait_for_a_predecessor_that_is_down() -> None:
     sides = cluster(B, C, D)
     asked_for_records(sides)
     sides.run(1)
     assert sides[D].proving.is_proven(P)
 
 
-def test_a_newcomer_waits_for_a_silent_predecessor_a_while_only() -> None:
+def test_pending_replica_waits_only_briefly_for_an_unresponsive_predecessor() -> None:
     sides = cluster(A, B, C, D)
     asked = asked_for_records(sides, silent=A)
     sides.run(SOURCE_US / 1e6 - 0.5)
@@ -376,10 +376,10 @@ def test_a_newcomer_waits_for_a_silent_predecessor_a_while_only() -> None:
     assert sides[D].proving.is_proven(P)
 
 
-# ---- copies that bring nothing ------------------------------------------------------------------
+# ---- streaming that would add nothing ------------------------------------------------------------
 
 
-def test_who_is_in_doubt_and_has_far_more_than_the_other_copies_nothing() -> None:
+def test_unproven_replica_with_far_more_data_than_its_peer_does_not_stream() -> None:
     sides, keys = linked(2), keys_of(0, 4 * PAGE)
     for at, key in enumerate(keys):
         sides[1].hold(key, record(version(f"a{at + 1}", key=key)))
@@ -391,7 +391,7 @@ def test_who_is_in_doubt_and_has_far_more_than_the_other_copies_nothing() -> Non
     assert sides[1].schedule.exchanges.copies.records == 0
 
 
-def test_a_copy_of_what_is_superseded_here_is_followed_by_a_comparison() -> None:
+def test_streaming_locally_superseded_records_is_followed_by_a_comparison() -> None:
     sides = linked(2)
     for at, key in enumerate(keys_of(0, 3)):
         sides[2].hold(key, record(version(f"a{at + 1}", key=key)))
@@ -402,7 +402,7 @@ def test_a_copy_of_what_is_superseded_here_is_followed_by_a_comparison() -> None
     assert sides[1].records == sides[2].records == {}
 
 
-def test_an_altered_keyspace_waits_for_no_key_to_stand_still() -> None:
+def test_exchange_for_an_altered_keyspace_skips_the_grace_period() -> None:
     sides, key = linked(), keys_of(0, 1)[0]
     sides.follow(changed(sides.topology, [AlterKeyspace("default", {"r": 1, "w": 3})], b""))
     assert P in sides[1].proving.comparisons.left

@@ -1,4 +1,4 @@
-"""Slices of whole records: all of one are stored or nothing goes on, and no more than allowed."""
+"""Tests that streaming is rate limited and continues only after a whole slice has been stored."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ def slice_of(size: int) -> KeysResponse:
     return KeysResponse(1, True, KEYS, (), is_last=False, covered=KEYS[-1], records=records)
 
 
-def test_the_next_slice_waits_for_as_long_as_the_rate_wants() -> None:
+def test_next_slice_is_delayed_by_the_rate_limit() -> None:
     copies, stored = StreamReceiver(per_s=1_000), list[StorageKey]()
     copies.store = lambda key, _: not stored.append(key)
     assert copies.take(slice_of(250), Instant(0)) == 1_000_000
-    assert copies.take(slice_of(250), Instant(0)) == 2_000_000  # of another partition
+    assert copies.take(slice_of(250), Instant(0)) == 2_000_000  # from another partition
     assert copies.take(slice_of(25), Instant(9_000_000)) == 9_100_000
     assert stored == [*KEYS] * 3
     assert copies.records == 12
 
 
-def test_where_a_record_finds_no_room_no_further_slice_is_asked_for() -> None:
+def test_streaming_stops_if_a_record_cannot_be_stored() -> None:
     copies = StreamReceiver(per_s=1_000)
     copies.store = lambda key, _: key != KEYS[2]
     assert copies.take(slice_of(1), Instant(0)) is None
 
 
-def test_while_clients_are_served_slices_are_short_however_long_records_are() -> None:
+def test_under_client_load_slices_stay_small_for_any_record_size() -> None:
     copies = StreamReceiver(per_s=1 << 30)
     copies.store = lambda *_: True
     assert copies.limit(is_busy=False) == SLICE
@@ -43,7 +43,7 @@ def test_while_clients_are_served_slices_are_short_however_long_records_are() ->
     assert copies.limit(is_busy=False) == SLICE
 
 
-def test_for_a_second_after_a_slice_its_sender_counts_as_serving_clients_if_it_does() -> None:
+def test_slice_from_a_busy_sender_throttles_streaming_for_one_second() -> None:
     copies = StreamReceiver(per_s=1 << 30)
     copies.store = lambda *_: True
     copies.take(slice_of(1), Instant(5))

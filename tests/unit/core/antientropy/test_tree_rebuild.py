@@ -1,4 +1,4 @@
-"""Rebuilding trees from records, while records change."""
+"""Tests for rebuilding hash trees from records during concurrent writes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def slice_of(
     return found[:limit]
 
 
-def test_slices_of_a_still_partition_give_the_trees_of_its_records() -> None:
+def test_rebuild_of_an_idle_partition_matches_its_records() -> None:
     records = {key: state(key, "a1") for key in KEYS}
     trees, regrowth = begin()
     while True:
@@ -56,7 +56,7 @@ def test_slices_of_a_still_partition_give_the_trees_of_its_records() -> None:
     assert grown(regrowth, trees) == fresh(records)
 
 
-def test_an_empty_partition_is_known_after_its_one_empty_slice() -> None:
+def test_tree_of_an_empty_partition_is_known_after_one_empty_slice() -> None:
     trees, regrowth = begin()
     regrowth.ask()
     regrowth.on_slice([], WriteBatch(), is_last=True)
@@ -64,7 +64,7 @@ def test_an_empty_partition_is_known_after_its_one_empty_slice() -> None:
     assert trees.is_known(PLACE)
 
 
-def test_what_changed_behind_before_and_under_the_slice_is_counted_once() -> None:
+def test_writes_before_within_and_after_the_current_slice_are_counted_once() -> None:
     records = {key: state(key, "a1") for key in KEYS}
     trees, regrowth = begin()
 
@@ -74,19 +74,19 @@ def test_what_changed_behind_before_and_under_the_slice_is_counted_once() -> Non
         records[key] = state(key, name)
 
     pairs = slice_of(records, regrowth.ask(), 3)
-    change(1, "b1")  # read before this: the slice shows the older one
+    change(1, "b1")  # The slice was read earlier, so it has the old version.
     regrowth.on_slice(pairs, WriteBatch(), is_last=False)
-    change(0, "b2")  # covered
+    change(0, "b2")  # already scanned
     asked = regrowth.ask()
-    change(4, "b3")  # read after this: the slice shows it already
+    change(4, "b3")  # The slice is read later, so it has this version.
     change(1, "b4")
     regrowth.on_slice(slice_of(records, asked, 3), WriteBatch(), is_last=False)
-    change(len(KEYS) - 1, "b5")  # not covered yet, before it is asked for
+    change(len(KEYS) - 1, "b5")  # not yet scanned or requested
     regrowth.on_slice(slice_of(records, regrowth.ask(), len(KEYS)), WriteBatch(), is_last=True)
     assert grown(regrowth, trees) == fresh(records)
 
 
-def test_records_that_went_and_came_while_the_slice_was_under_way_are_counted() -> None:
+def test_records_removed_and_added_while_a_slice_is_in_flight_are_counted() -> None:
     records = {key: state(key, "a1") for key in KEYS}
     trees, regrowth = begin()
     pairs = slice_of(records, regrowth.ask(), len(KEYS) + 1)
@@ -98,7 +98,7 @@ def test_records_that_went_and_came_while_the_slice_was_under_way_are_counted() 
     assert grown(regrowth, trees) == fresh(records)
 
 
-def test_other_partitions_that_are_not_known_do_not_disturb() -> None:
+def test_writes_to_other_unknown_partitions_do_not_affect_the_rebuild() -> None:
     trees, regrowth = begin()
     other = next(key_of(str(n)) for n in range(99) if partition(key_of(str(n))) != PLACE)
     trees.doubt(partition(other))
@@ -109,7 +109,7 @@ def test_other_partitions_that_are_not_known_do_not_disturb() -> None:
     assert trees.unknown == (Partition(partition(other)),)
 
 
-def test_a_damaged_record_makes_a_tree_that_no_sound_one_equals() -> None:
+def test_damaged_record_yields_a_tree_that_differs_from_valid_ones() -> None:
     trees, regrowth = begin()
     regrowth.ask()
     regrowth.on_slice([(KEYS[0], b"\x01")], WriteBatch(), is_last=True)
