@@ -1,4 +1,4 @@
-"""The conflict log of a member that leaves: w owners have each entry before it says that it may."""
+"""Tests that a leaving member hands each conflict log entry to w replicas before it may leave."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ENTRIES = [entry(KEY, ms) for ms in range(2 * LOG_HANDOFF_ENTRIES + 10)]
 
 
 class Members:
-    """Five nodes; what they send arrives at once."""
+    """Five nodes whose messages are delivered immediately."""
 
     def __init__(self, logs, topology=LEAVING, limits=None):
         self.now, self.down, self.silent = NOW, set(), set()
@@ -43,7 +43,7 @@ class Members:
             node = self.nodes[number]
             node.store = {(Family.CONFLICT_LOG, n): v for n, v in map(encode_entry, entries)}
             node.begin()
-            node.replica.conflicts._recent.clear()  # as in a log that is longer than memory
+            node.replica.conflicts._recent.clear()  # simulates a log too long for the cache
         self.parts = {
             number: LogHandoff(node.replica, lambda other: other not in self.down)
             for number, node in self.nodes.items()
@@ -80,7 +80,7 @@ class Members:
             part.on_tell(source, message, self.now)
 
 
-def test_the_owners_of_its_key_get_each_entry_and_nobody_else() -> None:
+def test_each_log_entry_goes_only_to_the_replicas_of_its_key() -> None:
     members = Members({LEAVES: ENTRIES})
     assert members.keeps_any
     members.run()
@@ -89,7 +89,7 @@ def test_the_owners_of_its_key_get_each_entry_and_nobody_else() -> None:
         assert members.nodes[number].log() == (ENTRIES if number in OWNERS else [])
 
 
-def test_what_is_there_already_counts_once_however_much_lies_between() -> None:
+def test_entries_that_a_replica_already_has_are_counted_once() -> None:
     members = Members({LEAVES: ENTRIES[::3], OWNERS[0]: ENTRIES[1:-1]})
     members.run()
     owner = members.nodes[OWNERS[0]]
@@ -98,7 +98,7 @@ def test_what_is_there_already_counts_once_however_much_lies_between() -> None:
 
 
 @pytest.mark.parametrize("how", ["down", "silent"])
-def test_one_owner_that_is_away_holds_nobody_up_and_two_do_until_one_is_back(how: str) -> None:
+def test_log_handoff_tolerates_one_unavailable_replica_but_waits_if_there_are_two(how: str) -> None:
     members = Members({LEAVES: ENTRIES})
     getattr(members, how).update(OWNERS[:2])
     members.run()
@@ -109,7 +109,7 @@ def test_one_owner_that_is_away_holds_nobody_up_and_two_do_until_one_is_back(how
     assert members.nodes[OWNERS[0]].log() == ENTRIES
 
 
-def test_owners_whose_disks_are_full_are_waited_for() -> None:
+def test_log_handoff_waits_for_replicas_with_full_disks() -> None:
     members = Members({LEAVES: ENTRIES})
     for number in OWNERS[:2]:
         members.nodes[number].replica.refuses = Status.REFUSED_FULL
@@ -117,14 +117,14 @@ def test_owners_whose_disks_are_full_are_waited_for() -> None:
     assert members.keeps_any
 
 
-def test_logs_that_are_full_take_what_fits_and_hold_nobody_up() -> None:
+def test_full_conflict_logs_accept_what_fits_and_do_not_block_the_handoff() -> None:
     members = Members({LEAVES: ENTRIES}, limits=Limits(conflict_log_bytes=1_000))
     members.run()
     assert not members.keeps_any
     assert 0 < members.nodes[OWNERS[0]].replica.conflicts.bytes <= 1_000
 
 
-def test_what_is_damaged_or_of_no_keyspace_stays_behind() -> None:
+def test_damaged_entries_and_entries_of_dropped_keyspaces_are_not_handed_off() -> None:
     members = Members({LEAVES: [*ENTRIES[:2], entry(encode_key("dropped", b"k"))]})
     members.nodes[LEAVES].store[Family.CONFLICT_LOG, encode_entry(ENTRIES[0])[0]] = b"?"
     members.run()
@@ -132,7 +132,7 @@ def test_what_is_damaged_or_of_no_keyspace_stays_behind() -> None:
     assert members.nodes[OWNERS[0]].log() == ENTRIES[1:2]
 
 
-def test_who_stays_keeps_its_log_also_if_its_removal_was_cancelled() -> None:
+def test_log_is_not_handed_off_if_the_node_stays_or_its_removal_is_cancelled() -> None:
     assert not Members({LEAVES: ENTRIES}, DRAINED).keeps_any
     members = Members({LEAVES: ENTRIES})
     members.nodes[LEAVES].replica.follow(DRAINED)
@@ -140,7 +140,7 @@ def test_who_stays_keeps_its_log_also_if_its_removal_was_cancelled() -> None:
     assert members.parts[LEAVES].next_wake() is None
 
 
-def test_who_leaves_takes_nothing_of_another() -> None:
+def test_leaving_node_refuses_log_entries_from_other_nodes() -> None:
     members, told = Members({}), []
     members.deliver = lambda source, target, message: told.append(message)
     ask = KeepLosers(7, (encode_entry(ENTRIES[0]),))

@@ -1,4 +1,4 @@
-"""The owner's part in settling: it acts only on exactly what it told of."""
+"""Tests that a replica logs and prunes siblings only if its state is still the one it reported."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ASKER = 7
 
 
 class Owned(Settlers):
-    """Asks the first owner, which holds STATE."""
+    """Sends requests to the first replica, which stores STATE."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         super().__init__(limits or Limits())
@@ -75,29 +75,29 @@ class Owned(Settlers):
         return done
 
 
-def test_it_tells_its_life_and_its_whole_record_votes_included() -> None:
+def test_state_response_has_the_actor_and_the_whole_record_with_votes() -> None:
     owned = Owned()
     told = owned.state()
     assert told == (5, True, owned.owner.replica.actor, False, encode(KEY, STATE))
 
 
-def test_what_the_asker_holds_too_is_not_sent() -> None:
+def test_state_response_omits_the_record_if_the_digest_matches() -> None:
     owned = Owned()
     told = owned.state(digest=owned.fence.digest)
     assert (told.is_known, told.is_same, told.record) == (True, True, b"")
 
 
-def test_an_absent_record_is_told_as_such() -> None:
+def test_state_response_for_an_absent_key_has_no_record() -> None:
     told = Owned().state(key=encode_key("default", b"2"), digest=digest(b"x"))
     assert (told.is_known, told.is_same, told.record) in ((True, False, b""), (False, False, b""))
 
 
-def test_a_vote_makes_another_digest() -> None:
+def test_votes_change_the_record_digest() -> None:
     voted = STATE._replace(votes=())
     assert digest(encode(KEY, voted)) != digest(encode(KEY, STATE))
 
 
-def test_in_another_epoch_in_doubt_or_unreadable_it_knows_nothing() -> None:
+def test_state_is_unknown_on_epoch_mismatch_damaged_record_or_unproven_replica() -> None:
     owned = Owned()
     assert not owned.state(epoch=2).is_known
     name = (Family.RECORDS, bytes(KEY))
@@ -108,12 +108,12 @@ def test_in_another_epoch_in_doubt_or_unreadable_it_knows_nothing() -> None:
     assert not owned.state().is_known
 
 
-def test_of_a_keyspace_that_it_does_not_know_it_knows_nothing() -> None:
+def test_state_is_unknown_for_an_unknown_keyspace() -> None:
     assert not Owned().state(key=encode_key("unheard-of", b"k")).is_known
 
 
-def test_where_siblings_are_kept_it_prunes_for_nobody_who_was_started_before() -> None:
-    """Nodes are started anew one by one, and the settler may be the last."""
+def test_replica_refuses_to_settle_a_keyspace_that_keeps_siblings() -> None:
+    """In a rolling restart, the settling node may be the last to get the new setting."""
     owned = Owned()
     kept = replace(DEFAULT, resolve=Resolve.SIBLINGS)
     owned.owner.replica.follow(topology(keyspaces=[kept]))
@@ -122,7 +122,7 @@ def test_where_siblings_are_kept_it_prunes_for_nobody_who_was_started_before() -
     assert not owned.prune()
 
 
-def test_losers_are_logged_with_their_values_and_stay() -> None:
+def test_logging_losers_stores_their_values_and_leaves_the_record_unchanged() -> None:
     owned = Owned()
     assert owned.log()
     entries = owned.owner.log()
@@ -131,7 +131,7 @@ def test_losers_are_logged_with_their_values_and_stay() -> None:
     assert owned.owner.held() == STATE
 
 
-def test_losers_are_pruned_and_stay_covered() -> None:
+def test_pruned_losers_remain_covered_by_the_context() -> None:
     owned = Owned()
     assert owned.prune()
     held = owned.owner.held()
@@ -139,7 +139,7 @@ def test_losers_are_pruned_and_stay_covered() -> None:
     assert (held.versions, held.context) == (STATE.versions[:1], STATE.context)
 
 
-def test_a_pruned_tombstone_is_a_grave() -> None:
+def test_record_pruned_down_to_a_tombstone_enters_the_tombstone_index() -> None:
     owned = Owned()
     state = record(tombstone("a2"), version("b2"))
     owned.hold(state._replace(context=record(*STATE.versions, *state.versions).context))
@@ -154,7 +154,7 @@ def test_a_pruned_tombstone_is_a_grave() -> None:
     [Fence(2, 0, b""), Fence(1, 1, b""), Fence(1, 0, b"another record")],
     ids=["epoch", "life", "record"],
 )
-def test_each_part_of_the_fence_holds(broken: Fence) -> None:
+def test_mismatch_in_any_fence_field_refuses_logging_and_pruning(broken: Fence) -> None:
     owned = Owned()
     fence = Fence(
         broken.epoch,
@@ -165,14 +165,14 @@ def test_each_part_of_the_fence_holds(broken: Fence) -> None:
     assert not owned.prune(fence=fence)
 
 
-def test_it_acts_on_nothing_in_doubt() -> None:
+def test_unproven_replica_neither_logs_nor_prunes() -> None:
     owned = Owned()
     owned.owner.replica.doubt(owned.owner.replica.proving.owned())
     assert not owned.log()
     assert not owned.prune()
 
 
-def test_losers_that_are_not_held_twice_named_none_or_all_are_refused() -> None:
+def test_loser_list_that_is_unknown_duplicated_empty_or_complete_is_refused() -> None:
     for losers in (dots("b1", "b2"), dots("b1", "b1"), (), dots("a1", "b1", "c1")):
         assert not Owned().prune(losers=losers)
     for losers in (dots("b1", "b2"), dots("b1", "b1"), (), dots("a1", "b1")):
@@ -180,7 +180,7 @@ def test_losers_that_are_not_held_twice_named_none_or_all_are_refused() -> None:
     assert not Owned().log(winner=dot("d1"))
 
 
-def test_times_that_would_keep_entries_for_ever_or_not_at_all_are_refused() -> None:
+def test_log_entry_time_too_far_in_the_future_or_past_is_refused() -> None:
     limits = Limits()
     half_ms = limits.conflict_log_ms // 2
     assert Owned().log(time_ms=WALL_MS + limits.max_skew_ms)
@@ -189,7 +189,7 @@ def test_times_that_would_keep_entries_for_ever_or_not_at_all_are_refused() -> N
     assert not Owned().log(time_ms=WALL_MS - half_ms - 1)
 
 
-def test_a_full_disk_takes_no_entries_and_a_full_log_none() -> None:
+def test_losers_are_not_logged_if_the_disk_or_the_log_is_full() -> None:
     owned = Owned()
     owned.owner.replica.refuses = Status.REFUSED_FULL
     assert not owned.log()
@@ -197,7 +197,7 @@ def test_a_full_disk_takes_no_entries_and_a_full_log_none() -> None:
     assert not Owned(Limits(conflict_log_bytes=100)).log()
 
 
-def test_an_answer_is_sent_to_who_asked_alone() -> None:
+def test_state_response_goes_only_to_the_requester() -> None:
     owned = Owned()
     ask = StateRequest(5, KEY, 1, b"")
     out = owned.owner.turn(lambda o: owned.owner.pruner.on_ask(3, ask, WALL_MS, o), WALL_MS, KEY)

@@ -1,4 +1,4 @@
-"""Entries of the conflict log that come back: what is owned, all of it or nothing, once durable."""
+"""Tests for restoring conflict log entries: atomically, and only for keys the node replicates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def entry(key: StorageKey = OWNED, ms: int = 0) -> ConflictLogEntry:
 
 
 def said(owner: Owner, *entries: ConflictLogEntry) -> bool:
-    """Return what the caller is told once the log is durable; nothing is said before."""
+    """Restore the entries and return the result, which must be held until the log is durable."""
     event = ConflictsRestored([*map(encode_entry, entries)], 7)
     out = owner.turn(lambda out: restore(owner.replica, event, out), WALL_MS)
     assert out == Outbox(held_restored=out.held_restored)
@@ -30,7 +30,7 @@ def said(owner: Owner, *entries: ConflictLogEntry) -> bool:
     return has_room
 
 
-def test_entries_are_logged_once_however_often_they_come() -> None:
+def test_entries_restored_repeatedly_are_logged_once() -> None:
     owner = Owner(ME, MEMBERS, Limits())
     assert said(owner, entry(), entry(ms=1), entry())
     assert said(owner, entry(ms=1))
@@ -38,14 +38,14 @@ def test_entries_are_logged_once_however_often_they_come() -> None:
     assert owner.replica.conflicts.entries == 2
 
 
-def test_what_others_own_and_what_has_no_keyspace_is_left_to_them() -> None:
+def test_restore_skips_entries_of_other_replicas_and_dropped_keyspaces() -> None:
     owner = Owner(ME, MEMBERS, Limits())
     others = entry(owned_by(MEMBERS, ME, is_owner=False))
     assert said(owner, others, entry(encode_key("dropped", b"k")), entry())
     assert owner.log() == [entry()]
 
 
-def test_without_room_nothing_is_logged_and_that_is_said() -> None:
+def test_restore_without_space_logs_nothing_and_reports_failure() -> None:
     small = Owner(ME, MEMBERS, Limits(conflict_log_bytes=300))
     assert not said(small, entry(), entry(ms=1))
     full = Owner(ME, MEMBERS, Limits())

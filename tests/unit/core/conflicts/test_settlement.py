@@ -1,4 +1,4 @@
-"""One conflict, step by step: what each answer leads to, and what leads to nothing."""
+"""Tests for the state machine that settles one conflict, one response at a time."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OWNERS = (1, 2, 3)
 
 
 class Talk:
-    """A settlement at node 1, and what it has sent since it was last asked."""
+    """Drives a Settlement on node 1 and returns the messages that each step sends."""
 
     def __init__(self, state: Record = BOTH) -> None:
         self.one = Settlement(7, KEY, OWNERS, here=1, epoch=4, gives_up_at=at(0))
@@ -79,13 +79,13 @@ def repaired(messages: list[tuple[int, Any]]) -> dict[int, Record]:
     return {node: decode(KEY, message.record) for node, message in messages}
 
 
-def test_the_others_are_asked_once_the_own_state_is_known_to_be_a_conflict() -> None:
+def test_other_replicas_are_queried_once_the_local_record_shows_a_conflict() -> None:
     talk = Talk()
     mine = digest(encode(KEY, BOTH))
     assert talk.own() == [(node, StateRequest(7, KEY, 4, mine)) for node in (2, 3)]
 
 
-def test_no_conflict_or_an_owner_in_doubt_ends_it() -> None:
+def test_settlement_ends_if_there_is_no_conflict_or_a_replica_is_unproven() -> None:
     talk = Talk(record(A1))
     assert talk.own() == []
     assert talk.one.stage is SettlementStage.OVER
@@ -96,13 +96,13 @@ def test_no_conflict_or_an_owner_in_doubt_ends_it() -> None:
         assert talk.one.stage is SettlementStage.OVER
 
 
-def test_each_owner_is_fenced_by_what_it_told_itself() -> None:
+def test_each_replica_is_fenced_by_the_state_it_reported() -> None:
     fences = {node: ask.fence for node, ask in Talk().log() if isinstance(ask, LogLosers)}
     mine = digest(encode(KEY, BOTH))
     assert fences == {node: Fence(4, 10 + node, mine) for node in OWNERS}
 
 
-def test_it_prunes_everywhere_once_w_distinct_owners_have_logged() -> None:
+def test_all_replicas_prune_once_w_distinct_replicas_have_logged() -> None:
     talk = Talk()
     talk.log()
     assert talk.tell(2, LoggedResponse(7, True)) == []
@@ -113,7 +113,7 @@ def test_it_prunes_everywhere_once_w_distinct_owners_have_logged() -> None:
     assert all(isinstance(m, Prune) and m.losers == VERDICT.losers for _, m in prunes)
 
 
-def test_with_fewer_than_w_logs_it_ends_unpruned() -> None:
+def test_settlement_ends_without_pruning_if_fewer_than_w_replicas_log() -> None:
     talk = Talk()
     talk.log()
     for node, is_done in zip(OWNERS, (True, False, False), strict=True):
@@ -122,12 +122,12 @@ def test_with_fewer_than_w_logs_it_ends_unpruned() -> None:
     assert not talk.one.has_pruned
 
 
-def test_it_is_over_when_all_have_answered_the_prune() -> None:
+def test_settlement_ends_when_all_replicas_have_answered_the_prune() -> None:
     talk = Talk()
     talk.log()
     talk.tell(1, LoggedResponse(7, True))
     talk.tell(2, LoggedResponse(7, True))
-    talk.tell(3, LoggedResponse(7, True))  # of the stage before
+    talk.tell(3, LoggedResponse(7, True))  # a late response to the previous stage
     talk.tell(1, PrunedResponse(7, False))
     talk.tell(2, PrunedResponse(7, True))
     assert (talk.one.stage, talk.one.has_pruned) == (SettlementStage.PRUNING, True)
@@ -135,11 +135,11 @@ def test_it_is_over_when_all_have_answered_the_prune() -> None:
     assert talk.one.stage is SettlementStage.OVER
 
 
-def test_answers_of_other_stages_change_nothing() -> None:
+def test_responses_for_other_stages_are_ignored() -> None:
     talk = Talk()
     talk.tell(1, LoggedResponse(7, True))
     talk.tell(2, PrunedResponse(7, True))
-    assert talk.same(2) == []  # before the own state: it answers nothing that was asked
+    assert talk.same(2) == []  # unrequested, because the local state has not arrived yet
     assert not talk.one.digest
     talk.log()
     for node in OWNERS:
@@ -148,7 +148,7 @@ def test_answers_of_other_stages_change_nothing() -> None:
     assert talk.stage == SettlementStage.LOGGING
 
 
-def test_states_that_differ_are_joined_and_sent_to_whoever_holds_less() -> None:
+def test_differing_records_are_merged_and_sent_to_the_stale_replicas() -> None:
     talk = Talk()
     talk.own()
     talk.same(2)
@@ -158,7 +158,7 @@ def test_states_that_differ_are_joined_and_sent_to_whoever_holds_less() -> None:
     assert talk.one.stage is SettlementStage.MENDING
 
 
-def test_who_holds_the_join_already_is_left_alone() -> None:
+def test_replica_that_already_has_the_merged_record_is_not_repaired() -> None:
     talk = Talk()
     talk.own()
     talk.same(2)
@@ -166,7 +166,7 @@ def test_who_holds_the_join_already_is_left_alone() -> None:
     assert set(repaired(talk.other(3, joined))) == {1, 2}
 
 
-def test_what_an_owner_makes_of_the_join_comes_home() -> None:
+def test_record_returned_by_a_repaired_replica_is_applied_locally() -> None:
     talk = Talk()
     talk.own()
     talk.same(2)
@@ -178,7 +178,7 @@ def test_what_an_owner_makes_of_the_join_comes_home() -> None:
     assert talk.one.stage is SettlementStage.OVER
 
 
-def test_one_dot_with_two_payloads_and_damage_are_not_spread() -> None:
+def test_damaged_record_or_dot_with_two_payloads_is_not_propagated() -> None:
     for broken in (encode(KEY, record(A1, version("b1", b"?", 2))), b"damaged"):
         talk = Talk()
         talk.own()

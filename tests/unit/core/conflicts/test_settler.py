@@ -1,4 +1,4 @@
-"""Settling among three owners: what is settled, what is left alone, and that nothing is lost."""
+"""Tests for which conflicts three replicas settle, and that settling loses no data."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def logs(settlers: Settlers) -> list[int]:
     return [len(owner.log()) for owner in settlers.owners.values()]
 
 
-# ---- what is settled ----------------------------------------------------------------------------
+# ---- conflicts that are settled ------------------------------------------------------------------
 
 
-def test_a_conflict_that_all_report_alike_is_logged_by_all_and_then_pruned() -> None:
+def test_conflict_identical_on_all_replicas_is_logged_everywhere_then_pruned() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
@@ -61,14 +61,14 @@ def test_a_conflict_that_all_report_alike_is_logged_by_all_and_then_pruned() -> 
     assert settlers.settler.settling.settled == 1
 
 
-def test_all_owners_name_an_entry_alike() -> None:
+def test_all_replicas_log_the_entry_with_the_same_time() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
     assert len({owner.log()[0].time_ms for owner in settlers.owners.values()}) == 1
 
 
-def test_the_first_owner_alone_settles() -> None:
+def test_only_the_first_replica_settles() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
@@ -83,7 +83,7 @@ def test_a_conflict_must_last_before_it_is_settled() -> None:
     assert not asked(settlers, LogLosers)
 
 
-def test_two_looks_at_one_conflict_at_a_time_do_not_make_it_last() -> None:
+def test_two_concurrent_checks_of_a_conflict_do_not_satisfy_the_settle_delay() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], StateResponse) and frame[0] != FIRST
     settlers.hold(BOTH)
@@ -94,7 +94,7 @@ def test_two_looks_at_one_conflict_at_a_time_do_not_make_it_last() -> None:
     assert settlers.settler.settling.under_way == 0
 
 
-def test_a_vote_that_comes_late_begins_the_wait_anew() -> None:
+def test_late_vote_restarts_the_settle_delay() -> None:
     settlers = Settlers()
     settlers.hold(record(A1, B1, votes=((FIRST, "a1"),)))
     settlers.run(SECOND_US * 9 // 10)
@@ -105,7 +105,7 @@ def test_a_vote_that_comes_late_begins_the_wait_anew() -> None:
     assert settled(settlers)
 
 
-def test_owners_that_differ_in_versions_or_in_votes_alone_are_mended_first() -> None:
+def test_replicas_that_differ_in_versions_or_votes_are_repaired_before_settling() -> None:
     settlers = Settlers()
     settlers.hold(record(A1, B1, votes=((FIRST, "a1"),)), FIRST)
     settlers.hold(record(A1, B1, votes=((SECOND, "a1"),)), SECOND)
@@ -116,7 +116,7 @@ def test_owners_that_differ_in_versions_or_in_votes_alone_are_mended_first() -> 
     assert settled(settlers)
 
 
-def test_what_one_owner_knows_to_be_superseded_ends_the_conflict_unlogged() -> None:
+def test_sibling_superseded_on_one_replica_ends_the_conflict_without_logging() -> None:
     settlers = Settlers()
     settlers.hold(BOTH, FIRST, SECOND)
     settlers.hold(record(A1, seen=BOTH.context, votes=((FIRST, "a1"),)), THIRD)
@@ -125,7 +125,7 @@ def test_what_one_owner_knows_to_be_superseded_ends_the_conflict_unlogged() -> N
     assert logs(settlers) == [0, 0, 0]
 
 
-def test_a_tombstone_may_win_and_may_lose() -> None:
+def test_tombstone_can_win_or_lose_a_conflict() -> None:
     for kept, lost in ((tombstone("a1", ms=1), B1), (A1, tombstone("b1", ms=2))):
         settlers = Settlers()
         settlers.hold(record(kept, lost, votes=((FIRST, "a1"), (SECOND, "a1"))))
@@ -147,7 +147,7 @@ def test_many_conflicts_are_settled_within_the_window_and_the_rate() -> None:
     assert settlers.settler.replica.conflicts.entries == len(mine)
 
 
-def test_what_the_rate_does_not_allow_yet_is_not_looked_at_again_and_again() -> None:
+def test_rate_limited_settler_does_not_busy_poll() -> None:
     settlers = Settlers(Limits(settle_after_ms=100, settle_keys_per_s=1))
     for count, key in enumerate(keys_of_the_settler(settlers)[:20], start=1):
         settlers.hold(conflict_of(key, count), key=key)
@@ -174,10 +174,10 @@ def keys_of_the_settler(settlers: Settlers) -> list[StorageKey]:
     return [key for key in keys if rows[partition_of_key(key, bits)][0] == FIRST]
 
 
-# ---- what is left alone -------------------------------------------------------------------------
+# ---- conflicts that are not settled --------------------------------------------------------------
 
 
-def test_a_keyspace_of_siblings_is_never_settled_nor_looked_at() -> None:
+def test_keyspace_that_keeps_siblings_is_never_checked_or_settled() -> None:
     settlers = Settlers()
     key = encode_key("siblings", b"k")
     settlers.hold(record(version("a1", key=key), version("b1", key=key)), key=key)
@@ -186,14 +186,14 @@ def test_a_keyspace_of_siblings_is_never_settled_nor_looked_at() -> None:
     assert settlers.settler.replica.conflicts.open == 1
 
 
-def test_equal_values_are_no_conflict() -> None:
+def test_siblings_with_equal_values_are_not_a_conflict() -> None:
     settlers = Settlers()
     settlers.hold(record(version("a1", b"x", 1), version("b1", b"x", 2)))
     settlers.run(A_WHILE_US)
     assert settlers.seen == []
 
 
-def test_with_an_owner_away_nothing_is_asked() -> None:
+def test_settler_sends_no_requests_while_a_replica_is_down() -> None:
     settlers = Settlers()
     settlers.settler.absent.add(THIRD)
     settlers.hold(BOTH)
@@ -201,7 +201,7 @@ def test_with_an_owner_away_nothing_is_asked() -> None:
     assert settlers.seen == []
 
 
-def test_with_an_owner_in_doubt_a_conflict_stays_open() -> None:
+def test_conflict_stays_open_while_a_replica_is_unproven() -> None:
     for doubtful in (FIRST, SECOND, THIRD):
         settlers = Settlers()
         settlers.hold(BOTH)
@@ -212,7 +212,7 @@ def test_with_an_owner_in_doubt_a_conflict_stays_open() -> None:
         assert settlers.settler.settling.under_way == 0
 
 
-def test_a_node_whose_clock_is_off_settles_and_purges_nothing() -> None:
+def test_node_with_clock_skew_neither_settles_nor_purges() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     for _ in range(10):
@@ -222,7 +222,7 @@ def test_a_node_whose_clock_is_off_settles_and_purges_nothing() -> None:
     assert settlers.seen == []
 
 
-def test_a_node_whose_clock_is_off_is_not_woken_again_and_again() -> None:
+def test_node_with_clock_skew_does_not_busy_poll() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
@@ -232,11 +232,11 @@ def test_a_node_whose_clock_is_off_is_not_woken_again_and_again() -> None:
     assert settlers.settler.settling.next_wake() >= settlers.now + SECOND_US // 2
 
 
-def test_without_conflicts_they_are_counted_once_a_minute_and_no_more() -> None:
+def test_idle_settler_recounts_conflicts_only_once_a_minute() -> None:
     settlers = Settlers()
     settlers.run(SECOND_US // 2)
     assert settlers.settler.settling.next_wake() >= settlers.now + 59 * SECOND_US
-    settlers.settler.replica.conflicts.open = 3  # as damage may leave it
+    settlers.settler.replica.conflicts.open = 3  # a wrong count, as after corruption
     settlers.settler.replica.conflicts.changes += 1
     settlers.run(61 * SECOND_US)
     assert settlers.settler.replica.conflicts.open == 0
@@ -252,8 +252,8 @@ def test_a_conflict_that_was_not_counted_is_found_within_a_minute() -> None:
     assert [o.replica.conflicts.open for o in settlers.owners.values()] == [0, 0, 0]
 
 
-def test_a_conflict_of_a_keyspace_that_is_dropped_meanwhile_is_given_up() -> None:
-    """The node hears of the topology between two turns, settling in the next one."""
+def test_settlement_is_abandoned_if_its_keyspace_is_dropped() -> None:
+    """The node applies the topology between two turns, but the settler only in the next turn."""
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], StateResponse)
     settlers.hold(BOTH)
@@ -267,7 +267,7 @@ def test_a_conflict_of_a_keyspace_that_is_dropped_meanwhile_is_given_up() -> Non
     assert settler.settling.under_way == 0
 
 
-def test_old_entries_that_went_otherwise_meanwhile_are_not_counted_again() -> None:
+def test_purge_does_not_count_entries_that_were_removed_concurrently() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     settlers.run(A_WHILE_US)
@@ -290,10 +290,10 @@ def test_old_entries_that_went_otherwise_meanwhile_are_not_counted_again() -> No
     assert (log.entries, log.bytes) == (0, 0)
 
 
-# ---- what goes wrong ----------------------------------------------------------------------------
+# ---- failures ------------------------------------------------------------------------------------
 
 
-def test_nothing_is_pruned_before_w_owners_have_logged() -> None:
+def test_nothing_is_pruned_before_w_replicas_have_logged() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse) and frame[0] != FIRST
     settlers.hold(BOTH)
@@ -309,7 +309,7 @@ def test_nothing_is_pruned_before_w_owners_have_logged() -> None:
 @pytest.mark.parametrize(
     "kind", [StateRequest, StateResponse, LogLosers, LoggedResponse, Prune, PrunedResponse]
 )
-def test_any_frame_that_is_lost_is_made_up_for_by_a_later_walk(kind: type) -> None:
+def test_settlement_recovers_from_any_lost_message_in_a_later_pass(kind: type) -> None:
     settlers = Settlers()
     lost: list[Frame] = []
 
@@ -328,7 +328,7 @@ def test_any_frame_that_is_lost_is_made_up_for_by_a_later_walk(kind: type) -> No
     assert len(lost) == 3
 
 
-def test_an_attempt_that_is_repeated_logs_nothing_twice() -> None:
+def test_retried_settlement_logs_nothing_twice() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
@@ -346,7 +346,7 @@ def test_a_full_log_leaves_the_conflict_open() -> None:
     assert all(owner.held() == BOTH for owner in settlers.owners.values())
 
 
-def test_what_changed_before_the_prune_came_is_not_pruned() -> None:
+def test_record_that_changed_before_the_prune_arrived_is_not_pruned() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], Prune) and frame[1] != FIRST
     settlers.hold(BOTH)
@@ -358,7 +358,7 @@ def test_what_changed_before_the_prune_came_is_not_pruned() -> None:
     assert [v.value for v in settlers.owners[SECOND].held().versions] == [b"lost", b"new"]
 
 
-def test_a_new_life_or_other_owners_refuse_what_was_meant_for_the_old_one() -> None:
+def test_replica_refuses_stale_log_and_prune_requests_after_restart_or_topology_change() -> None:
     def restart(settlers: Settlers) -> None:
         settlers.owners[THIRD].begin()
 
@@ -377,7 +377,7 @@ def test_a_new_life_or_other_owners_refuse_what_was_meant_for_the_old_one() -> N
             assert settlers.owners[THIRD].store == before
 
 
-def test_other_owners_begin_all_anew() -> None:
+def test_replica_change_restarts_the_settlement() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
@@ -391,8 +391,8 @@ def test_other_owners_begin_all_anew() -> None:
     assert settled(settlers)
 
 
-def test_it_goes_on_while_other_partitions_move() -> None:
-    """Else nothing would be settled for as long as a cluster grows."""
+def test_settling_continues_while_other_partitions_move() -> None:
+    """Otherwise no conflict would be settled while the cluster is rebalancing."""
     settlers = Settlers()
     settlers.hold(BOTH)
     for epoch in range(2, 200):
@@ -402,7 +402,7 @@ def test_it_goes_on_while_other_partitions_move() -> None:
     assert settled(settlers)
 
 
-def test_a_conflict_whose_copies_move_is_left_alone() -> None:
+def test_conflict_in_a_moving_partition_is_not_settled() -> None:
     settlers = Settlers()
     settlers.hold(BOTH)
     partition = partition_of_key(KEY, settlers.members.partition_bits)
@@ -414,7 +414,7 @@ def test_a_conflict_whose_copies_move_is_left_alone() -> None:
     assert not asked(settlers, StateRequest)
 
 
-def test_an_owner_that_is_lost_ends_what_was_under_way_with_it() -> None:
+def test_losing_a_replica_aborts_its_settlements() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
@@ -424,7 +424,7 @@ def test_an_owner_that_is_lost_ends_what_was_under_way_with_it() -> None:
     assert not asked(settlers, Prune)
 
 
-def test_frames_from_strangers_and_of_other_conflicts_change_nothing() -> None:
+def test_responses_from_non_replicas_or_for_other_conflicts_are_ignored() -> None:
     settlers = Settlers()
     settlers.holds = lambda frame: isinstance(frame[2], LoggedResponse)
     settlers.hold(BOTH)
@@ -437,12 +437,12 @@ def test_frames_from_strangers_and_of_other_conflicts_change_nothing() -> None:
         for _ in range(3):
             settling.on_tell(sender, tell, settlers.now, settlers.wall_ms, Outbox())
     out = Outbox()
-    for _ in range(3):  # one owner, three times
+    for _ in range(3):  # the same replica three times
         settling.on_tell(SECOND, LoggedResponse(number, True), settlers.now, settlers.wall_ms, out)
     assert out.peers == {}
 
 
-def test_one_dot_with_two_payloads_is_left_to_others() -> None:
+def test_dot_with_two_payloads_is_neither_repaired_nor_settled() -> None:
     settlers = Settlers()
     settlers.hold(BOTH, FIRST, SECOND)
     settlers.hold(record(A1, version("b1", b"other", 2)), THIRD)
@@ -459,7 +459,7 @@ def test_one_dot_with_two_payloads_is_left_to_others() -> None:
     assert not asked(settlers, LogLosers)
 
 
-def test_of_keys_that_wait_a_bounded_number_is_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_keys_waiting_to_be_settled_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert SETTLING_KEYS_MAX > 2
     monkeypatch.setattr("kvnode.core.conflicts.settler.SETTLING_KEYS_MAX", 2)
     settlers = Settlers()
@@ -475,7 +475,7 @@ def test_of_keys_that_wait_a_bounded_number_is_remembered(monkeypatch: pytest.Mo
 # ---- purging ------------------------------------------------------------------------------------
 
 
-def test_of_a_log_that_is_nearly_full_the_oldest_entries_go_after_an_hour() -> None:
+def test_nearly_full_log_purges_its_oldest_entries_after_an_hour() -> None:
     settlers = Settlers(Limits(settle_after_ms=1_000, conflict_log_bytes=200))
     settlers.hold(BOTH)
     settlers.run(150 * SECOND_US)
@@ -486,7 +486,7 @@ def test_of_a_log_that_is_nearly_full_the_oldest_entries_go_after_an_hour() -> N
     assert logs(settlers) == [0, 0, 0]
 
 
-def test_entries_are_kept_for_their_time_and_then_purged_slice_by_slice() -> None:
+def test_log_entries_are_purged_in_slices_after_their_retention_period() -> None:
     settlers = Settlers(Limits(settle_after_ms=1_000, conflict_log_ms=60_000))
     settlers.hold(BOTH)
     settlers.run(50 * SECOND_US)
