@@ -1,8 +1,8 @@
-"""Short ways to write down what the core's tests speak of: dots, versions, records, requests.
+"""Builders for the dots, versions, records and requests that the core tests use.
 
 A dot is written as a letter and a number: `a3` is the third write of actor a (number 1). Instants
-are offsets from NOW, physical times offsets from WALL_MS, so that a test shows only differences.
-What it leaves out: behaviour. A builder decides nothing that a test claims.
+are offsets from NOW and wall-clock times are offsets from WALL_MS, so tests show only differences.
+The builders contain none of the behaviour that the tests check.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def write_id(name: str) -> bytes:
 def version(
     name: str, value: bytes | None = None, ms: int = 0, *, key: StorageKey = KEY, **more: Any
 ) -> Version:
-    """Return a sealed version; its value and write id are its name unless told otherwise."""
+    """Return a checksummed version. Its value and write id default to its name."""
     fields: dict[str, Any] = {"write_id": write_id(name)} | more
     return seal(
         key,
@@ -76,7 +76,7 @@ def tombstone(name: str, ms: int = 0, **more: Any) -> Version:
 def record(
     *versions: Version, seen: Context | None = None, votes: tuple[tuple[int, str], ...] = ()
 ) -> Record:
-    """Return a record under the least context that covers its versions, or under `seen`."""
+    """Return a record whose context is `seen`, or the smallest that covers its versions."""
     least: dict[int, int] = {}
     for each in versions:
         least[each.dot.actor] = max(each.dot.counter, least.get(each.dot.actor, 0))
@@ -106,14 +106,14 @@ def topology(count: int = 3, **changes: Any) -> Topology:
 
 
 def lives_of_carts(count: int = 3, **settings: Any) -> tuple[Topology, Topology, Topology]:
-    """Return three epochs: `carts` is made, dropped, and made again."""
+    """Return three epochs in which the keyspace `carts` is created, dropped and created again."""
     made = changed(topology(count), [CreateKeyspace("carts", settings)], b"made")
     dropped = changed(made, [DropKeyspace("carts")], b"dropped")
     return made, dropped, changed(dropped, [CreateKeyspace("carts", settings)], b"again")
 
 
 def cart(of: Topology, name: bytes = b"k") -> StorageKey:
-    """Return a key of the `carts` of a topology."""
+    """Return a key in the given topology's generation of the keyspace `carts`."""
     found = of.keyspace("carts")
     assert found is not None
     return encode_key("carts", name, life=found.life)
@@ -134,7 +134,7 @@ def get(**changes: Any) -> ClientGet:
 
 
 def put(name: str = "put", value: bytes = b"v", ms: int = 0, **changes: Any) -> ClientPut:
-    """Return a plain put; its write id is made of its name."""
+    """Return a plain put whose write id is derived from its name."""
     request = ClientPut(
         id=8,
         key=KEY,
@@ -153,7 +153,7 @@ def put(name: str = "put", value: bytes = b"v", ms: int = 0, **changes: Any) -> 
 
 
 def replica_write(state: Record, written: str | None = None, **changes: Any) -> ReplicaWrite:
-    """Return a write of `written`, or a repair if none is named."""
+    """Return a replica write of the version `written`, or a repair if it is None."""
     kind = WriteKind.REPAIR if written is None else WriteKind.WRITE
     index = 0 if written is None else [each.dot for each in state.versions].index(dot(written))
     message = ReplicaWrite(3, KEY, encode(KEY, state), at(SECOND_US), kind, index)
@@ -161,7 +161,7 @@ def replica_write(state: Record, written: str | None = None, **changes: Any) -> 
 
 
 def owned_by(cluster: Topology, number: int, *, is_owner: bool) -> StorageKey:
-    """Return a key of `default` that the node owns, or one that it does not."""
+    """Return a key in `default` that the node replicates or not, depending on `is_owner`."""
     bits = cluster.partition_bits
     for count in range(1_000):
         key = encode_key("default", b"%d" % count)
