@@ -1,7 +1,7 @@
-"""Handoff: to whom hints go, how many at a time, when they are deleted, and when it next wakes.
+"""Tests for hint delivery: targets, throttling, deletion and wakeups.
 
-Node 5 keeps hints for node 2; nodes 1 to 3 own every key unless a test says otherwise. Scans are
-answered from the store in a turn of their own, as a driver would.
+Node 5 stores hints for node 2. Nodes 1 to 3 replicate every key unless a test says otherwise. Scans
+are answered from the store in a separate turn, as in the runtime.
 """
 
 from __future__ import annotations
@@ -43,18 +43,18 @@ STATE = record(version("a1"))
 NEWER = record(version("a2", ms=1))
 TIMEOUT_US = 10 * SECOND_US
 SOON_US = 50_000
-"""After that long there is a share of the rate to spend."""
+"""Long enough for the rate limit to allow a delivery."""
 HOUR_MS = 3_600_000
 
 Act = Callable[[Handoff, Outbox], object]
 
 
 def nothing(handoff: Handoff, out: Outbox) -> None:
-    """A turn without events."""
+    """Do nothing, for a turn without events."""
 
 
 class Keeper:
-    """A node with hints and a store, whose messages and scans are taken down."""
+    """A node with hints and a store. It records the messages and scans that it issues."""
 
     def __init__(self, *, up: Sequence[NodeNumber] = (), age_ms: int = 0, **limits: int) -> None:
         self.store: dict[bytes, bytes] = {}
@@ -75,7 +75,7 @@ class Keeper:
         self.age_ms = age_ms
 
     def turn(self, act: Act = nothing) -> None:
-        """One turn: what happened, then what time allows."""
+        """Run one turn: handle the event, then run the timers."""
         batch, out = WriteBatch(), Outbox()
         self.hints.begin(self.store, frozenset(), batch, self.wall_ms)
         act(self.handoff, out)
@@ -110,7 +110,7 @@ class Keeper:
         self.wall_ms += self.age_ms
 
     def scan(self, pairs: list[tuple[bytes, bytes]] | str | None = "as stored") -> None:
-        """Answer the scan that waits longest."""
+        """Answer the oldest outstanding scan."""
         scan = self.scans.pop(0)
         if isinstance(pairs, str):
             pairs = answer_scan(scan, self.store)
@@ -119,7 +119,7 @@ class Keeper:
         )
 
     def wait(self, us: int = SOON_US) -> None:
-        """Let time pass, and answer the scans that come of it."""
+        """Advance time and answer the resulting scans."""
         self.now = Instant(self.now + us)
         self.turn()
         for _ in range(1_000):
@@ -155,30 +155,30 @@ class Keeper:
         return taken
 
     def sent(self) -> ReplicaWrite:
-        """Return the one delivery that went to the owner since the last look."""
+        """Return the single hint delivery sent to the replica since the last call."""
         [(node, write)] = self.take_writes()
         assert node == AWAY
         return write
 
 
 def delivering(**limits: int) -> tuple[Keeper, ReplicaWrite]:
-    """Return a keeper with one hint, and its delivery, which is unanswered."""
+    """Return a node with one hint, and the unanswered delivery of that hint."""
     keeper = Keeper(up=(1, 2, 3), **limits)
     keeper.keep()
     keeper.wait()
     return keeper, keeper.sent()
 
 
-# ---- whom it walks for --------------------------------------------------------------------------
+# ---- which replicas get deliveries ---------------------------------------------------------------
 
 
-def test_where_nothing_is_kept_there_is_nothing_to_do() -> None:
+def test_handoff_is_idle_without_hints() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.wait()
     assert (keeper.handoff.next_wake(), keeper.scans, keeper.writes) == (None, [], [])
 
 
-def test_what_is_kept_for_a_reachable_owner_is_sent_to_it_as_a_handoff() -> None:
+def test_hint_for_a_reachable_replica_is_sent_as_a_handoff_write() -> None:
     keeper, write = delivering()
     assert (write.key, write.record) == (KEY, encode(KEY, STATE))
     assert (write.kind, write.stand_in_for) == (WriteKind.HANDOFF, 0)
@@ -186,14 +186,14 @@ def test_what_is_kept_for_a_reachable_owner_is_sent_to_it_as_a_handoff() -> None
     assert keeper.handoff.under_way == 1
 
 
-def test_its_ids_are_told_apart_from_those_of_clients_operations() -> None:
+def test_handoff_request_ids_are_distinct_from_client_operation_ids() -> None:
     _, write = delivering()
     assert is_handoff(write.id)
     assert write.id > OPERATION_ID_MAX
     assert not is_handoff(OPERATION_ID_MAX)
 
 
-def test_nothing_is_walked_for_an_owner_that_is_away() -> None:
+def test_hints_for_a_down_replica_are_not_scanned() -> None:
     keeper = Keeper(up=(1, 3))
     keeper.keep()
     keeper.wait()
@@ -201,7 +201,7 @@ def test_nothing_is_walked_for_an_owner_that_is_away() -> None:
     assert (keeper.scans, keeper.writes) == ([], [])
 
 
-def test_an_owner_that_comes_back_is_served_without_waiting_out_a_rest() -> None:
+def test_delivery_starts_without_backoff_when_the_replica_returns() -> None:
     keeper = Keeper()
     keeper.keep()
     keeper.wait()
@@ -214,7 +214,7 @@ def test_an_owner_that_comes_back_is_served_without_waiting_out_a_rest() -> None
     assert keeper.sent().key == KEY
 
 
-def test_an_owner_that_is_away_holds_up_no_other() -> None:
+def test_down_replica_does_not_block_delivery_to_others() -> None:
     keeper = Keeper(up=(3,))
     keeper.keep(owner=AWAY)
     keeper.keep(owner=3)
@@ -222,7 +222,7 @@ def test_an_owner_that_is_away_holds_up_no_other() -> None:
     assert [node for node, _ in keeper.writes] == [3]
 
 
-def test_a_walk_visits_only_its_owners_range_and_goes_on_where_it_was() -> None:
+def test_hint_scan_stays_in_its_replicas_range_and_resumes_where_it_stopped() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep(40)
     keeper.keep(owner=3)
@@ -231,8 +231,8 @@ def test_a_walk_visits_only_its_owners_range_and_goes_on_where_it_was() -> None:
     assert sorted(names) == sorted(keeper.store)
 
 
-def test_an_entry_of_a_dropped_keyspace_goes_to_any_who_can_be_reached() -> None:
-    """It takes room, and the owner that it is for may be away for long."""
+def test_hint_of_a_dropped_keyspace_is_sent_to_any_reachable_replica() -> None:
+    """The hint uses disk space, and its target replica may be down for a long time."""
     keeper = Keeper(up=(1, 3))
     keeper.handoff.is_dropped = lambda key: True
     keeper.keep()
@@ -247,7 +247,7 @@ def test_an_entry_of_a_dropped_keyspace_goes_to_any_who_can_be_reached() -> None
 # ---- what is sent -------------------------------------------------------------------------------
 
 
-def test_an_entry_goes_as_it_is_now_not_as_it_was_when_it_was_scanned() -> None:
+def test_hint_is_sent_in_its_current_state_not_as_it_was_scanned() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
     keeper.now = Instant(keeper.now + SOON_US)
@@ -258,7 +258,7 @@ def test_an_entry_goes_as_it_is_now_not_as_it_was_when_it_was_scanned() -> None:
     assert decode(KEY, keeper.sent().record).versions == NEWER.versions
 
 
-def test_an_entry_that_left_since_it_was_scanned_is_not_sent() -> None:
+def test_hint_deleted_since_the_scan_is_not_sent() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
     keeper.now = Instant(keeper.now + SOON_US)
@@ -269,14 +269,14 @@ def test_an_entry_that_left_since_it_was_scanned_is_not_sent() -> None:
     assert keeper.writes == []
 
 
-def test_an_entry_that_is_under_way_is_not_sent_again_by_the_next_walk() -> None:
+def test_hint_in_flight_is_not_resent_by_the_next_scan() -> None:
     keeper, _ = delivering()
     for _ in range(3):
         keeper.wait(2 * SECOND_US)
     assert keeper.writes == []
 
 
-def test_a_newer_write_is_sent_though_an_older_state_is_under_way() -> None:
+def test_updated_hint_is_sent_while_its_older_state_is_in_flight() -> None:
     keeper, write = delivering()
     keeper.keep(state=NEWER)
     keeper.wait(2 * SECOND_US)
@@ -289,7 +289,7 @@ def test_a_newer_write_is_sent_though_an_older_state_is_under_way() -> None:
 
 
 @pytest.mark.parametrize("pairs", [None, []], ids=["unreadable", "empty"])
-def test_after_the_end_of_the_range_or_what_cannot_be_read_a_walk_rests_and_begins_anew(
+def test_hint_scan_pauses_and_restarts_after_an_empty_or_unreadable_slice(
     pairs: list[tuple[bytes, bytes]] | None,
 ) -> None:
     keeper = Keeper(up=(1, 2, 3))
@@ -303,7 +303,7 @@ def test_after_the_end_of_the_range_or_what_cannot_be_read_a_walk_rests_and_begi
     assert keeper.sent().key == KEY
 
 
-def test_a_slice_that_nobody_asked_for_is_ignored() -> None:
+def test_unrequested_scan_result_is_ignored() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
     pairs = list(keeper.store.items())
@@ -311,10 +311,10 @@ def test_a_slice_that_nobody_asked_for_is_ignored() -> None:
     assert keeper.writes == []
 
 
-# ---- when an entry goes -------------------------------------------------------------------------
+# ---- deleting hints ------------------------------------------------------------------------------
 
 
-def test_an_entry_is_deleted_only_once_its_owner_acknowledged_it() -> None:
+def test_hint_is_deleted_only_after_the_replica_acknowledges_it() -> None:
     keeper, write = delivering()
     assert keeper.store
     keeper.hear(AWAY, write.id)
@@ -324,7 +324,7 @@ def test_an_entry_is_deleted_only_once_its_owner_acknowledged_it() -> None:
 
 
 @pytest.mark.parametrize("status", [each for each in Status if each is not Status.DONE])
-def test_a_refused_entry_is_kept_and_sent_again_after_a_rest(status: Status) -> None:
+def test_refused_hint_is_kept_and_resent_after_a_backoff(status: Status) -> None:
     keeper, write = delivering()
     keeper.hear(AWAY, write.id, status)
     keeper.wait(SECOND_US // 2)
@@ -333,7 +333,7 @@ def test_a_refused_entry_is_kept_and_sent_again_after_a_rest(status: Status) -> 
     assert keeper.sent().record == write.record
 
 
-def test_an_entry_whose_acknowledgement_is_lost_is_sent_again_under_another_id() -> None:
+def test_hint_with_a_lost_acknowledgement_is_resent_with_a_new_request_id() -> None:
     keeper, write = delivering()
     assert keeper.handoff.next_wake() is not None
     keeper.wait(TIMEOUT_US - 1)
@@ -348,7 +348,7 @@ def test_an_entry_whose_acknowledgement_is_lost_is_sent_again_under_another_id()
     assert keeper.store == {}
 
 
-def test_an_owner_that_is_lost_again_gets_what_was_under_way_when_it_is_back() -> None:
+def test_hint_in_flight_is_resent_after_the_replica_reconnects() -> None:
     keeper, write = delivering()
     keeper.down(AWAY)
     assert keeper.handoff.under_way == 0
@@ -359,14 +359,14 @@ def test_an_owner_that_is_lost_again_gets_what_was_under_way_when_it_is_back() -
     assert keeper.sent().record == write.record
 
 
-def test_an_acknowledgement_from_another_node_says_nothing() -> None:
+def test_acknowledgement_from_the_wrong_node_or_request_keeps_the_hint() -> None:
     keeper, write = delivering()
     keeper.hear(3, write.id)
     keeper.hear(AWAY, write.id + 1)
     assert keeper.store
 
 
-# ---- owners that changed ------------------------------------------------------------------------
+# ---- replica changes -----------------------------------------------------------------------------
 
 
 def rerouted() -> tuple[Keeper, dict[NodeNumber, ReplicaWrite]]:
@@ -377,7 +377,7 @@ def rerouted() -> tuple[Keeper, dict[NodeNumber, ReplicaWrite]]:
     return keeper, dict(keeper.take_writes())
 
 
-def test_what_is_kept_for_a_former_owner_goes_to_all_present_ones() -> None:
+def test_hint_for_a_former_replica_goes_to_all_current_replicas() -> None:
     keeper, writes = rerouted()
     assert list(writes) == [1, 3, 4]
     assert {write.id for write in writes.values()} == {writes[1].id}
@@ -388,7 +388,7 @@ def test_what_is_kept_for_a_former_owner_goes_to_all_present_ones() -> None:
     assert keeper.store == {}
 
 
-def test_a_change_of_owners_sends_entries_of_one_who_is_away_to_those_who_own_the_key_now() -> None:
+def test_topology_change_redirects_hints_of_a_down_node_to_the_current_replicas() -> None:
     keeper = Keeper(up=(1, 3, 4))
     keeper.keep()
     keeper.wait()
@@ -400,7 +400,7 @@ def test_a_change_of_owners_sends_entries_of_one_who_is_away_to_those_who_own_th
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_entries_of_one_who_left_wait_until_all_present_owners_can_be_reached(
+def test_hints_for_a_former_replica_wait_until_all_current_replicas_are_reachable(
     *, is_restarted: bool
 ) -> None:
     keeper = Keeper(up=(1, 3))
@@ -416,7 +416,7 @@ def test_entries_of_one_who_left_wait_until_all_present_owners_can_be_reached(
     assert [node for node, _ in keeper.take_writes()] == [1, 3, 4]
 
 
-def test_a_keeper_that_comes_to_own_the_key_is_an_addressee_itself() -> None:
+def test_fallback_that_becomes_a_replica_delivers_the_hint_to_itself_too() -> None:
     keeper = Keeper(up=(1, 3))
     keeper.keep()
     keeper.owners = (1, 3, ME)
@@ -425,7 +425,7 @@ def test_a_keeper_that_comes_to_own_the_key_is_an_addressee_itself() -> None:
     assert [node for node, _ in keeper.take_writes()] == [1, 3, ME]
 
 
-def test_a_damaged_entry_is_dropped_aloud_and_counted() -> None:
+def test_damaged_hint_is_dropped_and_counted_with_an_alarm() -> None:
     keeper = Keeper()
     keeper.keep()
     [(name, value)] = keeper.store.items()
@@ -437,14 +437,14 @@ def test_a_damaged_entry_is_dropped_aloud_and_counted() -> None:
     assert len(keeper.handoff.alarms) == 1
 
 
-def test_an_addressee_that_acknowledges_twice_does_not_stand_for_another() -> None:
+def test_duplicate_acknowledgement_does_not_count_for_another_target() -> None:
     keeper, writes = rerouted()
     for node in (1, 3, 3, 1):
         keeper.hear(node, writes[node].id)
     assert keeper.store
 
 
-def test_an_addressee_that_is_lost_takes_its_acknowledgement_with_it() -> None:
+def test_acknowledgement_is_discarded_when_its_sender_goes_down() -> None:
     keeper, writes = rerouted()
     keeper.hear(1, writes[1].id)
     keeper.turn(lambda handoff, out: handoff.on_down(1))
@@ -453,7 +453,7 @@ def test_an_addressee_that_is_lost_takes_its_acknowledgement_with_it() -> None:
     assert keeper.store
 
 
-def test_one_refusal_of_several_addressees_keeps_the_entry() -> None:
+def test_refusal_by_one_of_several_targets_keeps_the_hint() -> None:
     keeper, writes = rerouted()
     keeper.hear(1, writes[1].id)
     keeper.hear(3, writes[3].id, Status.REFUSED_FULL)
@@ -463,7 +463,7 @@ def test_one_refusal_of_several_addressees_keeps_the_entry() -> None:
     assert [node for node, _ in keeper.writes] == [1, 3, 4]
 
 
-def test_present_owners_are_sent_nothing_before_all_of_them_can_be_reached() -> None:
+def test_redirected_hint_is_not_sent_while_a_current_replica_is_unreachable() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep()
     keeper.owners = (1, 3, 4)
@@ -474,11 +474,11 @@ def test_present_owners_are_sent_nothing_before_all_of_them_can_be_reached() -> 
     assert [node for node, _ in keeper.writes] == [1, 3, 4]
 
 
-# ---- window, rate, and clients first ------------------------------------------------------------
+# ---- window, rate limit and priority of clients --------------------------------------------------
 
 
 @pytest.mark.parametrize(("is_busy", "most"), [(False, 64), (True, 16)])
-def test_no_more_than_the_window_is_under_way(is_busy: bool, most: int) -> None:
+def test_deliveries_in_flight_are_limited_by_the_window(is_busy: bool, most: int) -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=64)
     keeper.is_busy = is_busy
     keeper.keep(100)
@@ -487,7 +487,7 @@ def test_no_more_than_the_window_is_under_way(is_busy: bool, most: int) -> None:
     assert len(keeper.writes) == keeper.handoff.under_way == most
 
 
-def test_the_smallest_window_still_delivers_while_clients_are_served() -> None:
+def test_window_of_one_still_delivers_under_client_load() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=1)
     keeper.is_busy = True
     keeper.keep(3)
@@ -499,7 +499,7 @@ def test_the_smallest_window_still_delivers_while_clients_are_served() -> None:
 
 
 @pytest.mark.parametrize(("is_busy", "rest_us"), [(True, 3 * 40_000), (False, 0)])
-def test_while_clients_are_served_a_slice_is_followed_by_three_times_what_it_took(
+def test_under_client_load_delivery_pauses_three_times_as_long_as_a_slice_took(
     is_busy: bool, rest_us: int
 ) -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=16, hint_rate=100_000)
@@ -517,7 +517,7 @@ def test_while_clients_are_served_a_slice_is_followed_by_three_times_what_it_too
     assert keeper.writes != []
 
 
-def test_a_slice_that_took_very_long_is_followed_by_a_second_and_no_more() -> None:
+def test_pause_after_a_slow_slice_is_capped_at_one_second() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=16)
     keeper.is_busy = True
     keeper.keep(100)
@@ -530,7 +530,7 @@ def test_a_slice_that_took_very_long_is_followed_by_a_second_and_no_more() -> No
     assert keeper.writes != []
 
 
-def test_while_clients_are_served_the_next_slice_waits_for_all_of_the_last() -> None:
+def test_under_client_load_next_slice_waits_for_all_acknowledgements() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=64)
     keeper.is_busy = True
     keeper.keep(100)
@@ -546,7 +546,7 @@ def test_while_clients_are_served_the_next_slice_waits_for_all_of_the_last() -> 
 
 
 @pytest.mark.parametrize("is_busy", [True, False])
-def test_what_a_reply_will_tell_is_not_looked_for_before(is_busy: bool) -> None:
+def test_handoff_does_not_poll_while_waiting_for_replies(is_busy: bool) -> None:
     keeper = Keeper(up=(1, 2, 3), hint_window=16)
     keeper.is_busy = is_busy
     keeper.keep(100)
@@ -555,7 +555,7 @@ def test_what_a_reply_will_tell_is_not_looked_for_before(is_busy: bool) -> None:
     assert keeper.handoff.next_wake() == keeper.now + TIMEOUT_US
 
 
-def test_a_low_rate_is_waited_for_and_not_looked_at_again_and_again() -> None:
+def test_low_hint_rate_does_not_cause_busy_polling() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_rate=1)
     keeper.is_busy = True
     keeper.keep(3)
@@ -572,7 +572,7 @@ def test_a_low_rate_is_waited_for_and_not_looked_at_again_and_again() -> None:
 
 
 @pytest.mark.parametrize(("is_busy", "rate"), [(True, 100), (False, 400)])
-def test_no_more_than_the_rate_is_delivered_in_a_second(is_busy: bool, rate: int) -> None:
+def test_deliveries_per_second_respect_the_rate_limit(is_busy: bool, rate: int) -> None:
     keeper = Keeper(up=(1, 2, 3), hint_rate=100)
     keeper.is_busy = is_busy
     keeper.keep(1_000)
@@ -586,25 +586,25 @@ def test_no_more_than_the_rate_is_delivered_in_a_second(is_busy: bool, rate: int
     assert rate - burst <= delivered <= rate + burst
 
 
-def test_a_long_idle_time_saves_up_no_more_than_a_twentieth_of_a_second() -> None:
+def test_burst_after_idle_time_is_capped_at_50_ms_of_the_rate() -> None:
     keeper = Keeper(up=(1, 2, 3), hint_rate=100)
     keeper.keep(1_000)
     keeper.wait(3_600 * SECOND_US)
     assert len(keeper.writes) == 400 // 20
 
 
-# ---- too old ------------------------------------------------------------------------------------
+# ---- expired hints -------------------------------------------------------------------------------
 
 
 def aged(*, up: Sequence[NodeNumber] = (1, 3), w: int = 2) -> Keeper:
-    """Return a keeper of one hint that is too old, for an owner that is away."""
+    """Return a node with one expired hint for a replica that is down."""
     keeper = Keeper(up=up, age_ms=4 * HOUR_MS)
     keeper.keep(w=w)
     keeper.wait(SECOND_US)
     return keeper
 
 
-def test_an_entry_that_is_too_old_is_asked_about_at_the_other_owners() -> None:
+def test_expired_hint_is_checked_against_the_other_replicas() -> None:
     keeper = aged()
     assert [node for node, _ in keeper.reads] == [1, 3]
     assert {(read.key, read.is_stand_in, read.watermark) for _, read in keeper.reads} == {
@@ -613,11 +613,11 @@ def test_an_entry_that_is_too_old_is_asked_about_at_the_other_owners() -> None:
     assert (len(keeper.store), keeper.writes) == (1, [])
 
 
-def test_an_entry_that_is_not_quite_too_old_is_asked_about_as_soon_as_it_is() -> None:
+def test_hint_is_checked_as_soon_as_it_expires() -> None:
     keeper = Keeper(up=(1, 3), hint_age_ms=1_000)
     keeper.wall_ms += 900 - keeper.wall_ms % 1_000
     keeper.keep()
-    keeper.wall_ms += 600  # in the next second but one, by the ledger
+    keeper.wall_ms += 600  # two seconds later by the ledger's whole seconds
     keeper.wait(2 * SECOND_US)
     assert keeper.reads == []
     keeper.wall_ms += 1_000
@@ -625,7 +625,7 @@ def test_an_entry_that_is_not_quite_too_old_is_asked_about_as_soon_as_it_is() ->
     assert [node for node, _ in keeper.reads] == [1, 3]
 
 
-def test_an_entry_is_given_up_once_w_owners_cover_it_and_not_before() -> None:
+def test_expired_hint_is_dropped_only_once_w_replicas_cover_it() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.hear_read(1, request, STATE)
@@ -646,7 +646,7 @@ def test_an_entry_is_given_up_once_w_owners_cover_it_and_not_before() -> None:
     ],
     ids=["other", "absent", "damaged", "unproven", "abstained"],
 )
-def test_an_entry_is_kept_when_an_owner_does_not_cover_it(
+def test_expired_hint_is_kept_if_a_replica_does_not_cover_it(
     held: Record | None, status: Status, data: bytes
 ) -> None:
     keeper = aged()
@@ -657,7 +657,7 @@ def test_an_entry_is_kept_when_an_owner_does_not_cover_it(
     assert keeper.handoff.under_way == 0
 
 
-def test_an_owner_that_answers_twice_does_not_stand_for_another() -> None:
+def test_duplicate_read_response_does_not_count_for_another_replica() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.hear_read(1, request, STATE)
@@ -665,7 +665,7 @@ def test_an_owner_that_answers_twice_does_not_stand_for_another() -> None:
     assert keeper.store
 
 
-def test_an_owner_that_is_lost_does_not_cover_an_entry_any_more() -> None:
+def test_replica_that_goes_down_no_longer_counts_as_covering_an_expired_hint() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.hear_read(1, request, STATE)
@@ -674,8 +674,8 @@ def test_an_owner_that_is_lost_does_not_cover_an_entry_any_more() -> None:
     assert keeper.store
 
 
-def test_nothing_is_given_up_for_its_age_while_the_copies_of_its_key_move() -> None:
-    """Of all who hold it w may be fewer than w of the row that is read next."""
+def test_expired_hint_is_not_dropped_while_its_partition_is_moving() -> None:
+    """Any w of the current and pending replicas may be fewer than w of the new replicas."""
     keeper = Keeper(up=(1, 3), age_ms=4 * HOUR_MS)
     keeper.handoff.is_moving = lambda key: True
     keeper.keep()
@@ -683,7 +683,7 @@ def test_nothing_is_given_up_for_its_age_while_the_copies_of_its_key_move() -> N
     assert (keeper.reads, len(keeper.store)) == ([], 1)
 
 
-def test_too_few_reachable_owners_are_not_asked_and_the_entry_stays() -> None:
+def test_expired_hint_is_kept_unchecked_while_too_few_replicas_are_reachable() -> None:
     keeper = aged(up=(1,))
     assert (keeper.reads, len(keeper.store)) == ([], 1)
     keeper.up(3)
@@ -691,7 +691,7 @@ def test_too_few_reachable_owners_are_not_asked_and_the_entry_stays() -> None:
     assert [node for node, _ in keeper.reads] == [1, 3]
 
 
-def test_a_newer_write_keeps_an_entry_that_is_being_asked_about() -> None:
+def test_new_write_during_the_expiry_check_keeps_the_hint() -> None:
     keeper = aged()
     request = keeper.reads[0][1].id
     keeper.age_ms = 0
@@ -701,31 +701,31 @@ def test_a_newer_write_keeps_an_entry_that_is_being_asked_about() -> None:
     assert keeper.store
 
 
-def test_an_entry_that_is_too_old_is_delivered_all_the_same_when_its_owner_is_there() -> None:
+def test_expired_hint_is_still_delivered_if_its_replica_is_up() -> None:
     keeper = aged(up=(1, 2, 3))
     assert keeper.reads == []
     assert keeper.sent().key == KEY
 
 
-def test_an_entry_that_is_not_too_old_is_asked_about_by_nobody() -> None:
+def test_unexpired_hint_is_not_checked_against_other_replicas() -> None:
     keeper = Keeper(up=(1, 3), age_ms=2 * HOUR_MS)
     keeper.keep()
     keeper.wait(2 * SECOND_US)
     assert keeper.reads == []
 
 
-def test_what_an_owner_says_that_it_holds_is_no_acknowledgement_of_a_delivery() -> None:
+def test_read_response_does_not_acknowledge_a_delivery() -> None:
     keeper, write = delivering()
     keeper.hear_read(AWAY, write.id, STATE)
     assert keeper.store
 
 
-# ---- when it wakes ------------------------------------------------------------------------------
+# ---- wakeups -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("up", [(), (1, 3), (1, 2, 3)], ids=["alone", "others", "owner"])
 @pytest.mark.parametrize("age_ms", [0, 4 * HOUR_MS], ids=["young", "old"])
-def test_a_minute_in_which_nobody_answers_costs_few_turns(
+def test_minute_without_responses_causes_few_wakeups(
     up: tuple[NodeNumber, ...], age_ms: int
 ) -> None:
     keeper = Keeper(up=up, age_ms=age_ms)
@@ -749,7 +749,7 @@ events = st.lists(
 
 
 @given(events)
-def test_it_never_wakes_at_an_instant_that_has_passed(
+def test_next_wakeup_is_never_in_the_past(
     history: list[tuple[str, NodeNumber, bool]],
 ) -> None:
     keeper = Keeper(hint_window=4, hint_age_ms=20_000)
@@ -765,7 +765,7 @@ def test_it_never_wakes_at_an_instant_that_has_passed(
 
 
 @given(events)
-def test_after_any_history_all_is_delivered_once_owners_are_there_and_answer(
+def test_all_hints_are_delivered_after_any_history_once_replicas_respond(
     history: list[tuple[str, NodeNumber, bool]],
 ) -> None:
     keeper = Keeper(hint_window=4, hint_age_ms=20_000)
@@ -785,7 +785,7 @@ def test_after_any_history_all_is_delivered_once_owners_are_there_and_answer(
 
 
 def step(keeper: Keeper, what: str, node: NodeNumber) -> None:
-    """Let one thing happen; node 4 is no owner any more."""
+    """Apply one event. Node 4 is no longer a replica."""
     match what:
         case "up":
             keeper.up(node)
@@ -804,15 +804,15 @@ def step(keeper: Keeper, what: str, node: NodeNumber) -> None:
             keeper.wall_ms += 0 if what == "wait" else 10_000
             keeper.turn()
         case _:
-            pass  # nothing of that kind is open
+            pass  # no such request is outstanding
 
 
-def test_in_a_hurry_a_walk_that_rests_goes_on() -> None:
+def test_hurry_resumes_a_paused_hint_scan() -> None:
     keeper = Keeper(up=[AWAY])
     keeper.keep()
     keeper.wait()
     keeper.hear(AWAY, keeper.writes[-1][1].id, Status.REFUSED_LOAD)
-    keeper.wait()  # to the end of the range: the walk rests now
+    keeper.wait()  # The scan reaches the end of the range and pauses.
     sent = len(keeper.writes)
     keeper.turn()
     assert keeper.scans == []
@@ -821,7 +821,7 @@ def test_in_a_hurry_a_walk_that_rests_goes_on() -> None:
     assert len(keeper.writes) == sent + 1
 
 
-def test_in_a_hurry_entries_of_an_absent_owner_are_not_asked_about_more_often() -> None:
+def test_hurry_does_not_scan_hints_of_a_down_replica() -> None:
     keeper = Keeper(age_ms=4 * HOUR_MS)
     keeper.keep()
     keeper.wait()
@@ -829,7 +829,7 @@ def test_in_a_hurry_entries_of_an_absent_owner_are_not_asked_about_more_often() 
     assert keeper.scans == []
 
 
-def test_what_is_under_way_to_others_goes_on_when_an_owner_is_lost() -> None:
+def test_deliveries_to_other_replicas_continue_when_one_goes_down() -> None:
     keeper = Keeper(up=(1, 2, 3))
     keeper.keep(owner=2)
     keeper.keep(owner=3)

@@ -1,6 +1,6 @@
-"""The stand-in's part: what it keeps, answers and applies for owners of keys that it does not own.
+"""Tests for how a fallback node handles reads and writes of keys that it does not replicate.
 
-Node 1 of five stands in, for a key of which it owns nothing; its actor is `a`.
+Node 1 of five is the fallback. Its actor is `a`.
 """
 
 from __future__ import annotations
@@ -58,12 +58,12 @@ ROOMY = 1 << 20
 
 
 def a(name: str, value: bytes | None = None, ms: int = 0, **more: Any) -> Any:
-    """Return a version of the key that others own."""
+    """Return a version of the key that only other nodes replicate."""
     return version(name, value, ms, key=THEIRS, **more)
 
 
 class FallbackRig:
-    """A stand-in with a store under it, one call a turn."""
+    """A fallback node with an in-memory store. Each call is one turn."""
 
     def __init__(self, *, bytes_max: int = ROOMY) -> None:
         clock = HybridClock(max_skew_ms=60_000)
@@ -116,7 +116,7 @@ class FallbackRig:
         return decode(THEIRS, decode_hint(data).record) if data else EMPTY
 
     def hand_over(self, slot: int = 0) -> Record:
-        """The owner has taken what is kept for it."""
+        """Simulate a successful delivery of the hint, and return its record."""
         state, name = self.kept(slot), hint_key(self.owners[slot], THEIRS)
         self.begin()
         self.hints.note_sent(name, 9)
@@ -126,24 +126,24 @@ class FallbackRig:
         return state
 
 
-# ---- for whom -----------------------------------------------------------------------------------
+# ---- target replicas -----------------------------------------------------------------------------
 
 
-def test_it_stands_in_for_the_keys_owners_under_a_name_for_each() -> None:
+def test_fallback_has_one_hint_key_per_replica() -> None:
     fallback = FallbackRig()
     assert ME not in fallback.owners
     names_of = fallback.stand_in.names_of(THEIRS)
     assert [split_hint_key(name) for name in names_of] == [(o, THEIRS) for o in fallback.owners]
 
 
-def test_a_keyspace_that_is_unknown_here_has_no_owners() -> None:
+def test_unknown_keyspace_has_no_replicas() -> None:
     assert FallbackRig().stand_in.owners_of(encode_key("unheard-of", b"k")) == ()
 
 
-# ---- writes of coordinators ---------------------------------------------------------------------
+# ---- writes from other coordinators --------------------------------------------------------------
 
 
-def test_a_write_is_kept_for_its_owner_as_it_came_and_casts_no_vote_of_its_own() -> None:
+def test_write_is_stored_unchanged_as_a_hint_without_a_vote_of_the_fallback() -> None:
     fallback = FallbackRig()
     state = record(a("b1"), votes=((2, "b1"),))
     assert fallback.write(state, "b1") == ReplicaWriteReply(3, Status.DONE, Encoded(b""))
@@ -151,7 +151,7 @@ def test_a_write_is_kept_for_its_owner_as_it_came_and_casts_no_vote_of_its_own()
     assert fallback.kept(1) == EMPTY
 
 
-def test_what_it_keeps_changes_no_record_and_no_floor() -> None:
+def test_storing_hints_changes_neither_records_nor_the_node_clock() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     fallback.coordinate("mine", ms=5)
@@ -161,13 +161,13 @@ def test_what_it_keeps_changes_no_record_and_no_floor() -> None:
     assert seen == [False, False]
 
 
-def test_it_keeps_w_of_the_keyspace_for_the_day_when_the_hint_is_too_old() -> None:
+def test_hint_stores_the_keyspaces_w_for_the_expiry_check() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     assert decode_hint(fallback.store[hint_key(fallback.owners[0], THEIRS)]).w == 2
 
 
-def test_a_plain_put_supersedes_what_is_older_here_and_the_answer_says_so() -> None:
+def test_plain_put_supersedes_an_older_hinted_version_and_the_reply_shows_it() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1")
     reply = fallback.write(record(a("c1", ms=2)), "c1")
@@ -175,28 +175,28 @@ def test_a_plain_put_supersedes_what_is_older_here_and_the_answer_says_so() -> N
     assert decode(THEIRS, reply.record) == record(a("c1", ms=2), seen=context("b1", "c1"))
 
 
-def test_an_older_put_stands_beside_a_newer_one() -> None:
+def test_older_put_becomes_a_sibling_of_a_newer_hinted_one() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=9)), "b1")
     fallback.write(record(a("c1", ms=2)), "c1")
     assert names(fallback.kept()) == ["b1", "c1"]
 
 
-def test_a_repair_supersedes_nothing_by_its_stamp() -> None:
+def test_repair_does_not_supersede_by_timestamp() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1")
     fallback.write(record(a("c1", ms=2)))
     assert names(fallback.kept()) == ["b1", "c1"]
 
 
-def test_what_is_kept_for_one_owner_does_not_touch_what_is_kept_for_another() -> None:
+def test_hints_for_different_replicas_are_independent() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=1)), "b1", slot=0)
     fallback.write(record(a("c1", ms=2)), "c1", slot=1)
     assert (names(fallback.kept(0)), names(fallback.kept(1))) == (["b1"], ["c1"])
 
 
-def test_what_it_keeps_moves_its_clock() -> None:
+def test_storing_a_hint_advances_the_hybrid_clock() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=40)), "b1")
     assert fallback.replica.clock.read(WALL_MS) >= stamp(40)
@@ -216,12 +216,12 @@ def test_a_late_write_is_refused() -> None:
     assert refused(fallback, reply) is Status.REFUSED_LATE
 
 
-def test_a_write_that_does_not_fit_is_refused() -> None:
+def test_write_that_exceeds_the_hint_space_is_refused() -> None:
     fallback = FallbackRig(bytes_max=10)
     assert refused(fallback, fallback.write(record(a("b1")), "b1")) is Status.REFUSED_FULL
 
 
-def test_a_node_without_space_takes_no_hints_but_deletes() -> None:
+def test_node_with_a_full_disk_accepts_only_hinted_deletes() -> None:
     fallback = FallbackRig()
     fallback.replica.refuses = Status.REFUSED_FULL
     assert refused(fallback, fallback.write(record(a("b1")), "b1")) is Status.REFUSED_FULL
@@ -229,7 +229,7 @@ def test_a_node_without_space_takes_no_hints_but_deletes() -> None:
     assert fallback.write(gone, "b2").status is Status.DONE
 
 
-def test_a_write_stamped_too_far_ahead_is_refused() -> None:
+def test_write_with_a_timestamp_too_far_ahead_is_refused() -> None:
     fallback = FallbackRig()
     reply = fallback.write(record(a("b1", ms=60_001)), "b1")
     assert refused(fallback, reply) is Status.REFUSED_SKEW
@@ -240,7 +240,7 @@ def test_a_write_stamped_too_far_ahead_is_refused() -> None:
     [{"record": b"\x01\x02"}, {"version": 4}],
     ids=["damaged", "index"],
 )
-def test_a_write_that_makes_no_sense_is_refused_and_told(changes: dict[str, Any]) -> None:
+def test_malformed_write_is_refused_with_an_alarm(changes: dict[str, Any]) -> None:
     fallback = FallbackRig()
     reply = fallback.write(record(a("b1")), "b1", **changes)
     assert refused(fallback, reply) is Status.REFUSED_INVALID
@@ -248,7 +248,7 @@ def test_a_write_that_makes_no_sense_is_refused_and_told(changes: dict[str, Any]
 
 
 @pytest.mark.parametrize("owner", [99, ME])
-def test_a_write_for_who_owns_nothing_of_the_key_is_refused_as_one_of_another_epoch(
+def test_hint_for_a_non_replica_is_refused_as_an_epoch_mismatch(
     owner: int,
 ) -> None:
     fallback = FallbackRig()
@@ -257,7 +257,7 @@ def test_a_write_for_who_owns_nothing_of_the_key_is_refused_as_one_of_another_ep
     assert fallback.replica.alarms == []
 
 
-def test_something_may_be_kept_for_whoever_holds_the_key_in_either_row() -> None:
+def test_hints_can_target_current_and_pending_replicas() -> None:
     fallback = FallbackRig()
     partition, row = partition_of_key(THEIRS, CLUSTER.partition_bits), fallback.owners
     fresh = next(node for node in range(2, 7) if node not in row)
@@ -266,7 +266,7 @@ def test_something_may_be_kept_for_whoever_holds_the_key_in_either_row() -> None
     assert fallback.stand_in.owners_of(THEIRS) == (*row, fresh)
 
 
-def test_one_dot_with_two_payloads_is_refused_and_told() -> None:
+def test_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     reply = fallback.write(record(a("b1", b"other")), "b1")
@@ -286,7 +286,7 @@ def test_one_sibling_too_many_is_refused() -> None:
 
 
 @pytest.mark.parametrize("how", ["read failed", "damaged"])
-def test_what_cannot_be_read_is_an_abstention(how: str) -> None:
+def test_fallback_abstains_if_the_hint_is_unreadable(how: str) -> None:
     fallback = FallbackRig()
     name = hint_key(fallback.owners[0], THEIRS)
     if how == "damaged":
@@ -304,7 +304,7 @@ def test_what_cannot_be_read_is_an_abstention(how: str) -> None:
 # ---- reads --------------------------------------------------------------------------------------
 
 
-def test_a_read_is_answered_with_all_that_is_kept_for_any_owner() -> None:
+def test_read_returns_the_merged_hints_for_all_replicas() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=2)), "b1", slot=0)
     fallback.write(record(a("c1", ms=2)), "c1", slot=2)
@@ -313,7 +313,7 @@ def test_a_read_is_answered_with_all_that_is_kept_for_any_owner() -> None:
     assert names(decode(THEIRS, reply.record)) == ["b1", "c1"]
 
 
-def test_that_nothing_is_kept_is_an_empty_answer() -> None:
+def test_read_without_hints_returns_an_empty_response() -> None:
     assert FallbackRig().read() == ReplicaReadReply(5, Status.DONE, Encoded(b""), False)
 
 
@@ -321,7 +321,7 @@ def test_a_late_read_is_refused() -> None:
     assert FallbackRig().read(at(SECOND_US + 1)).status is Status.REFUSED_LATE
 
 
-def test_what_is_kept_is_dirty_until_the_log_is_durable() -> None:
+def test_hinted_key_is_dirty_until_the_wal_is_synced() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1")), "b1")
     written = fallback.replica.turn
@@ -331,10 +331,10 @@ def test_what_is_kept_is_dirty_until_the_log_is_durable() -> None:
     assert not fallback.stand_in.is_dirty(THEIRS)
 
 
-# ---- writes of its own --------------------------------------------------------------------------
+# ---- writes that the fallback coordinates --------------------------------------------------------
 
 
-def test_a_clients_write_is_applied_under_a_dot_of_its_own_without_a_vote() -> None:
+def test_client_write_gets_a_dot_of_the_fallback_and_no_vote() -> None:
     fallback = FallbackRig()
     local = fallback.coordinate("one", value=b"v", ms=3)
     assert (local.version.dot, local.version.value) == (dot("a1"), b"v")
@@ -343,14 +343,14 @@ def test_a_clients_write_is_applied_under_a_dot_of_its_own_without_a_vote() -> N
     assert local.record.versions[local.at] == local.version
 
 
-def test_a_plain_put_supersedes_what_is_kept_under_a_stamp_that_no_write_may_have() -> None:
+def test_plain_put_supersedes_a_hinted_version_with_an_impossible_timestamp() -> None:
     fallback = FallbackRig()
     fallback.write(record(a("b1", ms=59_000)))
     fallback.write(record(a("c1", ms=70_000)), kind=WriteKind.REPAIR)
     assert names(fallback.coordinate("put").record) == ["a1", "b1"]
 
 
-def test_its_dots_rise_and_none_is_spent_on_a_write_that_does_not_fit() -> None:
+def test_dots_increase_and_a_refused_write_does_not_use_one() -> None:
     fallback = FallbackRig()
     assert fallback.coordinate("one").version.dot == dot("a1")
     with pytest.raises(HintsFull):
@@ -358,7 +358,7 @@ def test_its_dots_rise_and_none_is_spent_on_a_write_that_does_not_fit() -> None:
     assert fallback.coordinate("two", ms=2).version.dot == dot("a2")
 
 
-def test_a_retry_of_what_is_kept_keeps_its_dot() -> None:
+def test_retry_of_a_hinted_write_keeps_its_dot() -> None:
     fallback = FallbackRig()
     first = fallback.coordinate("one")
     fallback.write(record(a("b1", ms=-1)), "b1")
@@ -369,14 +369,14 @@ def test_a_retry_of_what_is_kept_keeps_its_dot() -> None:
     assert fallback.coordinate("three", ms=1).version.dot == dot("a3")
 
 
-def test_a_turn_that_did_not_fetch_the_entry_cannot_coordinate() -> None:
+def test_fallback_cannot_coordinate_unless_the_turn_fetched_the_hint() -> None:
     fallback = FallbackRig()
     fallback.begin()
     assert fallback.stand_in.can_coordinate(fallback.owners[0], THEIRS)
     assert not fallback.stand_in.can_coordinate(fallback.owners[0], MINE)
 
 
-def test_an_explicit_put_after_a_handover_does_not_bury_what_was_handed_over() -> None:
+def test_explicit_put_after_handoff_does_not_supersede_the_delivered_version() -> None:
     fallback = FallbackRig()
     fallback.coordinate("one")
     handed = fallback.hand_over()
@@ -385,7 +385,7 @@ def test_an_explicit_put_after_a_handover_does_not_bury_what_was_handed_over() -
     assert not covers(local.record.context, handed.versions[0].dot)
 
 
-def test_an_older_put_after_a_handover_does_not_bury_what_was_handed_over() -> None:
+def test_older_put_after_handoff_does_not_supersede_the_delivered_version() -> None:
     fallback = FallbackRig()
     fallback.coordinate("one", ms=5)
     fallback.hand_over()
@@ -394,14 +394,14 @@ def test_an_older_put_after_a_handover_does_not_bury_what_was_handed_over() -> N
         assert not covers(local.record.context, dot("a1"))
 
 
-def test_a_newer_plain_put_after_a_handover_supersedes_what_was_handed_over() -> None:
+def test_newer_plain_put_after_handoff_supersedes_the_delivered_version() -> None:
     fallback = FallbackRig()
     fallback.coordinate("one", ms=5)
     fallback.hand_over()
     assert fallback.coordinate("two", ms=6).record.context == context("a2")
 
 
-def test_what_was_handed_over_long_ago_and_was_the_newest_is_not_buried_either() -> None:
+def test_put_does_not_supersede_a_newer_version_from_an_earlier_handoff() -> None:
     fallback = FallbackRig()
     fallback.coordinate("newest", ms=9)
     fallback.hand_over()
@@ -418,8 +418,8 @@ def test_an_explicit_put_supersedes_what_its_context_covers() -> None:
     assert covers(local.record.context, dot("a1"))
 
 
-def test_many_explicit_puts_each_after_the_one_before_fill_no_context() -> None:
-    """A key that somebody updates in a loop while all of its owners are cut off."""
+def test_long_chain_of_explicit_puts_does_not_grow_the_context() -> None:
+    """A client updates a key in a loop while all its replicas are unreachable."""
     fallback, seen = FallbackRig(), context()
     for number in range(CONTEXT_ENTRIES_MAX + 10):
         local = fallback.coordinate(f"put {number}", is_explicit=True, seen=seen)
@@ -430,7 +430,7 @@ def test_many_explicit_puts_each_after_the_one_before_fill_no_context() -> None:
     assert len(local.record.versions) == 1
 
 
-def test_past_its_bound_it_remembers_the_latest_and_buries_nothing(
+def test_put_supersedes_no_delivered_version_once_the_write_history_overflows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stand_in, "OWN_WRITES_MAX", 0)
@@ -440,7 +440,7 @@ def test_past_its_bound_it_remembers_the_latest_and_buries_nothing(
     assert fallback.coordinate("two", ms=9).record.context == context(single=("a2",))
 
 
-def test_nothing_is_kept_nor_told_of_a_keyspace_that_is_no_more() -> None:
+def test_fallback_neither_stores_nor_returns_data_of_a_dropped_keyspace() -> None:
     made, dropped, _ = lives_of_carts(5)
     name = next(each for number in range(99) if is_theirs(each := cart(made, b"%d" % number)))
     state = record(version("b1", key=name))
@@ -456,7 +456,7 @@ def test_nothing_is_kept_nor_told_of_a_keyspace_that_is_no_more() -> None:
         assert bool(read.record) is bool(kept)
         fallback.end()
         assert len([each for each in fallback.changes if each[0] is Family.HINTS]) == kept
-    assert slot in fallback.stand_in.owners_of(name)  # what was kept before still has to go
+    assert slot in fallback.stand_in.owners_of(name)  # Older hints still need a target.
 
 
 def is_theirs(key: StorageKey) -> bool:

@@ -1,6 +1,6 @@
-"""Hints: what is kept for whom, that the ledger adds up, and when an entry may go.
+"""Tests for hint storage: its format, its ledger, and when a hint may be deleted.
 
-A test drives one `Hints` over a dict that takes each turn's batch, as a store would.
+Each test drives one `Hints` over a dict that applies each turn's batch, as a store would.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ ROOMY = 1 << 20
 
 
 class Changes:
-    """Hints over a store of their own; a turn sees the whole of it."""
+    """A `Hints` with its own store, all of which is visible to every turn."""
 
     def __init__(self, *, bytes_max: int = ROOMY, store: dict[bytes, bytes] | None = None) -> None:
         self.store = {} if store is None else store
@@ -86,7 +86,7 @@ class Changes:
 
 
 @pytest.mark.parametrize("gone", [(), (dot("a1"), dot("c7"))])
-def test_an_entry_comes_out_as_it_went_in(gone: tuple[Dot, ...]) -> None:
+def test_hint_encoding_round_trips(gone: tuple[Dot, ...]) -> None:
     hint = Hint(WALL_MS, 2, encode(KEY, STATE), gone)
     assert decode_hint(encode_hint(hint)) == hint
     assert split_hint_key(NAME) == (OWNER, KEY)
@@ -101,22 +101,22 @@ def test_an_entry_comes_out_as_it_went_in(gone: tuple[Dot, ...]) -> None:
         encode_hint(Hint(1, 1, Encoded(b""), (dot("a1"),)))[:-1],
     ],
 )
-def test_another_format_or_a_torn_head_is_no_entry(data: bytes) -> None:
+def test_hint_with_unknown_format_or_truncated_header_is_unreadable(data: bytes) -> None:
     with pytest.raises(UnreadableHint):
         decode_hint(data)
 
 
-def test_an_owners_entries_are_one_range_and_no_one_elses() -> None:
+def test_hints_of_one_replica_form_an_exclusive_key_range() -> None:
     first, end = owner_bounds(255)
     keys = [StorageKey(b""), KEY, StorageKey(b"\xff" * 40)]
     assert all(first <= hint_key(255, key) < end for key in keys)
     assert not any(first <= hint_key(owner, key) < end for owner in (254, 256) for key in keys)
 
 
-# ---- keeping ------------------------------------------------------------------------------------
+# ---- storing -------------------------------------------------------------------------------------
 
 
-def test_what_is_kept_is_in_the_turns_batch_and_seen_by_the_rest_of_the_turn() -> None:
+def test_stored_hint_is_in_the_batch_and_visible_in_the_same_turn() -> None:
     shelf = Changes()
     seen: list[Record] = []
 
@@ -130,8 +130,8 @@ def test_what_is_kept_is_in_the_turns_batch_and_seen_by_the_rest_of_the_turn() -
     assert decode_hint(shelf.store[NAME]) == Hint(WALL_MS, 2, encode(KEY, STATE))
 
 
-def test_an_owner_is_told_by_name_what_was_superseded_here() -> None:
-    """It never heard of these dots, and its floors would stay below them."""
+def test_hint_lists_the_dots_that_were_superseded_on_the_fallback() -> None:
+    """The replica never saw these dots, so its node clock would otherwise have a gap."""
     shelf = Changes()
     for number in range(1, 5):
         shelf.keep(state=record(version(f"a{number}", ms=number)))
@@ -141,21 +141,21 @@ def test_an_owner_is_told_by_name_what_was_superseded_here() -> None:
     assert decode(KEY, hint_record(KEY, hint)).context.dots == frozenset(hint.gone)
 
 
-def test_names_are_left_out_where_they_would_not_fit() -> None:
+def test_superseded_dots_are_omitted_if_they_do_not_fit() -> None:
     shelf = Changes(bytes_max=len(SOUND))
     shelf.keep()
     shelf.keep(state=record(version("a2", ms=1)))
     assert decode_hint(shelf.store[NAME]).gone == ()
 
 
-def test_a_name_that_is_not_what_was_written_names_nothing() -> None:
-    """It might name a write that lives: the owner would never take it."""
+def test_damaged_list_of_superseded_dots_is_discarded() -> None:
+    """A damaged dot could be that of a live write, which the replica would then never accept."""
     data = bytearray(encode_hint(Hint(1, 1, encode(KEY, STATE), (dot("a4"),))))
     data[len(data) - len(encode(KEY, STATE)) - 16] ^= 1
     assert decode_hint(bytes(data)) == Hint(1, 1, encode(KEY, STATE))
 
 
-def test_a_newer_state_keeps_the_entrys_age_and_the_greater_w() -> None:
+def test_updated_hint_keeps_its_creation_time_and_the_greater_w() -> None:
     shelf = Changes()
     shelf.keep(w=3)
     shelf.keep(state=NEWER, w=1, ms=5_000)
@@ -163,7 +163,7 @@ def test_a_newer_state_keeps_the_entrys_age_and_the_greater_w() -> None:
     assert (shelf.ledger().pending, shelf.ledger().bytes) == (1, len(shelf.store[NAME]))
 
 
-def test_what_is_held_of_a_key_is_all_that_is_kept_for_any_of_its_owners() -> None:
+def test_held_record_merges_the_hints_for_the_given_replicas() -> None:
     shelf = Changes()
     shelf.keep(OWNER, STATE)
     shelf.keep(OTHER, record(version("b1")))
@@ -174,7 +174,7 @@ def test_what_is_held_of_a_key_is_all_that_is_kept_for_any_of_its_owners() -> No
     assert held == [sync(STATE, record(version("b1"))), record(version("b1")), EMPTY]
 
 
-def test_a_turn_knows_which_entries_it_sees() -> None:
+def test_has_fetched_reports_which_hints_the_turn_loaded() -> None:
     shelf = Changes()
     shelf.unreadable.add(hint_key(OTHER, KEY))
     shelf.turn()
@@ -185,7 +185,7 @@ def test_a_turn_knows_which_entries_it_sees() -> None:
     ]
 
 
-# ---- what cannot be read ------------------------------------------------------------------------
+# ---- unreadable hints ----------------------------------------------------------------------------
 
 SOUND = encode_hint(Hint(WALL_MS, 2, encode(KEY, STATE)))
 
@@ -193,13 +193,13 @@ SOUND = encode_hint(Hint(WALL_MS, 2, encode(KEY, STATE)))
 @pytest.mark.parametrize(
     "data", [b"\x09" + SOUND[1:], SOUND[:5], SOUND[:-1] + b"#"], ids=["format", "torn", "record"]
 )
-def test_a_damaged_entry_is_never_taken_for_nothing(data: bytes) -> None:
+def test_damaged_hint_is_not_treated_as_absent(data: bytes) -> None:
     shelf = Changes(store={NAME: data})
     with pytest.raises(UnreadableHint):
         shelf.turn(lambda hints: hints.held(KEY, (OTHER, OWNER)))
 
 
-def test_an_entry_whose_read_failed_is_never_taken_for_nothing() -> None:
+def test_hint_whose_read_failed_is_not_treated_as_absent() -> None:
     shelf = Changes()
     shelf.unreadable.add(NAME)
     shelf.absent.clear()
@@ -207,7 +207,7 @@ def test_an_entry_whose_read_failed_is_never_taken_for_nothing() -> None:
         shelf.turn(lambda hints: hints.held(KEY, (OWNER,)))
 
 
-def test_an_entry_without_a_sound_head_is_not_counted_and_not_current() -> None:
+def test_hint_with_an_invalid_header_is_neither_counted_nor_returned() -> None:
     shelf = Changes(store={NAME: SOUND[:5]})
     current: list[Hint | None] = []
     shelf.turn(lambda hints: current.append(hints.current(NAME)))
@@ -230,13 +230,13 @@ def test_a_write_that_does_not_fit_is_refused_and_changes_nothing() -> None:
     assert (shelf.ledger().pending, shelf.ledger().bytes) == (1, len(SOUND))
 
 
-def test_the_last_byte_may_be_used() -> None:
+def test_hint_space_can_be_filled_to_the_last_byte() -> None:
     Changes(bytes_max=len(SOUND)).keep()
     with pytest.raises(HintsFull):
         Changes(bytes_max=len(SOUND) - 1).keep()
 
 
-def test_a_smaller_state_replaces_a_greater_one_though_the_bound_was_lowered_below_both() -> None:
+def test_hint_can_shrink_even_if_it_still_exceeds_a_lowered_limit() -> None:
     shelf = Changes()
     shelf.keep(state=NEWER)
     lowered = Hints(bytes_max=1)
@@ -246,15 +246,15 @@ def test_a_smaller_state_replaces_a_greater_one_though_the_bound_was_lowered_bel
     assert lowered.ledgers[OWNER].bytes == len(SOUND) - len(b"a1")
 
 
-def test_without_room_for_hints_every_one_is_refused() -> None:
+def test_zero_hint_space_refuses_every_hint() -> None:
     with pytest.raises(HintsFull):
         Changes(bytes_max=0).keep()
 
 
-# ---- leaving ------------------------------------------------------------------------------------
+# ---- deleting ------------------------------------------------------------------------------------
 
 
-def test_an_entry_leaves_once_its_delivery_is_acknowledged() -> None:
+def test_hint_is_deleted_once_its_delivery_is_acknowledged() -> None:
     shelf = Changes()
     shelf.keep()
     shelf.sends(7)
@@ -265,7 +265,7 @@ def test_an_entry_leaves_once_its_delivery_is_acknowledged() -> None:
     assert not shelf.hints.is_sent(NAME)
 
 
-def test_an_entry_that_is_given_up_is_counted_apart() -> None:
+def test_expired_hint_is_counted_separately_from_delivered_ones() -> None:
     shelf = Changes()
     shelf.keep()
     shelf.sends(7)
@@ -274,7 +274,7 @@ def test_an_entry_that_is_given_up_is_counted_apart() -> None:
 
 
 @pytest.mark.parametrize("leave", [Hints.on_delivered, Hints.give_up])
-def test_a_newer_write_for_an_entry_under_delivery_keeps_it(
+def test_hint_updated_during_delivery_is_not_deleted(
     leave: Callable[[Hints, bytes, int], None],
 ) -> None:
     shelf = Changes()
@@ -287,7 +287,7 @@ def test_a_newer_write_for_an_entry_under_delivery_keeps_it(
     assert (shelf.ledger().pending, shelf.ledger().delivered, shelf.ledger().aged) == (1, 0, 0)
 
 
-def test_an_entry_stays_when_its_request_comes_to_nothing_and_may_be_sent_again() -> None:
+def test_hint_is_kept_and_can_be_resent_after_a_failed_delivery() -> None:
     shelf = Changes()
     shelf.keep()
     shelf.sends(7)
@@ -297,7 +297,7 @@ def test_an_entry_stays_when_its_request_comes_to_nothing_and_may_be_sent_again(
     assert NAME in shelf.store
 
 
-def test_the_end_of_an_earlier_request_says_nothing_of_a_later_one() -> None:
+def test_outcome_of_an_earlier_delivery_does_not_affect_a_later_one() -> None:
     shelf = Changes()
     shelf.keep()
     shelf.sends(7)
@@ -310,7 +310,7 @@ def test_the_end_of_an_earlier_request_says_nothing_of_a_later_one() -> None:
     assert shelf.store == {}
 
 
-def test_what_comes_after_an_entry_left_in_the_same_turn_is_a_new_entry() -> None:
+def test_hint_stored_after_a_deletion_in_the_same_turn_is_new() -> None:
     shelf = Changes()
     shelf.keep()
     shelf.sends(7)
@@ -327,7 +327,7 @@ def test_what_comes_after_an_entry_left_in_the_same_turn_is_a_new_entry() -> Non
 # ---- the ledger ---------------------------------------------------------------------------------
 
 
-def test_the_oldest_is_told_to_the_second_and_goes_with_its_entry() -> None:
+def test_oldest_hint_time_is_rounded_to_seconds_and_updated_on_deletion() -> None:
     shelf = Changes()
     shelf.keep(ms=-9_500)
     shelf.keep(key=encode_key("default", b"other"), ms=-2_000)
@@ -338,7 +338,7 @@ def test_the_oldest_is_told_to_the_second_and_goes_with_its_entry() -> None:
     assert HintLedger().oldest_ms == 0
 
 
-def test_a_new_life_counts_what_earlier_ones_left() -> None:
+def test_ledger_is_rebuilt_from_the_store_after_a_restart() -> None:
     shelf = Changes()
     shelf.keep(ms=-4_000)
     shelf.keep(OTHER)
@@ -349,7 +349,7 @@ def test_a_new_life_counts_what_earlier_ones_left() -> None:
 
 KEYS = [encode_key("default", b"%d" % number) for number in range(2)]
 NARROW = 400
-"""Bytes: three small entries, and seldom a fourth."""
+"""Bytes of hint space: enough for three small hints, and occasionally four."""
 
 moves = st.lists(
     st.tuples(
@@ -363,7 +363,7 @@ moves = st.lists(
 
 
 def play(shelf: Changes, what: str, name: bytes, number: int) -> Changes:
-    """Do one thing to an entry; `number` is its size or the request that is answered."""
+    """Apply one action to a hint. `number` selects its size or is the request id."""
     hints = shelf.hints
     match what:
         case "keep":
@@ -382,12 +382,12 @@ def play(shelf: Changes, what: str, name: bytes, number: int) -> Changes:
         case "restart":
             return Changes(bytes_max=NARROW, store=shelf.store)
         case _:
-            pass  # sent, but nothing is kept under that name
+            pass  # a send for a hint that does not exist
     return shelf
 
 
 @given(moves)
-def test_the_ledger_is_that_of_a_fresh_count_after_any_history(
+def test_ledger_matches_a_recount_after_any_history(
     history: list[tuple[str, int, StorageKey, int]],
 ) -> None:
     shelf = Changes(bytes_max=NARROW)
@@ -395,7 +395,7 @@ def test_the_ledger_is_that_of_a_fresh_count_after_any_history(
     for what, owner, key, number in history:
         shelf = play(shelf, what, hint_key(owner, key), number)
         counted = Changes(bytes_max=NARROW, store=shelf.store).hints.ledgers
-        # What became of the rest is this life's alone: a fresh count cannot know it.
+        # These counters belong to one incarnation, so a recount cannot reproduce them.
         kept = {
             owner: replace(ledger, delivered=0, aged=0, refused=0)
             for owner, ledger in shelf.hints.ledgers.items()
@@ -406,7 +406,7 @@ def test_the_ledger_is_that_of_a_fresh_count_after_any_history(
 
 
 @given(moves)
-def test_every_entry_that_was_ever_kept_is_pending_or_accounted_for(
+def test_every_stored_hint_is_pending_delivered_or_expired(
     history: list[tuple[str, int, StorageKey, int]],
 ) -> None:
     shelf, begun = Changes(bytes_max=NARROW), 0
