@@ -1,4 +1,4 @@
-"""A damaged record, from the turn that finds it to the one that puts another in its place."""
+"""Tests for a damaged record, from its detection to its replacement."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ OTHERS = record(version("b2"), votes=((2, "b2"),))
 
 
 class Rig:
-    """One owner of three, its disk, and the care of it."""
+    """One of three replicas, with its disk and its integrity job."""
 
     def __init__(self, data: bytes | None = SPOILT, **limits: Any) -> None:
         self.disk: dict[StorageKey, bytes | None] = {KEY: data}
@@ -56,7 +56,7 @@ class Rig:
         self.batch: list[tuple[Family, bytes, bytes | None]] = []
 
     def turn(self, *events: Any, later_us: int = 0) -> list[tuple[int, PeerMessage]]:
-        """Run a turn in which a test does as it likes; return what is sent."""
+        """Run the given callables in one turn, and return the messages sent."""
         self.now = Instant(self.now + later_us)
         self.replica.begin(self.disk, frozenset(), WALL_MS)
         out = Outbox()
@@ -83,7 +83,7 @@ class Rig:
         self.integrity.on_read_reply(node, ReplicaReadReply(number, Status.DONE, data, False))
 
     def recover(self, state: Record = OTHERS, held: bytes | None = None) -> None:
-        """Find the damage by a read, and have both other owners answer."""
+        """Detect the damage with a read, and deliver the responses of both other replicas."""
         sent = self.turn(lambda: self.read())
         assert [(node, type(each)) for node, each in sent] == [(2, ReplicaRead), (3, ReplicaRead)]
         assert {each.key for _, each in sent if isinstance(each, ReplicaRead)} == {KEY}
@@ -95,7 +95,7 @@ class Rig:
         self.turn(lambda: self.reply(3, ids[1], state))
 
 
-def test_a_read_that_meets_damage_abstains_and_the_others_state_replaces_it() -> None:
+def test_damaged_record_found_by_a_read_is_replaced_from_the_other_replicas() -> None:
     rig = Rig()
     rig.recover()
     data = rig.disk[KEY]
@@ -107,7 +107,7 @@ def test_a_read_that_meets_damage_abstains_and_the_others_state_replaces_it() ->
     assert rig.integrity.recovery.damaged == 0
 
 
-def test_the_floors_of_the_partition_go_as_soon_as_damage_is_found() -> None:
+def test_partition_node_clock_is_dropped_as_soon_as_damage_is_found() -> None:
     rig = Rig()
     partition = rig.replica._partition(KEY)
     rig.turn(lambda: rig.replica.floors.add(partition, dot("a1")))
@@ -117,7 +117,7 @@ def test_the_floors_of_the_partition_go_as_soon_as_damage_is_found() -> None:
     assert [(family, value) for family, _, value in rig.batch] == [(Family.FLOORS, None)]
 
 
-def test_what_nobody_else_has_costs_the_other_keys_of_its_partition_nothing() -> None:
+def test_damage_in_an_unreplicated_record_keeps_the_node_clock() -> None:
     rig = Rig()
     rig.replica.follow(topology(1, keyspaces=[Keyspace(name="default", n=1, r=1, w=1)]))
     partition = rig.replica._partition(KEY)
@@ -127,7 +127,7 @@ def test_what_nobody_else_has_costs_the_other_keys_of_its_partition_nothing() ->
     assert rig.replica.floors.has_seen(partition, dot("a1"))
 
 
-def test_floors_that_came_back_meanwhile_do_not_bury_what_is_put_in_place() -> None:
+def test_node_clock_regained_during_recovery_does_not_supersede_the_recovered_record() -> None:
     rig = Rig()
     partition = rig.replica._partition(KEY)
     sent = rig.turn(lambda: rig.read())
@@ -141,14 +141,14 @@ def test_floors_that_came_back_meanwhile_do_not_bury_what_is_put_in_place() -> N
     assert not rig.replica.floors.has_seen(partition, dot("b1"))
 
 
-def test_what_is_sound_by_then_is_not_replaced() -> None:
+def test_record_that_became_valid_during_recovery_is_not_replaced() -> None:
     rig = Rig()
     rig.recover(held=SOUND)
     assert rig.disk[KEY] == SOUND
 
 
-def test_what_no_other_owner_holds_is_removed_and_is_no_open_conflict() -> None:
-    """When it would have been due nobody knows: reaping drops such a place when it comes by."""
+def test_damaged_record_absent_on_other_replicas_is_removed_with_its_conflict_entry() -> None:
+    """Its tombstone index entry cannot be located, so the reaper removes that later."""
     rig = Rig()
     rig.recover(EMPTY)
     assert rig.disk[KEY] is None
@@ -156,13 +156,13 @@ def test_what_no_other_owner_holds_is_removed_and_is_no_open_conflict() -> None:
     assert {Family.RECORDS, Family.CONFLICTS} <= set(removed)
 
 
-def test_siblings_come_back_with_their_place_among_the_conflicts() -> None:
+def test_recovered_siblings_are_added_to_the_conflict_index() -> None:
     rig = Rig()
     rig.recover(record(version("a1"), version("b1")))
     assert (Family.CONFLICTS, KEY, b"") in rig.batch
 
 
-def test_the_scrub_finds_what_nobody_reads_once() -> None:
+def test_scrub_reports_an_unread_damaged_record_once() -> None:
     rig = Rig()
     rig.turn()
     rig.turn(later_us=FIRST_US)
@@ -173,7 +173,7 @@ def test_the_scrub_finds_what_nobody_reads_once() -> None:
     assert rig.turn(lambda: rig.read()) == [], "it is known already"
 
 
-def test_scans_of_others_are_left_alone() -> None:
+def test_scan_results_of_other_jobs_are_ignored() -> None:
     rig = Rig()
     rig.turn()
     rig.turn(later_us=FIRST_US)
@@ -182,8 +182,8 @@ def test_scans_of_others_are_left_alone() -> None:
     assert rig.integrity.key_of(SCRUB_ID | 1) is None
 
 
-def test_a_former_owner_has_a_damaged_record_brought_back_by_those_who_own_it() -> None:
-    """Else its copy could never be compared, and the node never leave."""
+def test_former_replica_recovers_a_damaged_record_from_the_current_replicas() -> None:
+    """Otherwise its data could never be compared, and the node could never leave."""
     rig = Rig()
     rig.replica.follow(topology(5))
     other = owned_by(rig.replica.topology, 1, is_owner=False)
@@ -196,7 +196,7 @@ def test_a_former_owner_has_a_damaged_record_brought_back_by_those_who_own_it() 
 
 
 @pytest.mark.parametrize("rate", [0, 1 << 20])
-def test_it_wakes_for_the_scrub_only_if_there_is_one(rate: int) -> None:
+def test_scrub_wakeup_is_scheduled_only_if_the_scrub_is_enabled(rate: int) -> None:
     rig = Rig(SOUND, scrub_bytes_per_s=rate)
     rig.turn()
     assert rig.integrity.next_wake() == (at(FIRST_US) if rate else None)

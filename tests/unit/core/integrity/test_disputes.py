@@ -1,4 +1,4 @@
-"""One dot, several payloads: what most owners hold prevails, once all of them were heard."""
+"""Tests that the majority's payload wins, once all replicas answered, if one dot has several."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ GREATER = max(RIGHT, WRONG)
 
 
 class Rig:
-    """The disputes of node 1, of keys owned by 1, 2 and 3."""
+    """Node 1's disputes over keys that nodes 1, 2 and 3 replicate."""
 
     def __init__(self, owners: tuple[NodeNumber, ...] = (1, 2, 3)) -> None:
         self.disputes = Disputes(lambda _: owners, RequestIdAllocator(0))
@@ -54,7 +54,7 @@ class Rig:
         status: Status = Status.DONE,
         number: int = 1,
     ) -> dict[NodeNumber, Record]:
-        """Have an owner answer; return who is overruled, with what."""
+        """Deliver a replica's response, and return the record sent to each overruled replica."""
         data = Encoded(b"") if state == EMPTY else encode(KEY, state)
         out = Outbox()
         reply = ReplicaReadReply(DISPUTE_ID | number, status, data, False)
@@ -71,21 +71,21 @@ def _sent(out: Outbox) -> list[tuple[NodeNumber, PeerMessage]]:
     return [(node, message) for node, queue in out.peers.items() for message in queue]
 
 
-# --- which bytes prevail --------------------------------------------------------------------------
+# ---- which payload wins --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("order", [(RIGHT, RIGHT, WRONG), (WRONG, RIGHT, RIGHT)])
-def test_what_most_hold_prevails_in_any_order(order: tuple[object, ...]) -> None:
+def test_majority_payload_wins_in_any_order(order: tuple[object, ...]) -> None:
     states = [record(each) for each in order]  # type: ignore[arg-type]
     assert prevailing(states) == {dot("a1"): RIGHT}
 
 
-def test_of_equally_many_the_greater_prevails() -> None:
+def test_greater_payload_wins_a_tie() -> None:
     for states in ([RIGHT, WRONG], [WRONG, RIGHT]):
         assert prevailing([record(each) for each in states]) == {dot("a1"): GREATER}
 
 
-def test_what_is_not_disputed_is_left_alone() -> None:
+def test_undisputed_versions_are_unchanged() -> None:
     assert prevailing([record(RIGHT), record(RIGHT), EMPTY, record(version("b1"))]) == {}
     state = record(WRONG, version("b1"), votes=((3, "a1"),))
     assert with_payloads(state, {dot("a1"): RIGHT, dot("c9"): THIRD}) == record(
@@ -93,10 +93,10 @@ def test_what_is_not_disputed_is_left_alone() -> None:
     )
 
 
-# --- who is overruled -----------------------------------------------------------------------------
+# ---- which replicas are overruled ----------------------------------------------------------------
 
 
-def test_all_owners_are_asked_also_the_one_that_asks_and_once() -> None:
+def test_dispute_reads_every_replica_once_including_the_local_one() -> None:
     rig = Rig()
     rig.notice()
     rig.notice()
@@ -107,7 +107,7 @@ def test_all_owners_are_asked_also_the_one_that_asks_and_once() -> None:
     assert rig.time() == []
 
 
-def test_whoever_holds_other_bytes_is_overruled_once_all_were_heard() -> None:
+def test_replica_with_the_minority_payload_is_overruled_after_all_respond() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -118,7 +118,7 @@ def test_whoever_holds_other_bytes_is_overruled_once_all_were_heard() -> None:
     assert rig.disputes.next_wake() is None
 
 
-def test_what_else_differs_is_joined_in_the_same_write() -> None:
+def test_overruling_write_also_merges_other_differences() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -129,7 +129,7 @@ def test_what_else_differs_is_joined_in_the_same_write() -> None:
     assert overruled == dict.fromkeys((1, 3), record(RIGHT, beside))
 
 
-def test_what_another_has_superseded_meanwhile_stays_superseded() -> None:
+def test_disputed_version_superseded_on_one_replica_stays_superseded() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -139,7 +139,7 @@ def test_what_another_has_superseded_meanwhile_stays_superseded() -> None:
     assert rig.answer(3, newer) == {1: newer, 2: newer}
 
 
-def test_a_silent_owner_is_waited_for_and_asked_again() -> None:
+def test_dispute_is_retried_until_every_replica_responds() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -153,7 +153,7 @@ def test_a_silent_owner_is_waited_for_and_asked_again() -> None:
     assert rig.answer(3, record(RIGHT), number=2) == {3: record(WRONG)}
 
 
-def test_unproven_owners_have_a_say() -> None:
+def test_unproven_replicas_count_in_a_dispute() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -162,7 +162,7 @@ def test_unproven_owners_have_a_say() -> None:
     assert rig.answer(3, record(RIGHT)) == {3: record(WRONG)}
 
 
-def test_a_dispute_that_is_over_by_then_overrules_nobody() -> None:
+def test_dispute_that_has_disappeared_overrules_no_replica() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -171,7 +171,7 @@ def test_a_dispute_that_is_over_by_then_overrules_nobody() -> None:
     assert (rig.disputes.open, rig.disputes.settled) == (0, 0)
 
 
-def test_strangers_and_keys_of_others_are_left_alone() -> None:
+def test_responses_of_non_replicas_and_disputes_over_foreign_keys_are_ignored() -> None:
     rig = Rig()
     rig.notice()
     rig.time()
@@ -182,7 +182,7 @@ def test_strangers_and_keys_of_others_are_left_alone() -> None:
     assert foreign.disputes.open == 0
 
 
-def test_the_window_and_the_memory_of_disputes_are_bounded() -> None:
+def test_tracked_and_concurrent_disputes_are_bounded() -> None:
     rig = Rig()
     for number in range(DISPUTED_KEYS_MAX + 5):
         rig.notice(encode_key("default", b"%d" % number))

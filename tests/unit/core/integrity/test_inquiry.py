@@ -1,4 +1,4 @@
-"""Inquiries: keys that are asked about a few at a time, and again while owners are silent."""
+"""Tests that inquiries about keys run a few at a time and are retried until replicas respond."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEYS = [encode_key("default", b"%d" % number) for number in range(MOST + 2)]
 
 
 class Rig:
-    """Inquiries, and which were begun."""
+    """An `Inquiries` that records which inquiries it started."""
 
     def __init__(self) -> None:
         self.begun: list[Inquiry] = []
@@ -34,14 +34,14 @@ class Rig:
         return [self.inquiries.add(key, self.now) for key in keys]
 
     def time(self, later_us: int = 0) -> list[Inquiry]:
-        """Let time pass; return what is begun then."""
+        """Advance time and return the inquiries that start."""
         self.now = Instant(self.now + later_us)
         self.begun = []
         self.inquiries.on_time(self.now, Outbox())
         return self.begun
 
 
-def test_a_key_is_noticed_once_while_it_waits_and_while_it_is_asked_about() -> None:
+def test_key_is_not_added_again_while_queued_or_in_flight() -> None:
     rig = Rig()
     assert rig.add(KEYS[0], KEYS[0]) == [True, False]
     (asked,) = rig.time()
@@ -53,7 +53,7 @@ def test_a_key_is_noticed_once_while_it_waits_and_while_it_is_asked_about() -> N
     assert rig.add(KEYS[0]) == [True]
 
 
-def test_the_window_and_what_waits_are_bounded_and_order_is_kept() -> None:
+def test_window_and_queue_are_bounded_and_keep_their_order() -> None:
     rig = Rig()
     assert rig.add(*KEYS) == [True] * MOST + [False] * 2
     first, second = rig.time()
@@ -64,7 +64,7 @@ def test_the_window_and_what_waits_are_bounded_and_order_is_kept() -> None:
     assert rig.inquiries.keys == MOST - 1
 
 
-def test_the_silent_are_waited_for_then_the_key_rests_and_is_asked_about_again() -> None:
+def test_unanswered_inquiry_times_out_and_is_retried_after_a_backoff() -> None:
     rig = Rig()
     rig.add(KEYS[0])
     (first,) = rig.time()
@@ -78,7 +78,7 @@ def test_the_silent_are_waited_for_then_the_key_rests_and_is_asked_about_again()
     assert again.id != first.id
 
 
-def test_one_that_has_too_little_rests_at_once() -> None:
+def test_retried_inquiry_frees_its_slot_immediately() -> None:
     rig = Rig()
     rig.add(*KEYS[: WINDOW + 1])
     first, _ = rig.time()
@@ -87,7 +87,7 @@ def test_one_that_has_too_little_rests_at_once() -> None:
     assert rig.inquiries.keys == WINDOW + 1
 
 
-def test_a_key_of_no_interest_takes_no_place() -> None:
+def test_skipped_key_does_not_use_a_slot() -> None:
     rig = Rig()
     rig.foreign = set(KEYS[:3])
     rig.add(*KEYS[:4])
@@ -95,13 +95,13 @@ def test_a_key_of_no_interest_takes_no_place() -> None:
     assert rig.inquiries.keys == 1
 
 
-def test_it_is_to_be_called_when_time_is_up_or_a_rest_is_over_and_never_for_nothing() -> None:
+def test_wakeups_are_scheduled_only_for_due_work_timeouts_and_backoffs() -> None:
     rig = Rig()
     assert rig.inquiries.next_wake() is None
     rig.add(*KEYS[: WINDOW + 1])
     assert rig.inquiries.next_wake() == NOW
     first, second = rig.time()
-    # With a full window nothing waits for its turn by the clock.
+    # While the window is full, queued keys schedule no wakeup.
     assert rig.inquiries.next_wake() == NOW + TIMEOUT_US
     rig.inquiries.retry(first, rig.now)
     rig.time()

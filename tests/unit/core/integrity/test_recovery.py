@@ -1,4 +1,4 @@
-"""A damaged key comes back from its other owners: from all of them, or from enough."""
+"""Tests that a damaged key is recovered from all its other replicas, or from enough of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MINE = RecoveryRule((2, 3), enough=2)
 
 
 class Rig:
-    """A recovery, and what it did."""
+    """A RecordRecovery that records the records it restores."""
 
     def __init__(self, rule: RecoveryRule | None = MINE) -> None:
         self.rule = rule
@@ -37,7 +37,7 @@ class Rig:
         return self.recovery.on_damage(key, self.now)
 
     def time(self, later_us: int = 0) -> list[tuple[NodeNumber, ReplicaRead]]:
-        """Let time pass; return what is asked of whom."""
+        """Advance time and return the reads sent, each with its target node."""
         self.now = Instant(self.now + later_us)
         out = Outbox()
         self.recovery.on_time(self.now, out)
@@ -54,7 +54,7 @@ class Rig:
         self.recovery.on_read_reply(node, reply, self.now)
 
 
-def test_all_other_owners_are_asked_once_however_often_the_damage_is_found() -> None:
+def test_other_replicas_are_read_once_however_often_the_damage_is_found() -> None:
     rig = Rig()
     assert rig.damage()
     assert not rig.damage()
@@ -64,7 +64,7 @@ def test_all_other_owners_are_asked_once_however_often_the_damage_is_found() -> 
     assert rig.recovery.damaged == 1
 
 
-def test_the_join_of_what_all_others_hold_replaces_it() -> None:
+def test_damaged_record_is_replaced_by_the_merge_of_all_other_replicas() -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -86,7 +86,7 @@ def test_an_older_state_never_wins_over_a_newer_one(order: tuple[Record, Record]
     assert [names(state) for _, state in rig.put] == [["a2"]]
 
 
-def test_a_silent_owner_is_waited_for_once_and_then_enough_proven_ones_will_do() -> None:
+def test_after_one_timeout_enough_proven_replicas_suffice_for_recovery() -> None:
     rig = Rig(RecoveryRule((2, 3, 4), enough=2))
     rig.damage()
     rig.time()
@@ -101,8 +101,8 @@ def test_a_silent_owner_is_waited_for_once_and_then_enough_proven_ones_will_do()
     assert rig.put == [(KEY, NEW)]
 
 
-def test_fewer_than_enough_never_replace_it() -> None:
-    """With w = 2 of 3, one other owner may lack an acknowledged write."""
+def test_record_is_never_recovered_from_too_few_replicas() -> None:
+    """With w = 2 and n = 3, one other replica may lack an acknowledged write."""
     rig = Rig()
     rig.damage()
     for number in range(1, 6):
@@ -113,7 +113,7 @@ def test_fewer_than_enough_never_replace_it() -> None:
     assert rig.recovery.damaged == 1
 
 
-def test_unproven_owners_count_only_when_all_have_answered() -> None:
+def test_unproven_replicas_count_only_when_all_have_answered() -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -125,7 +125,7 @@ def test_unproven_owners_count_only_when_all_have_answered() -> None:
 @pytest.mark.parametrize(
     "status", [Status.ABSTAINED, Status.REFUSED_LATE, Status.REFUSED_EPOCH, Status.REFUSED_LOAD]
 )
-def test_who_cannot_say_is_asked_again(status: Status) -> None:
+def test_recovery_is_retried_if_a_replica_abstains_or_refuses(status: Status) -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -136,7 +136,7 @@ def test_who_cannot_say_is_asked_again(status: Status) -> None:
     assert len(rig.time(REST_US)) == 2
 
 
-def test_nothing_anywhere_replaces_it_only_if_enough_proven_owners_say_so() -> None:
+def test_damaged_record_is_removed_only_if_enough_proven_replicas_lack_it() -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -150,7 +150,7 @@ def test_nothing_anywhere_replaces_it_only_if_enough_proven_owners_say_so() -> N
     assert rig.put == [(KEY, EMPTY)]
 
 
-def test_with_w_of_one_absence_elsewhere_proves_nothing() -> None:
+def test_with_w_of_one_absence_on_other_replicas_does_not_remove_the_record() -> None:
     rig = Rig(RecoveryRule((2, 3), enough=3))
     rig.damage()
     rig.time()
@@ -160,7 +160,7 @@ def test_with_w_of_one_absence_elsewhere_proves_nothing() -> None:
     assert rig.recovery.damaged == 1
 
 
-def test_a_deletion_elsewhere_is_an_answer() -> None:
+def test_tombstone_on_another_replica_replaces_the_damaged_record() -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -170,7 +170,7 @@ def test_a_deletion_elsewhere_is_an_answer() -> None:
     assert rig.put == [(KEY, dead)]
 
 
-def test_a_damaged_or_foreign_or_doubled_answer_counts_for_nothing() -> None:
+def test_damaged_foreign_and_duplicate_responses_do_not_count() -> None:
     rig = Rig()
     rig.damage()
     rig.time()
@@ -185,14 +185,14 @@ def test_a_damaged_or_foreign_or_doubled_answer_counts_for_nothing() -> None:
     assert rig.put == []
 
 
-def test_a_key_that_is_owned_no_more_is_left_alone() -> None:
+def test_key_that_is_no_longer_replicated_is_not_recovered() -> None:
     rig = Rig(None)
     rig.damage()
     assert rig.time() == []
     assert rig.recovery.damaged == 0
 
 
-def test_the_window_and_the_memory_of_damage_are_bounded() -> None:
+def test_tracked_and_concurrent_recoveries_are_bounded() -> None:
     rig = Rig()
     keys = [encode_key("default", b"%d" % number) for number in range(DAMAGED_KEYS_MAX + 5)]
     assert [rig.damage(key) for key in keys] == [True] * DAMAGED_KEYS_MAX + [False] * 5
@@ -204,7 +204,7 @@ def test_the_window_and_the_memory_of_damage_are_bounded() -> None:
     assert rig.recovery.damaged == DAMAGED_KEYS_MAX
 
 
-def test_a_turn_is_told_which_record_a_reply_is_about() -> None:
+def test_key_of_maps_a_recovery_request_id_to_its_key() -> None:
     rig = Rig()
     rig.damage()
     ((_, read), _) = rig.time()

@@ -1,4 +1,4 @@
-"""The walk over all records: at its rate, slice by slice, and what it finds."""
+"""Tests that the scrub reads all records in rate-limited slices and finds the damaged ones."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ PER_S = 100_000
 
 
 class Walk:
-    """A scrub over records that a test may change, at instants of its own."""
+    """A scrub with its own clock, over records that a test may modify."""
 
     def __init__(self, count: int, *, size: int = 100, per_s: int = PER_S) -> None:
         self.found: list[StorageKey] = []
         self.scans: list[tuple[Instant, Scan, int]] = []
-        """(when, what was asked, bytes that came)"""
+        """The time, the request and the bytes returned of each scan."""
         self.records = dict(sorted(_record(number, size) for number in range(count)))
         self.now = NOW
         self.scrub = Scrub(lambda key, _: self.found.append(key), bytes_per_s=per_s)
         self.scrub.on_time(NOW, Outbox())
 
     def ask(self) -> Scan | None:
-        """Go to the next instant at which there is something to do; return the slice asked for."""
+        """Advance to the next wakeup and return the scan requested, if any."""
         due = self.scrub.next_wake()
         assert due is not None
         self.now = max(self.now, due)
@@ -67,7 +67,7 @@ def _record(number: int, size: int) -> tuple[StorageKey, bytes]:
     return key, encode(key, record(version("a1", bytes(size), key=key)))
 
 
-def test_each_sound_record_is_shown_once_a_pass() -> None:
+def test_each_valid_record_is_passed_to_the_callback_once_per_pass() -> None:
     walk, shown = Walk(300), []
     spoilt = walk.spoil(17)
     walk.scrub.on_sound = lambda key, data: shown.append((key, data))
@@ -83,7 +83,7 @@ def test_every_damaged_record_is_found_and_no_other() -> None:
     assert (walk.scrub.verified, walk.scrub.found) == (300, 4)
 
 
-def test_a_record_under_another_key_is_damaged() -> None:
+def test_record_stored_under_the_wrong_key_is_reported_as_damaged() -> None:
     walk = Walk(10)
     first, second = list(walk.records)[:2]
     walk.records[second] = walk.records[first]
@@ -91,7 +91,7 @@ def test_a_record_under_another_key_is_damaged() -> None:
     assert walk.found == [second]
 
 
-def test_it_starts_a_while_after_its_node_and_asks_for_records() -> None:
+def test_scrub_starts_after_a_delay_with_the_records_family() -> None:
     walk = Walk(1)
     scan = walk.ask()
     assert walk.now == NOW + FIRST_US
@@ -102,7 +102,7 @@ def test_it_starts_a_while_after_its_node_and_asks_for_records() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1_000, 100_000])
-def test_it_keeps_to_its_rate_and_its_slices_are_short(size: int) -> None:
+def test_scrub_respects_its_rate_and_uses_small_slices(size: int) -> None:
     walk = Walk(200, size=size)
     walk.walk()
     total = 0
@@ -114,7 +114,7 @@ def test_it_keeps_to_its_rate_and_its_slices_are_short(size: int) -> None:
     assert all(read < 2 * SLICE_BYTES for _, _, read in walk.scans[1:])
 
 
-def test_one_slice_is_under_way_at_a_time_and_a_lost_one_is_asked_for_again() -> None:
+def test_one_slice_is_in_flight_at_a_time_and_a_lost_one_is_requested_again() -> None:
     walk = Walk(100)
     first = walk.ask()
     assert first is not None
@@ -130,7 +130,7 @@ def test_one_slice_is_under_way_at_a_time_and_a_lost_one_is_asked_for_again() ->
     assert walk.scrub.verified == second.limit
 
 
-def test_a_slice_that_cannot_be_read_is_no_end() -> None:
+def test_unreadable_slice_is_retried_and_does_not_end_the_pass() -> None:
     walk = Walk(100)
     scan = walk.ask()
     assert scan is not None
@@ -149,7 +149,7 @@ def test_a_pass_begins_an_hour_after_the_last_one_began(count: int) -> None:
     assert begun == [NOW + FIRST_US, NOW + FIRST_US + PASS_US]
 
 
-def test_a_pass_that_takes_longer_than_that_is_followed_by_the_next_at_the_same_rate() -> None:
+def test_pass_longer_than_an_hour_is_followed_immediately_by_the_next() -> None:
     walk = Walk(40, per_s=1)
     walk.walk(2)
     begun = [at for at, (_, scan, _) in enumerate(walk.scans) if is_first(scan)]
@@ -162,7 +162,7 @@ def is_first(scan: Scan) -> bool:
     return scan.start == b"" and scan.family is Family.RECORDS
 
 
-def test_all_families_are_read_and_records_alone_verified() -> None:
+def test_all_column_families_are_read_but_only_records_are_verified() -> None:
     walk = Walk(5)
     walk.walk()
     assert {scan.family for _, scan, _ in walk.scans} == set(Family)
@@ -178,7 +178,7 @@ def test_all_families_are_read_and_records_alone_verified() -> None:
     assert (walk.found, walk.scrub.verified) == ([], 10)
 
 
-def test_progress_is_how_much_of_the_hash_space_was_seen() -> None:
+def test_progress_is_the_fraction_of_the_hash_space_scanned() -> None:
     walk = Walk(500)
     seen = []
     while walk.scrub.passes == 0:
@@ -192,7 +192,7 @@ def test_progress_is_how_much_of_the_hash_space_was_seen() -> None:
     assert walk.scrub.progress == 0
 
 
-def test_a_rate_of_nothing_is_no_scrub() -> None:
+def test_zero_rate_disables_the_scrub() -> None:
     scrub = Scrub(lambda *_: None, bytes_per_s=0)
     out = Outbox()
     scrub.on_time(Instant(NOW + PASS_US), out)
