@@ -1,4 +1,4 @@
-"""Waits for echoes: what is usual on a link, and what is not."""
+"""Tests for estimating a link's longest normal heartbeat round trip."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ def waits_of(*waits_us: int) -> RoundTripWindow:
     return waits
 
 
-def test_few_waits_say_nothing() -> None:
+def test_fewer_than_five_samples_give_no_estimate() -> None:
     assert waits_of(300, 300, 300, 300).longest_us() == 0
     assert waits_of(300, 300, 300, 300, 300).longest_us() == 300
 
 
-def test_even_waits_allow_little_more_than_themselves() -> None:
+def test_steady_round_trips_give_a_tight_estimate() -> None:
     assert 1_000 <= waits_of(*[900, 1_000] * 50).longest_us() <= 1_500
 
 
-def test_one_accident_changes_nothing_and_two_do() -> None:
+def test_one_outlier_is_ignored_but_two_raise_the_estimate() -> None:
     calm = [1_000] * 50
     assert waits_of(*calm, 400_000).longest_us() == 1_000
     assert waits_of(*calm, 400_000, 400_000).longest_us() > 400_000
 
 
-def test_what_lies_further_back_than_the_window_is_forgotten() -> None:
+def test_samples_older_than_the_window_are_forgotten() -> None:
     waits = waits_of(*[400_000, 1_000] * WINDOW)
     assert waits.longest_us() > 400_000
     for _ in range(WINDOW):
@@ -40,9 +40,7 @@ def test_what_lies_further_back_than_the_window_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("loss", [0.1, 0.36, 0.5])
-def test_lost_frames_make_waits_that_are_hardly_ever_exceeded(
-    rng: random.Random, loss: float
-) -> None:
+def test_estimate_is_rarely_exceeded_on_a_lossy_link(rng: random.Random, loss: float) -> None:
     def wait_us() -> int:
         lost = 0
         while rng.random() < loss:

@@ -1,4 +1,4 @@
-"""Whose clock is wrong: what is told of peers' clocks, and what this node concludes."""
+"""Tests for reporting the clocks of peers and deciding whether the local clock is skewed."""
 
 from __future__ import annotations
 
@@ -28,38 +28,38 @@ def skews(*up: NodeNumber) -> ClockSkews:
     return found
 
 
-def test_the_first_time_that_a_clock_is_seen_is_news() -> None:
+def test_first_reading_of_a_peer_clock_is_reported() -> None:
     assert told(PeerClockReport(A), -7) == clock(A, -7)
 
 
-def test_a_clock_that_drifts_is_news_once_it_is_past_the_bound_since_it_was_told() -> None:
+def test_drift_is_reported_once_it_exceeds_the_threshold_since_the_last_report() -> None:
     news = PeerClockReport(A)
     steps = range(0, 2 * NEWS_MS + 2, NEWS_MS // 2)
     assert [step for step in steps if told(news, step)] == [0, NEWS_MS * 3 // 2]
 
 
 @pytest.mark.parametrize("sign", [1, -1])
-def test_a_difference_within_the_bound_is_no_news(sign: int) -> None:
+def test_clock_change_within_the_threshold_is_not_reported(sign: int) -> None:
     news = PeerClockReport(A)
     told(news, 0)
     assert told(news, sign * NEWS_MS) is None
     assert told(news, sign * (NEWS_MS + 1)) == clock(A, sign * (NEWS_MS + 1))
 
 
-def test_time_that_passes_is_no_news() -> None:
+def test_normal_passage_of_time_is_not_reported() -> None:
     news = PeerClockReport(A)
     told(news, 0)
     assert news.on_clock(WALL_MS + 5_000, at(5_000_000)) is None
 
 
-def test_what_was_forgotten_is_news_again() -> None:
+def test_peer_clock_is_reported_again_after_forget() -> None:
     news = PeerClockReport(A)
     told(news, 5)
     news.forget()
     assert told(news, 5) == clock(A, 5)
 
 
-def test_a_node_that_nobody_tells_of_time_trusts_its_clock() -> None:
+def test_node_without_peer_clock_reports_trusts_its_clock() -> None:
     assert not skews().is_off
     assert not skews(A, B).is_off
 
@@ -74,7 +74,7 @@ def test_a_node_that_nobody_tells_of_time_trusts_its_clock() -> None:
         ((MAX_MS + 1, -MAX_MS - 1, 0), True),
     ],
 )
-def test_a_clock_that_differs_too_far_from_more_than_half_of_those_that_tell_is_off(
+def test_clock_is_skewed_if_it_differs_from_most_reporting_peers(
     ahead_ms: tuple[int, ...], is_off: bool
 ) -> None:
     found = skews(A, B, C)
@@ -83,16 +83,16 @@ def test_a_clock_that_differs_too_far_from_more_than_half_of_those_that_tell_is_
     assert found.is_off is is_off
 
 
-def test_a_peer_has_a_say_only_while_it_is_up_and_may_tell_its_time_before() -> None:
+def test_peer_clock_counts_only_while_the_peer_is_up_even_if_reported_earlier() -> None:
     found, off = skews(), []
     found.on_clock(clock(A, 2 * MAX_MS))
     for step in (lambda _: None, found.on_up, found.on_down, found.on_up):
         step(A)
         off.append(found.is_off)
-    assert off == [False, True, False, False]  # who returns has to tell again
+    assert off == [False, True, False, False]  # A returning peer must report its clock again.
 
 
-def test_a_node_sees_that_its_own_clock_has_jumped_before_any_peer_speaks_again() -> None:
+def test_local_clock_jump_is_detected_without_new_peer_reports() -> None:
     found = skews(A, B)
     for node in (A, B):
         found.on_clock(clock(node, 0))
@@ -115,7 +115,7 @@ def test_a_node_sees_that_its_own_clock_has_jumped_before_any_peer_speaks_again(
         (5, (0, MAX_MS + 1, MAX_MS + 1), False),
     ],
 )
-def test_a_clock_is_confirmed_once_most_of_all_members_have_its_time(
+def test_clock_is_confirmed_once_a_majority_of_members_agrees_with_it(
     members: int, ahead_ms: tuple[int, ...], is_confirmed: bool
 ) -> None:
     found = skews(A, B, C)
@@ -124,7 +124,7 @@ def test_a_clock_is_confirmed_once_most_of_all_members_have_its_time(
     assert found.is_confirmed(members) is is_confirmed
 
 
-def test_who_is_down_confirms_no_clock() -> None:
+def test_down_peer_does_not_confirm_the_clock() -> None:
     found = skews(A)
     found.on_clock(clock(A, 0))
     found.on_down(A)

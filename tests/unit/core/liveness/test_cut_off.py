@@ -1,4 +1,4 @@
-"""A node that hears no peer at all does not put it down to links that are often late."""
+"""Tests that a node cut off from all peers suspects them quickly, even on high-jitter links."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ MS = 1_000
 def silent_after_ms(
     peers: Collection[int], *, asked: Collection[int], heard: Collection[int] = ()
 ) -> dict[int, int]:
-    """Teach a detector that echoes take up to 0.15 s; then only those of `heard` come."""
+    """Return the time in ms after which each peer becomes suspect.
+
+    The detector first learns that echoes take up to 0.15 s. After that, only the peers in `heard`
+    respond.
+    """
     now = 1_000 * MS
     detector = FailureDetector(Limits(), Instant(now))
     for node in peers:
@@ -46,7 +50,7 @@ def silent_after_ms(
     return found
 
 
-def test_who_hears_nobody_goes_around_all_that_owe_after_200_ms() -> None:
+def test_isolated_node_suspects_peers_with_outstanding_requests_after_200_ms() -> None:
     found = silent_after_ms((2, 3, 4), asked=(2, 3))
     assert found.keys() == {2, 3}
     assert all(200 <= ms <= 225 for ms in found.values()), found
@@ -57,7 +61,9 @@ def test_who_hears_nobody_goes_around_all_that_owe_after_200_ms() -> None:
     [((2, 3, 4), (2, 3), (4,)), ((2, 3, 4), (2,), ()), ((2,), (2,), ())],
     ids=["another is heard", "the others owe nothing", "there is no other"],
 )
-def test_else_a_link_that_is_often_late_is_given_its_time(peers, asked, heard) -> None:
+def test_high_jitter_link_gets_a_longer_timeout_unless_the_node_is_isolated(
+    peers, asked, heard
+) -> None:
     found = silent_after_ms(peers, asked=asked, heard=heard)
     assert found.keys() == {*asked}
     assert all(400 <= ms <= 425 for ms in found.values()), found

@@ -1,4 +1,4 @@
-"""The detector: what takes a peer down, how fast, and what brings it back."""
+"""Tests for when and how quickly the failure detector marks a peer suspect, down and up."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIFE, LATER_LIFE = 7, 8
 
 
 class Bench:
-    """One detector with one peer, 2, whose echoes take 2 ms unless a test says otherwise."""
+    """A detector with one peer, node 2, whose echoes take 2 ms unless a test says otherwise."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.now = START
@@ -45,7 +45,7 @@ class Bench:
         self.note(self.detector.on_answered(2, self.now, owes=owes))
 
     def run(self, for_us: int) -> None:
-        """Look whenever it is due, and have the peer answer heartbeats if it does."""
+        """Poll the detector whenever it is due, and echo heartbeats if `answers` is set."""
         end = Instant(self.now + for_us)
         while self.detector.next_look() <= end:
             self.now = max(self.now, self.detector.next_look())
@@ -74,7 +74,7 @@ class Bench:
 
 @pytest.fixture
 def bench() -> Bench:
-    """Return a bench whose peer has been up and quiet for a while."""
+    """Return a bench whose peer has been up and idle for a while."""
     bench = Bench()
     bench.open()
     bench.run(2 * MINUTE_US)
@@ -84,10 +84,10 @@ def bench() -> Bench:
     return bench
 
 
-# --- going -------------------------------------------------------------------------------------
+# ---- detecting failures --------------------------------------------------------------------------
 
 
-def test_a_peer_is_down_until_it_is_linked_and_up_at_once_then() -> None:
+def test_peer_is_down_until_connected_and_then_immediately_up() -> None:
     bench = Bench()
     bench.run(S)
     assert (bench.standing, bench.beats) == (PeerState.DOWN, [])
@@ -103,7 +103,7 @@ def test_a_lost_connection_takes_a_peer_down_at_once(bench: Bench) -> None:
     assert len(bench.changes) == 1
 
 
-def test_an_idle_peer_that_falls_silent_is_down_within_two_seconds(bench: Bench) -> None:
+def test_idle_peer_that_stops_responding_is_down_within_two_seconds(bench: Bench) -> None:
     bench.answers = False
     bench.run(2 * S)
     ((at, what),) = bench.changes
@@ -111,7 +111,7 @@ def test_an_idle_peer_that_falls_silent_is_down_within_two_seconds(bench: Bench)
     assert 750 * MS <= at - 2 * MINUTE_US <= 1_300 * MS
 
 
-def test_a_peer_that_owes_answers_is_silent_after_200_ms_and_then_down(bench: Bench) -> None:
+def test_peer_with_outstanding_requests_is_suspect_after_200_ms_and_then_down(bench: Bench) -> None:
     bench.answers = False
     bench.ask()
     bench.run(2 * S)
@@ -120,7 +120,7 @@ def test_a_peer_that_owes_answers_is_silent_after_200_ms_and_then_down(bench: Be
     assert 200 * MS <= silent[0] - 2 * MINUTE_US <= 300 * MS
 
 
-def test_a_peer_that_owes_echoes_already_is_silent_soon_after_it_is_asked(bench: Bench) -> None:
+def test_peer_already_missing_heartbeats_is_suspect_soon_after_a_request(bench: Bench) -> None:
     bench.answers = False
     bench.run(500 * MS)
     assert bench.changes == []
@@ -132,7 +132,7 @@ def test_a_peer_that_owes_echoes_already_is_silent_soon_after_it_is_asked(bench:
     assert 50 * MS <= START + at - asked_at <= 80 * MS
 
 
-def test_a_peer_that_answers_soon_is_not_silent_though_it_owed_echoes(bench: Bench) -> None:
+def test_prompt_response_prevents_suspicion_despite_missed_heartbeats(bench: Bench) -> None:
     bench.answers = False
     bench.run(500 * MS)
     bench.ask()
@@ -143,7 +143,7 @@ def test_a_peer_that_answers_soon_is_not_silent_though_it_owed_echoes(bench: Ben
     assert bench.changes == []
 
 
-def test_a_peer_that_answers_heartbeats_is_not_silent_however_long_a_request_takes(
+def test_peer_that_echoes_heartbeats_is_not_suspected_during_a_slow_request(
     bench: Bench,
 ) -> None:
     bench.ask()
@@ -151,7 +151,7 @@ def test_a_peer_that_answers_heartbeats_is_not_silent_however_long_a_request_tak
     assert bench.changes == []
 
 
-def test_answers_to_requests_are_as_good_as_echoes(bench: Bench) -> None:
+def test_responses_to_requests_count_like_heartbeat_echoes(bench: Bench) -> None:
     bench.answers = False
     bench.ask()
     for _ in range(50):
@@ -160,7 +160,7 @@ def test_answers_to_requests_are_as_good_as_echoes(bench: Bench) -> None:
     assert bench.changes == []
 
 
-def test_what_owes_nothing_is_not_silent_before_it_is_down(bench: Bench) -> None:
+def test_peer_without_outstanding_requests_is_not_suspected_before_it_is_down(bench: Bench) -> None:
     bench.ask()
     bench.answer()
     bench.answers = False
@@ -168,7 +168,7 @@ def test_what_owes_nothing_is_not_silent_before_it_is_down(bench: Bench) -> None
     assert bench.changes == []
 
 
-def test_a_heartbeat_that_was_not_said_or_was_echoed_before_proves_nothing(bench: Bench) -> None:
+def test_unknown_or_duplicate_echo_does_not_keep_a_peer_up(bench: Bench) -> None:
     bench.answers = False
     number = bench.detector.begin_beat(2, bench.now)
     assert bench.detector.on_echo(2, number, bench.now) == []
@@ -179,7 +179,7 @@ def test_a_heartbeat_that_was_not_said_or_was_echoed_before_proves_nothing(bench
     assert bench.told == ["PeerDown"]
 
 
-def test_a_peer_that_stays_silent_is_dialled_anew_once(bench: Bench) -> None:
+def test_peer_that_stays_unresponsive_is_redialled_once(bench: Bench) -> None:
     bench.answers = False
     bench.run(10 * S)
     (at,) = bench.redials
@@ -187,7 +187,7 @@ def test_a_peer_that_stays_silent_is_dialled_anew_once(bench: Bench) -> None:
     assert all(beat <= at for beat in bench.beats)
 
 
-def test_a_peer_that_says_it_is_stopping_is_silent_until_it_is_linked_anew(bench: Bench) -> None:
+def test_peer_that_announces_shutdown_is_suspect_until_it_reconnects(bench: Bench) -> None:
     bench.note(bench.detector.on_leaving(2, bench.now))
     bench.run(S)
     assert bench.told == ["PeerSuspect"]
@@ -200,7 +200,7 @@ def test_a_peer_that_says_it_is_stopping_is_silent_until_it_is_linked_anew(bench
     assert bench.standing is PeerState.DOWN
 
 
-def test_a_peer_that_is_no_member_any_more_is_down_and_forgotten(bench: Bench) -> None:
+def test_removed_member_is_marked_down_and_forgotten(bench: Bench) -> None:
     bench.note(bench.detector.drop(2, "gone", bench.now))
     assert bench.told == ["PeerDown"]
     detector, now = bench.detector, bench.now
@@ -216,12 +216,14 @@ def test_a_peer_that_is_no_member_any_more_is_down_and_forgotten(bench: Bench) -
 # --- heartbeats --------------------------------------------------------------------------------
 
 
-def test_an_idle_link_is_beaten_once_a_period(bench: Bench) -> None:
+def test_idle_link_gets_one_heartbeat_per_period(bench: Bench) -> None:
     bench.run(10 * S)
     assert 49 <= len(bench.beats) <= 51
 
 
-def test_a_peer_that_owes_answers_is_asked_often_until_it_speaks(bench: Bench) -> None:
+def test_peer_with_outstanding_requests_gets_faster_heartbeats_until_it_responds(
+    bench: Bench,
+) -> None:
     bench.answers = False
     bench.ask()
     bench.run(200 * MS)
@@ -233,7 +235,7 @@ def test_a_peer_that_owes_answers_is_asked_often_until_it_speaks(bench: Bench) -
     assert len(bench.beats) <= 11
 
 
-def test_a_peer_that_answers_steadily_is_not_asked_more_often(bench: Bench) -> None:
+def test_steadily_responding_peer_gets_no_extra_heartbeats(bench: Bench) -> None:
     bench.ask()
     for _ in range(1_000):
         bench.run(10 * MS)
@@ -241,12 +243,11 @@ def test_a_peer_that_answers_steadily_is_not_asked_more_often(bench: Bench) -> N
     assert len(bench.beats) <= 51
 
 
-# --- coming back -------------------------------------------------------------------------------
+# ---- recovery ------------------------------------------------------------------------------------
 
 
 def accused_in_vain(bench: Bench) -> int:
-    """Have the peer be silent for a moment; return how long it takes from its first answer until
-    it is believed, µs."""
+    """Cause a false suspicion, and return the µs from the peer's first response until it is up."""
     bench.answers = False
     bench.ask()
     while bench.detector.standing(2) is PeerState.UP:
@@ -260,7 +261,7 @@ def accused_in_vain(bench: Bench) -> int:
     return bench.now - begun
 
 
-def test_a_first_false_alarm_is_taken_back_at_once_and_the_next_one_later(
+def test_first_false_suspicion_is_cleared_immediately_and_the_second_after_a_delay(
     bench: Bench,
 ) -> None:
     took = []
@@ -271,7 +272,9 @@ def test_a_first_false_alarm_is_taken_back_at_once_and_the_next_one_later(
     assert all(0 <= one - ms * MS <= 150 * MS for one, ms in zip(took, needed, strict=True)), took
 
 
-def test_each_return_after_a_brief_time_takes_longer_up_to_half_a_minute(bench: Bench) -> None:
+def test_flapping_peer_takes_longer_to_be_marked_up_each_time_up_to_30_seconds(
+    bench: Bench,
+) -> None:
     took = []
     for _ in range(9):
         bench.lose()
@@ -285,8 +288,8 @@ def test_each_return_after_a_brief_time_takes_longer_up_to_half_a_minute(bench: 
     assert all(0 <= one - ms * MS <= 300 * MS for one, ms in zip(took, needed, strict=True))
 
 
-def test_a_new_link_is_believed_at_once_where_the_last_one_held(bench: Bench) -> None:
-    for _ in range(20):  # faults that come every ten seconds and are mended
+def test_new_connection_is_trusted_immediately_if_the_previous_one_was_stable(bench: Bench) -> None:
+    for _ in range(20):  # a brief outage every ten seconds
         bench.answers = False
         bench.run(5 * S)
         assert bench.detector.standing(2) is PeerState.DOWN
@@ -294,16 +297,16 @@ def test_a_new_link_is_believed_at_once_where_the_last_one_held(bench: Bench) ->
         bench.lose()
         bench.open()
         assert bench.detector.standing(2) is PeerState.UP
-        bench.run(4 * S)  # the rest of five seconds went into noticing that it is mended
+        bench.run(4 * S)  # The rest of the five seconds went into detecting the recovery.
 
 
-def test_hearing_that_is_interrupted_begins_anew(bench: Bench) -> None:
+def test_probation_restarts_if_the_peer_stops_responding(bench: Bench) -> None:
     for _ in range(5):
         bench.lose()
         bench.open()
         bench.run(2_500 * MS)
     bench.lose()
-    bench.open()  # four seconds are needed now
+    bench.open()  # The probation is now four seconds.
     judged = bench.detector.standing
     for _ in range(10):
         bench.answers = True
@@ -316,7 +319,7 @@ def test_hearing_that_is_interrupted_begins_anew(bench: Bench) -> None:
     assert judged(2) is PeerState.UP
 
 
-def test_a_quiet_minute_is_forgiveness(bench: Bench) -> None:
+def test_stable_minute_resets_the_flapping_penalty(bench: Bench) -> None:
     for _ in range(4):
         bench.lose()
         bench.open()
@@ -328,7 +331,7 @@ def test_a_quiet_minute_is_forgiveness(bench: Bench) -> None:
     assert bench.standing is PeerState.UP
 
 
-def test_a_minute_of_death_is_quiet_too(bench: Bench) -> None:
+def test_minute_of_downtime_resets_the_flapping_penalty(bench: Bench) -> None:
     for _ in range(4):
         bench.lose()
         bench.open()
@@ -340,7 +343,7 @@ def test_a_minute_of_death_is_quiet_too(bench: Bench) -> None:
     assert bench.standing is PeerState.UP
 
 
-def test_a_node_that_was_started_anew_owes_nothing(bench: Bench) -> None:
+def test_restarted_peer_has_no_flapping_penalty(bench: Bench) -> None:
     for life in range(20, 40):
         bench.lose()
         bench.run(100 * MS)
@@ -348,7 +351,7 @@ def test_a_node_that_was_started_anew_owes_nothing(bench: Bench) -> None:
         assert bench.standing is PeerState.UP
 
 
-def test_a_false_alarm_doubles_the_patience(bench: Bench) -> None:
+def test_false_suspicion_doubles_the_suspicion_timeout(bench: Bench) -> None:
     noticed = []
     for _ in range(3):
         bench.answers = False
@@ -364,13 +367,13 @@ def test_a_false_alarm_doubles_the_patience(bench: Bench) -> None:
     assert all(0 <= one - ms <= 100 for one, ms in doubled), noticed
 
 
-# --- this node's own pauses --------------------------------------------------------------------
+# ---- local pauses --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("away_us", [100 * MS, S, 60 * S])
-def test_a_node_that_was_away_itself_accuses_nobody(bench: Bench, away_us: int) -> None:
+def test_local_pause_does_not_make_a_peer_suspect(bench: Bench, away_us: int) -> None:
     bench.ask()
-    bench.answers = False  # what comes meanwhile is read after the first look
+    bench.answers = False  # Frames that arrive during the pause are read after the first poll.
     bench.now = Instant(bench.now + away_us)
     bench.look()
     assert bench.changes == []
@@ -380,7 +383,7 @@ def test_a_node_that_was_away_itself_accuses_nobody(bench: Bench, away_us: int) 
     assert bench.changes == []
 
 
-def test_pauses_in_a_row_accuse_nobody(bench: Bench) -> None:
+def test_consecutive_local_pauses_do_not_make_a_peer_suspect(bench: Bench) -> None:
     bench.answers = False
     bench.ask()
     for _ in range(2):
@@ -389,7 +392,7 @@ def test_pauses_in_a_row_accuse_nobody(bench: Bench) -> None:
     assert bench.changes == []
 
 
-def test_frames_that_are_read_before_the_first_look_do_not_excuse_later_silence(
+def test_frames_read_right_after_a_local_pause_do_not_delay_later_detection(
     bench: Bench,
 ) -> None:
     bench.now = Instant(bench.now + 60 * S)
@@ -402,7 +405,7 @@ def test_frames_that_are_read_before_the_first_look_do_not_excuse_later_silence(
     assert at - back <= 1_300 * MS
 
 
-def test_a_node_that_is_often_away_still_notices_silence(bench: Bench) -> None:
+def test_frequently_paused_node_still_detects_a_failed_peer(bench: Bench) -> None:
     bench.answers = False
     for _ in range(60):
         bench.now = Instant(bench.detector.next_look() + 300 * MS)
@@ -410,7 +413,7 @@ def test_a_node_that_is_often_away_still_notices_silence(bench: Bench) -> None:
     assert bench.told == ["PeerDown"]
 
 
-def test_a_busy_node_that_is_a_little_late_notices_silence_in_time(bench: Bench) -> None:
+def test_busy_node_that_polls_slightly_late_detects_failure_in_time(bench: Bench) -> None:
     bench.answers = False
     begun = bench.now
     while bench.standing is PeerState.UP:
@@ -419,10 +422,10 @@ def test_a_busy_node_that_is_a_little_late_notices_silence_in_time(bench: Bench)
     assert bench.now - begun <= 2 * S
 
 
-# --- links that lose, delay, or stall ------------------------------------------------------------
+# ---- lossy, slow and stalled links ---------------------------------------------------------------
 
 
-def test_a_stopped_peer_is_down_in_two_seconds_and_it_accuses_nobody_itself(seed: int) -> None:
+def test_paused_peer_is_down_in_two_seconds_and_suspects_no_one_on_resuming(seed: int) -> None:
     pair = Pair(seed)
     pair.begin_asking(20 * MS)
     pair.run(30 * S)
@@ -437,7 +440,7 @@ def test_a_stopped_peer_is_down_in_two_seconds_and_it_accuses_nobody_itself(seed
 
 
 @pytest.mark.parametrize("delay_ms", [100, 300])
-def test_a_link_that_is_slow_and_even_is_not_suspected_for_long(seed: int, delay_ms: int) -> None:
+def test_slow_but_steady_link_is_suspected_only_initially(seed: int, delay_ms: int) -> None:
     pair = Pair(seed)
     for wire in pair.wires.values():
         wire.delay_us = (delay_ms * MS // 2, delay_ms * MS // 2 + 2 * MS)
@@ -447,7 +450,7 @@ def test_a_link_that_is_slow_and_even_is_not_suspected_for_long(seed: int, delay
     assert pair.told(1).count("PeerDown") == 0
 
 
-def test_on_a_link_that_often_loses_frames_silence_still_shows_within_two_seconds(
+def test_failure_is_detected_within_two_seconds_on_a_lossy_link(
     seed: int,
 ) -> None:
     pair = Pair(seed)
@@ -460,7 +463,7 @@ def test_on_a_link_that_often_loses_frames_silence_still_shows_within_two_second
     assert pair.told(1, since_us=stopped) == ["PeerDown"]
 
 
-def test_however_uneven_a_link_is_silence_shows_within_two_seconds(bench: Bench) -> None:
+def test_failure_is_detected_within_two_seconds_on_a_high_jitter_link(bench: Bench) -> None:
     bench.answers = False
     for late in range(200):
         number = bench.detector.begin_beat(2, bench.now)
@@ -475,13 +478,13 @@ def test_however_uneven_a_link_is_silence_shows_within_two_seconds(bench: Bench)
 
 
 @pytest.mark.slow
-def test_a_peer_comes_back_on_a_link_that_is_uneven_too(seed: int) -> None:
+def test_flapping_peer_is_marked_up_again_on_a_high_jitter_link(seed: int) -> None:
     for number in range(15):
         pair = Pair(seed + number)
         for wire in pair.wires.values():
             wire.delay_us = (MS, 300 * MS)
         pair.run(MINUTE_US)
-        for _ in range(4):  # what comes and goes must answer for seconds
+        for _ in range(4):  # Flapping raises the probation to several seconds.
             pair.stopped.add(2)
             pair.run(3 * S)
             pair.resume(2)
@@ -490,7 +493,7 @@ def test_a_peer_comes_back_on_a_link_that_is_uneven_too(seed: int) -> None:
         assert pair.detectors[1].standing(2) is PeerState.UP
 
 
-def test_events_say_whom_they_are_about(bench: Bench) -> None:
+def test_state_changes_name_the_peer_and_the_reason(bench: Bench) -> None:
     detector, now = bench.detector, bench.now
     (leaving,) = detector.on_leaving(2, now)
     (lost,) = detector.on_lost(2, "gone", now)
