@@ -1,4 +1,4 @@
-"""What one vote promises, and when it is none."""
+"""Tests for the Paxos acceptor: its promises, and when it may not vote."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def ask(voter: Acceptor, kind: BallotKind, number: int, topology: bytes = b"", e
     return voter.on_ballot(ballot, TOPOLOGY, 2, batch), batch
 
 
-def test_a_promise_tells_what_was_accepted_last() -> None:
+def test_promise_includes_the_last_accepted_value() -> None:
     voter = Acceptor()
     answer, batch = ask(voter, BallotKind.PREPARE, 1)
     assert answer == Ballot(BallotKind.PROMISED, 1, Round(1, 7), 0)
@@ -29,7 +29,7 @@ def test_a_promise_tells_what_was_accepted_last() -> None:
     assert (answer.accepted, answer.topology) == (Round(1, 7), b"one")
 
 
-def test_what_is_older_than_a_promise_is_declined_with_that() -> None:
+def test_round_below_the_promise_is_declined_with_the_promised_round() -> None:
     voter = Acceptor()
     ask(voter, BallotKind.PREPARE, 5)
     for kind in (BallotKind.PREPARE, BallotKind.ACCEPT):
@@ -38,7 +38,7 @@ def test_what_is_older_than_a_promise_is_declined_with_that() -> None:
         assert not batch
 
 
-def test_a_process_keeps_what_an_earlier_one_promised() -> None:
+def test_promise_survives_a_restart() -> None:
     before, after = Acceptor(), Acceptor()
     ask(before, BallotKind.PREPARE, 5)
     _, batch = ask(before, BallotKind.ACCEPT, 5, b"one")
@@ -49,7 +49,7 @@ def test_a_process_keeps_what_an_earlier_one_promised() -> None:
     assert answer.kind is BallotKind.DECLINED
 
 
-def test_each_epoch_is_decided_by_itself() -> None:
+def test_each_epoch_is_a_separate_paxos_instance() -> None:
     voter = Acceptor()
     ask(voter, BallotKind.ACCEPT, 5, b"one")
     answer, batch = ask(voter, BallotKind.PREPARE, 9, epoch=2)
@@ -60,7 +60,7 @@ def test_each_epoch_is_decided_by_itself() -> None:
     assert voter.on_ballot(ballot, later, 2, batch) == ballot._replace(kind=BallotKind.PROMISED)
 
 
-def test_a_store_that_began_anew_has_no_vote() -> None:
+def test_acceptor_with_a_new_store_does_not_vote() -> None:
     voter, batch = Acceptor(), WriteBatch()
     voter.begin_anew(77, batch)
     assert ask(voter, BallotKind.PREPARE, 1)[0] is None
@@ -70,6 +70,6 @@ def test_a_store_that_began_anew_has_no_vote() -> None:
     assert again.life == 77
 
 
-def test_no_round_is_before_all_others() -> None:
+def test_rounds_are_ordered_by_number_with_no_round_first() -> None:
     assert Round(1, 0) > NO_ROUND
     assert Round(1, 9) < Round(2, 1)

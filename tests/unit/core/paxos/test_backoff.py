@@ -1,11 +1,11 @@
-"""Waits grow while nobody answers in time, and shrink again."""
+"""Tests that the proposer's timeout grows after timeouts and shrinks after successes."""
 
 from __future__ import annotations
 
 from kvnode.core.paxos.backoff import ProposerBackoff
 
 
-def test_waits_double_up_to_a_bound_and_halve_with_each_success() -> None:
+def test_timeout_doubles_up_to_a_limit_and_halves_with_each_success() -> None:
     patience, waits = ProposerBackoff(), []
     for _ in range(5):
         waits.append(patience.us)

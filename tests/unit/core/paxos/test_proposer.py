@@ -1,4 +1,4 @@
-"""Changes are made once, whoever asks and dies; nobody is told what is not so."""
+"""Tests that topology changes are applied once despite failures, and reported truthfully."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def names(council: Council) -> list[list[str]]:
     return [[one.name for one in seat.topology.keyspaces] for seat in council.seats.values()]
 
 
-def test_a_change_is_made_by_whoever_is_asked_and_all_hear_of_it() -> None:
+def test_any_member_can_make_a_change_and_all_learn_it() -> None:
     council = Council(3)
     outcomes = council.wish(2, b"id", CARTS)
     council.settle()
@@ -36,7 +36,7 @@ def test_a_change_is_made_by_whoever_is_asked_and_all_hear_of_it() -> None:
     assert names(council) == [["default", "carts"]] * 3
 
 
-def test_two_at_once_are_made_one_after_the_other() -> None:
+def test_concurrent_changes_are_applied_in_successive_epochs() -> None:
     council = Council(5)
     one = council.wish(1, b"one", CARTS)
     other = council.wish(4, b"two", CreateKeyspace("visits", {}))
@@ -46,7 +46,7 @@ def test_two_at_once_are_made_one_after_the_other() -> None:
     assert len(council.decided) == 3
 
 
-def test_asked_for_again_by_its_id_it_is_made_once() -> None:
+def test_change_retried_with_the_same_id_is_applied_once() -> None:
     council = Council(3)
     council.wish(1, b"id", CARTS)
     council.settle(1)
@@ -57,10 +57,10 @@ def test_asked_for_again_by_its_id_it_is_made_once() -> None:
     assert len(council.decided) == 2
 
 
-def test_what_was_accepted_is_finished_by_the_next_who_proposes() -> None:
+def test_accepted_change_is_completed_by_the_next_proposer() -> None:
     council = Council(3)
     council.wish(1, b"id", CARTS)
-    # All accept; the one who asked is killed before it hears of that.
+    # All nodes accept, but the proposer is killed before it learns of that.
     council.settle(0.2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
     council.stop(1)
     council.letters.clear()
@@ -75,8 +75,8 @@ def test_what_was_accepted_is_finished_by_the_next_who_proposes() -> None:
 
 
 @pytest.mark.parametrize("change", [CARTS, Recover(())])
-def test_voters_whose_disks_are_slow_agree_all_the_same(change: Change) -> None:
-    """Each letter takes longer than who proposes waits at first."""
+def test_acceptors_with_slow_disks_still_reach_agreement(change: Change) -> None:
+    """Each message takes longer than the proposer's initial timeout."""
     council = Council(3)
     if isinstance(change, Recover):
         council.wipe(2)
@@ -86,7 +86,7 @@ def test_voters_whose_disks_are_slow_agree_all_the_same(change: Change) -> None:
     assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
-def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
+def test_minority_changes_nothing_and_reports_how_many_members_are_reachable() -> None:
     council = Council(5)
     for number in (3, 4, 5):
         council.stop(number)
@@ -97,7 +97,7 @@ def test_a_minority_changes_nothing_and_says_who_is_missing() -> None:
     assert len(council.decided) == 1
 
 
-def test_who_has_just_started_gives_those_it_has_not_met_time_to_say_that_it_is_old() -> None:
+def test_just_restarted_member_delays_its_vote_so_peers_can_detect_a_stale_store() -> None:
     council = Council(3)
     council.wish(1, b"first", CARTS)
     council.settle()
@@ -112,7 +112,7 @@ def test_who_has_just_started_gives_those_it_has_not_met_time_to_say_that_it_is_
     assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
-def test_whoever_was_asked_to_accept_may_yet_do_it() -> None:
+def test_timeout_in_the_accept_phase_is_uncertain_and_a_retry_completes_it() -> None:
     council = Council(3)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
@@ -130,7 +130,7 @@ def test_whoever_was_asked_to_accept_may_yet_do_it() -> None:
         (CARTS, 7, ProposalResult.UNAVAILABLE),
     ],
 )
-def test_what_cannot_be_is_told_soon(
+def test_impossible_change_fails_quickly_with_a_reason(
     change: CreateKeyspace, epoch: int, fate: ProposalResult
 ) -> None:
     council = Council(3)
@@ -140,7 +140,7 @@ def test_what_cannot_be_is_told_soon(
     assert outcomes[0].why
 
 
-def test_who_was_away_refuses_nothing_for_what_he_has_not_heard() -> None:
+def test_outdated_member_catches_up_instead_of_rejecting_a_valid_change() -> None:
     council = Council(3)
     council.stop(3)
     council.wish(1, b"id", CARTS)
@@ -153,13 +153,13 @@ def test_who_was_away_refuses_nothing_for_what_he_has_not_heard() -> None:
     assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
-def test_a_plan_outlives_the_steps_of_what_moves_and_no_other_change() -> None:
+def test_plan_stays_valid_across_rebalancing_steps_but_not_across_other_changes() -> None:
     council = Council(3)
     council.wish(1, b"grow", AddNode("n4", "127.0.0.1:7004"))
     council.settle(1)
     seat = council.seats[1]
     assert seat.agreement is not None
-    seat.agreement.propose(replace(seat.topology, epoch=3))  # a step
+    seat.agreement.propose(replace(seat.topology, epoch=3))  # a rebalancing step
     council.settle(1)
     assert seat.topology.epoch == 3
     planned = council.wish(1, b"one", CARTS, epoch=2)
@@ -171,7 +171,7 @@ def test_a_plan_outlives_the_steps_of_what_moves_and_no_other_change() -> None:
     assert "(it is at epoch 4, the plan is for 3)" in late[0].why
 
 
-def test_a_store_that_was_lost_votes_again_once_the_others_name_its_new_life() -> None:
+def test_wiped_member_votes_again_once_the_topology_has_its_new_store_id() -> None:
     council = Council(3)
     council.wipe(3)
     council.settle(2)
@@ -187,7 +187,7 @@ def test_a_store_that_was_lost_votes_again_once_the_others_name_its_new_life() -
     assert [one.fate for one in outcomes] == [ProposalResult.MADE]
 
 
-def test_newcomers_that_die_stop_nobody() -> None:
+def test_dead_joining_nodes_do_not_block_changes() -> None:
     council = Council(3)
     council.wish(1, b"grow", *(AddNode(f"n{n}", f"127.0.0.1:{7000 + n}") for n in (4, 5, 6)))
     council.settle(1)
@@ -196,7 +196,7 @@ def test_newcomers_that_die_stop_nobody() -> None:
     assert [(one.fate, one.epoch) for one in outcomes] == [(ProposalResult.MADE, 3)]
 
 
-def test_nothing_is_proposed_to_members_that_may_not_know_how() -> None:
+def test_nothing_is_proposed_while_a_member_may_run_an_older_version() -> None:
     council = Council(3)
     for seat in council.seats.values():
         seat.agreement = Proposer(seat.number, seat.number, seat.topology)
@@ -208,7 +208,7 @@ def test_nothing_is_proposed_to_members_that_may_not_know_how() -> None:
     assert outcomes[0].why.startswith("n3 may run an older version")
 
 
-def test_the_first_change_may_be_that_a_node_is_gone_which_nobody_has_heard() -> None:
+def test_first_change_can_remove_a_lost_node_whose_version_is_unknown() -> None:
     council = Council(5)
     for number in range(1, 6):
         council.stop(number)
@@ -224,7 +224,7 @@ def test_the_first_change_may_be_that_a_node_is_gone_which_nobody_has_heard() ->
     ]
 
 
-def test_nothing_is_proposed_to_a_member_that_went_back_to_an_older_version() -> None:
+def test_nothing_is_proposed_after_a_member_is_downgraded() -> None:
     council = Council(3)
     council.seats[1].agreement.on_able(3, is_able=False)
     outcomes = council.wish(1, b"id", CARTS, s=1.0)

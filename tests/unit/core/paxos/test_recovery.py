@@ -1,4 +1,4 @@
-"""Those who are left go on without most members, if all of them agree."""
+"""Tests for disaster recovery, in which a surviving minority unanimously forms a new quorum."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ LOST = Recover(("n3", "n4", "n5"))
 
 
 def broken(*lost: int) -> Council:
-    """Return five members of which some are gone for good."""
+    """Return five members, some of which are permanently lost."""
     council = Council(5)
     for number in lost or (3, 4, 5):
         council.stop(number)
     return council
 
 
-def test_two_of_five_go_on_and_agree_on_further_changes() -> None:
+def test_two_survivors_of_five_recover_and_agree_on_further_changes() -> None:
     council = broken()
     alone = council.wish(1, b"id", CARTS, s=1.0)
     council.settle(2)
@@ -40,7 +40,7 @@ def test_two_of_five_go_on_and_agree_on_further_changes() -> None:
     assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
-def test_what_one_of_them_had_accepted_is_not_undone() -> None:
+def test_recovery_keeps_a_change_that_a_survivor_had_accepted() -> None:
     council = Council(5)
     council.wish(1, b"id", CARTS)
     council.settle(0.2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
@@ -52,7 +52,7 @@ def test_what_one_of_them_had_accepted_is_not_undone() -> None:
     assert council.seats[2].topology.keyspace("carts") is not None
 
 
-def test_all_who_are_not_lost_must_answer() -> None:
+def test_recovery_requires_every_survivor_to_respond() -> None:
     council = broken()
     council.stop(2)
     outcomes = council.wish(1, b"recover", LOST)
@@ -61,7 +61,7 @@ def test_all_who_are_not_lost_must_answer() -> None:
     assert outcomes[0].why.startswith("n2 did not respond")
 
 
-def test_asked_for_again_by_its_id_it_is_done_once() -> None:
+def test_recovery_retried_with_the_same_id_is_applied_once() -> None:
     council = broken()
     first = council.wish(1, b"recover", LOST, s=1.0)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
@@ -91,8 +91,8 @@ def test_members_that_lost_their_disks_vote_again(lost: tuple[str, ...]) -> None
     assert len(council.seats[3].topology.members) == 4 - len(lost)
 
 
-def test_a_vote_that_was_about_to_come_back_does_not_count_yet() -> None:
-    """All have accepted the new life of one voter, and nobody knows, when another one forgets."""
+def test_recovery_works_while_a_wiped_members_readmission_is_undecided() -> None:
+    """A second member is wiped after the first one's new store id is accepted but not learned."""
     council = Council(4)
     council.wipe(3)
     council.settle(2, heard=lambda ballot: ballot.kind is not BallotKind.ACCEPTED)
@@ -109,7 +109,7 @@ def test_a_vote_that_was_about_to_come_back_does_not_count_yet() -> None:
     assert [each.fate for each in later] == [ProposalResult.MADE]
 
 
-def test_the_same_member_recovers_time_and_again() -> None:
+def test_same_member_can_run_recovery_repeatedly() -> None:
     council = broken()
     first = council.wish(1, b"one", LOST)
     council.settle()
@@ -131,7 +131,7 @@ def test_the_same_member_recovers_time_and_again() -> None:
         ((), "a majority of the members remains"),
     ],
 )
-def test_what_is_no_recovery_is_refused(lost: tuple[str, ...], words: str) -> None:
+def test_invalid_or_unnecessary_recovery_is_refused(lost: tuple[str, ...], words: str) -> None:
     council = broken(5) if len(lost) < 2 else broken()
     if not lost:
         council.start(5)
