@@ -1,4 +1,4 @@
-"""Admission: what begins, what waits, what is refused; and that an overloaded node stays useful."""
+"""Tests that admission control starts, queues or refuses operations, and survives overload."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ MUCH_LATER = at(60 * SECOND_US)
 
 
 def frame(session: int, ids: Iterable[int], *, deadline_us: Instant = MUCH_LATER) -> ClientOps:
-    """A frame of gets, each with a deadline that does not matter unless said."""
+    """Return a frame of gets, by default with a distant deadline."""
     gets = [get()._replace(id=op_id, deadline_us=deadline_us) for op_id in ids]
     return ClientOps(SessionId(session), gets, [])
 
 
 def begun(verdict: AdmissionDecision) -> list[tuple[SessionId, int]]:
-    """(session, id) of what begins: reads in order, then writes."""
+    """Return the (session, id) of each started operation: reads in order, then writes."""
     gets = [(ops.session, op.id) for ops in verdict.run for op in ops.gets]
     return gets + [(ops.session, op.id) for ops in verdict.run for op in ops.puts]
 
@@ -36,7 +36,10 @@ def admission(*, running: int = 4, waiting: int = 8, target_ms: int = 100) -> Ad
 
 
 def slow(*, running: int, waiting: int, ended_each_10_ms: int) -> tuple[Admission, int]:
-    """One whose queue stands: half of it was filled at once, and it ends so many each 10 ms."""
+    """Return an admission control with a standing queue, and the time at which that formed.
+
+    Half of the queue is filled at once, and `ended_each_10_ms` operations complete every 10 ms.
+    """
     gate = admission(running=running, waiting=waiting)
     gate.arrive("greedy", frame(1, range(1, running + waiting // 2 + 1)), NOW)
     now = 0
@@ -48,14 +51,14 @@ def slow(*, running: int, waiting: int, ended_each_10_ms: int) -> tuple[Admissio
     return gate, now
 
 
-def test_what_fits_begins_as_the_frame_that_it_came_in() -> None:
+def test_frame_within_the_limit_starts_unchanged() -> None:
     gate = admission()
     ops = frame(1, [1, 2, 3, 4])
     assert gate.arrive("a", ops, NOW).run == [ops]
     assert (gate.running, gate.waiting) == (4, 0)
 
 
-def test_what_does_not_fit_waits_and_begins_as_others_end() -> None:
+def test_excess_operations_are_queued_and_start_as_others_complete() -> None:
     gate = admission()
     first = gate.arrive("a", frame(1, [1, 2, 3, 4, 5, 6, 7]), NOW)
     assert begun(first) == [(1, 1), (1, 2), (1, 3), (1, 4)]
@@ -65,7 +68,7 @@ def test_what_does_not_fit_waits_and_begins_as_others_end() -> None:
     gate.check()
 
 
-def test_what_fits_neither_here_nor_there_is_refused_at_once_with_when_to_come_again() -> None:
+def test_operations_beyond_the_queue_limit_are_refused_with_a_retry_delay() -> None:
     gate = admission()
     verdict = gate.arrive("a", frame(1, range(1, 20)), NOW)
     assert len(begun(verdict)) == 4
@@ -84,7 +87,7 @@ def test_a_refused_write_is_not_applied() -> None:
     assert (failure.code, failure.outcome) == (ErrorCode.OVERLOADED, Outcome.NOT_APPLIED)
 
 
-def test_writes_that_waited_begin_as_writes() -> None:
+def test_queued_puts_and_gets_keep_their_kind_when_started() -> None:
     gate = admission(running=1)
     gate.arrive("a", frame(1, [1]), NOW)
     gate.arrive("a", ClientOps(SessionId(1), [get()], [put()]), NOW)
@@ -94,22 +97,22 @@ def test_writes_that_waited_begin_as_writes() -> None:
     assert (ops.gets, [op.id for op in ops.puts]) == ([], [put().id])
 
 
-def test_shares_take_turns_whatever_the_length_of_their_queues() -> None:
+def test_clients_are_served_round_robin_regardless_of_queue_length() -> None:
     gate = admission(running=QUANTUM, waiting=100 * QUANTUM)
     gate.arrive("greedy", frame(1, range(1, 20 * QUANTUM)), NOW)
     gate.arrive("modest", frame(2, [1, 2, 3]), NOW)
-    gate.done(QUANTUM, NOW)  # greedy's turn, which it had already
+    gate.done(QUANTUM, NOW)  # The greedy client was already next in line.
     assert begun(gate.done(QUANTUM, NOW))[:3] == [(2, 1), (2, 2), (2, 3)]
 
 
-def test_a_greedy_share_leaves_room_for_others() -> None:
+def test_greedy_client_leaves_queue_capacity_for_others() -> None:
     gate = admission(waiting=80)
     gate.arrive("greedy", frame(1, range(200)), NOW)
     assert gate.room("greedy", NOW) <= 1
     assert refused(gate.arrive("modest", frame(2, range(15)), NOW)) == []
 
 
-def test_a_client_that_is_gone_is_waited_for_no_more() -> None:
+def test_queued_operations_of_a_disconnected_client_are_dropped() -> None:
     gate = admission()
     gate.arrive("a", frame(1, range(6)), NOW)
     gate.arrive("b", frame(2, [7]), NOW)
@@ -121,7 +124,7 @@ def test_a_client_that_is_gone_is_waited_for_no_more() -> None:
     gate.check()
 
 
-def test_a_deadline_that_passed_in_the_queue_is_told_and_nothing_begins_for_it() -> None:
+def test_operation_whose_deadline_passes_in_the_queue_times_out_unstarted() -> None:
     gate = admission(running=1)
     gate.arrive("a", frame(1, [1]), NOW)
     gate.arrive("a", frame(1, [2], deadline_us=at(50 * MS)), NOW)
@@ -134,7 +137,7 @@ def test_a_deadline_that_passed_in_the_queue_is_told_and_nothing_begins_for_it()
     gate.check()
 
 
-def test_a_queue_that_is_held_back_does_not_stand() -> None:
+def test_deliberately_throttled_queue_is_not_a_standing_queue() -> None:
     gate = admission(running=10, waiting=100, target_ms=100)
     gate.arrive("a", frame(1, range(50)), NOW)
     gate.resize(1, NOW, is_held_back=True)
@@ -147,7 +150,7 @@ def test_a_queue_that_is_held_back_does_not_stand() -> None:
     assert gate.is_standing, "it is as slow with all that may run"
 
 
-def test_it_tells_how_long_whoever_is_next_has_waited() -> None:
+def test_waited_us_is_the_queue_time_of_the_next_operation() -> None:
     gate = admission(running=1)
     assert gate.waited_us(NOW) == 0
     gate.arrive("a", frame(1, [1, 2]), NOW)
@@ -167,7 +170,7 @@ def test_a_burst_that_drains_within_the_target_is_no_overload() -> None:
     assert gate.waiting == 0
 
 
-def test_a_queue_that_stands_lets_in_only_what_can_be_done_within_the_target() -> None:
+def test_standing_queue_admits_only_what_can_complete_within_the_target() -> None:
     gate, now = slow(running=100, waiting=10_000, ended_each_10_ms=10)
     text, retry_ms = gate.refusal(at(now))
     assert 0.5 < gate.waiting / retry_ms < 2, "about a thousand a second, so as many ms"
@@ -181,7 +184,7 @@ def test_a_queue_that_stands_lets_in_only_what_can_be_done_within_the_target() -
     gate.check()
 
 
-def test_a_queue_that_has_drained_takes_bursts_again() -> None:
+def test_drained_queue_accepts_bursts_again() -> None:
     gate, now = slow(running=100, waiting=10_000, ended_each_10_ms=10)
     while gate.waiting:
         now += 10 * MS
@@ -190,7 +193,7 @@ def test_a_queue_that_has_drained_takes_bursts_again() -> None:
     assert gate.room("greedy", at(now)) >= 5_000
 
 
-def test_nothing_begins_that_would_end_too_late_at_the_present_rate() -> None:
+def test_operation_that_would_miss_its_deadline_at_the_current_rate_is_not_started() -> None:
     gate, now = slow(running=100, waiting=10_000, ended_each_10_ms=10)
     soon, later = at(now + 100 * MS), at(now + 60 * SECOND_US)
     gate.arrive("hasty", frame(2, [1], deadline_us=Instant(soon)), at(now))
@@ -205,15 +208,15 @@ def test_nothing_begins_that_would_end_too_late_at_the_present_rate() -> None:
     assert ends == [(2, 1)]
 
 
-def test_the_first_answers_of_a_burst_say_nothing_of_how_fast_it_ends() -> None:
-    """They are told client by client, when the first of them may have taken long."""
+def test_first_completions_of_a_burst_are_not_used_to_estimate_throughput() -> None:
+    """Completions are reported client by client, and the first may have taken a long time."""
     gate = admission(running=1_000, waiting=2_000, target_ms=500)
     gate.arrive("a", frame(1, range(2_000), deadline_us=at(5 * SECOND_US)), NOW)
     ends = [end for _ in range(100) for end in refused(gate.done(10, at(150 * MS)))]
     assert ends == []
 
 
-def test_before_anything_could_have_ended_nothing_is_known_to_be_slow() -> None:
+def test_queue_is_not_considered_slow_before_any_operation_could_have_completed() -> None:
     gate = admission(running=100, waiting=1_000, target_ms=500)
     gate.arrive("a", frame(1, range(150)), NOW)
     for tick in range(1, 60):
@@ -222,7 +225,7 @@ def test_before_anything_could_have_ended_nothing_is_known_to_be_slow() -> None:
     assert gate.room("a", at(600 * MS)) > 100
 
 
-def test_on_a_slow_machine_fewer_run_while_others_wait_and_all_again_when_none_does() -> None:
+def test_concurrency_shrinks_on_a_slow_machine_and_recovers_when_the_queue_empties() -> None:
     gate = admission(running=100, waiting=10_000, target_ms=100)
     gate.arrive("a", frame(1, range(300)), NOW)
     now = 0
@@ -237,7 +240,7 @@ def test_on_a_slow_machine_fewer_run_while_others_wait_and_all_again_when_none_d
     assert len(begun(gate.arrive("a", frame(1, range(100)), at(now)))) == 100
 
 
-def test_however_slow_a_quarter_runs() -> None:
+def test_concurrency_never_drops_below_a_quarter_of_the_limit() -> None:
     gate = admission(running=100, waiting=10_000, target_ms=100)
     gate.arrive("a", frame(1, range(300)), NOW)
     for tick in range(1, 200):
@@ -246,7 +249,7 @@ def test_however_slow_a_quarter_runs() -> None:
     assert gate.running == 25
 
 
-def test_a_node_at_which_nothing_ends_any_more_notices_by_what_arrives() -> None:
+def test_stalled_node_detects_a_standing_queue_from_arrivals_alone() -> None:
     gate = admission(running=10, waiting=1_000)
     gate.arrive("a", frame(1, range(20)), NOW)
     for tick in range(1, 60):
@@ -259,7 +262,7 @@ def test_a_node_at_which_nothing_ends_any_more_notices_by_what_arrives() -> None
 
 
 class _Machine:
-    """Works on all that runs, in order, so many operations a second; refusing costs something."""
+    """A simulated node that completes operations in order at a fixed rate. Refusals cost time."""
 
     def __init__(self, gate: Admission, *, per_s: int, refusal_us: int) -> None:
         self.gate = gate
@@ -278,7 +281,7 @@ class _Machine:
         self.credit_us -= self.refusal_us * len(verdict.refused)
 
     def step(self, now: Instant, elapsed_us: int) -> list[tuple[SessionId, int]]:
-        """Work for so long; return what was answered in time."""
+        """Work for `elapsed_us`, and return the operations that completed before their deadline."""
         self.credit_us += elapsed_us
         timely = []
         while self.work and self.credit_us >= self.cost_us:
@@ -319,7 +322,7 @@ def _overload(
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout_ms", [400, 1_000, 5_000])
 @pytest.mark.parametrize("sessions", [1, 7])
-def test_at_three_times_its_capacity_a_node_does_nine_tenths_of_it_in_time(
+def test_goodput_stays_above_90_percent_at_three_times_capacity(
     timeout_ms: int, sessions: int
 ) -> None:
     per_s, seconds = 1_000, 10
@@ -332,8 +335,8 @@ def test_at_three_times_its_capacity_a_node_does_nine_tenths_of_it_in_time(
     assert machine.wasted <= 0.05 * per_s * seconds
 
 
-def test_without_a_bounded_queue_the_same_load_would_be_answered_too_late() -> None:
-    """The simulated node can collapse: so that it does not above is admission's doing."""
+def test_goodput_collapses_under_overload_without_admission_control() -> None:
+    """This is the control: it shows that admission control causes the goodput measured above."""
     per_s, seconds = 1_000, 10
     machine = _Machine(
         Admission(running=1_000_000, waiting=0, target_ms=500), per_s=per_s, refusal_us=10
@@ -342,7 +345,7 @@ def test_without_a_bounded_queue_the_same_load_would_be_answered_too_late() -> N
     assert machine.useful < 0.3 * per_s * seconds
 
 
-def test_under_overload_a_modest_client_is_served_beside_a_greedy_one() -> None:
+def test_under_overload_a_light_client_is_served_alongside_a_greedy_one() -> None:
     per_s = 1_000
     gate = Admission(running=128, waiting=16_384, target_ms=500)
     machine = _Machine(gate, per_s=per_s, refusal_us=10)
@@ -363,7 +366,7 @@ def _sequence(verdicts: Sequence[AdmissionDecision]) -> list[tuple[SessionId, in
     return [each for verdict in verdicts for each in begun(verdict)]
 
 
-def test_one_share_keeps_its_order() -> None:
+def test_operations_of_one_client_start_in_order() -> None:
     gate = admission(running=3, waiting=100)
     verdicts = [gate.arrive("a", frame(1, range(10 * n, 10 * n + 4)), NOW) for n in range(5)]
     verdicts += [gate.done(2, NOW) for _ in range(9)]

@@ -1,7 +1,7 @@
-"""Operations in progress at one node: whom they reach, how each of them ends, and exactly once.
+"""Tests that a coordinator sends operations to the right nodes and completes each exactly once.
 
-Node 1 of three (or, where a key has other owners, of five) coordinates. What the others answer is
-handed to it; messages to itself are handed back only where a test says so.
+Node 1 coordinates, in a cluster of three nodes, or five if it must not be a replica. The tests
+supply the responses of other nodes. Messages to itself are delivered only where a test does so.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ OWNERS = [member.number for member in topology().owners(partition_of_key(KEY, 4)
 
 
 class Desk:
-    """A coordinator over a replica; each call is one turn, and its outbox is kept."""
+    """A coordinator with its local replica. Each call is one turn, whose outbox is kept."""
 
     def __init__(
         self, members: int = 3, *, reachable: tuple[int, ...] = (2, 3), **limits: int
@@ -179,7 +179,7 @@ class Desk:
 
 
 def elsewhere(**limits: int) -> tuple[Desk, StorageKey]:
-    """Return node 1 of five and a key that it does not own."""
+    """Return node 1 of five and a key that it does not replicate."""
     desk = Desk(5, reachable=(2, 3, 4, 5), **limits)
     return desk, owned_by(desk.replica.topology, ME, is_owner=False)
 
@@ -187,7 +187,7 @@ def elsewhere(**limits: int) -> tuple[Desk, StorageKey]:
 # ---- writes -------------------------------------------------------------------------------------
 
 
-def test_a_write_is_applied_here_and_sent_to_the_other_owners_at_once() -> None:
+def test_write_is_applied_locally_and_sent_to_the_other_replicas_immediately() -> None:
     desk = Desk()
     desk.put()
     for node in (2, 3):
@@ -199,14 +199,14 @@ def test_a_write_is_applied_here_and_sent_to_the_other_owners_at_once() -> None:
         assert state.votes == (Vote(ME, dot("a1")),)
 
 
-def test_this_owners_own_acknowledgement_waits_for_its_log() -> None:
+def test_local_acknowledgement_waits_for_the_wal_sync() -> None:
     desk = Desk()
     desk.put()
     own = ReplicaWriteReply(FIRST_ID + 1, Status.DONE, Encoded(b""))
     assert desk.out.held_peers == {ME: [own]}
 
 
-def test_ok_comes_after_w_owners_and_with_a_sealed_context() -> None:
+def test_write_succeeds_after_w_acknowledgements_with_a_signed_context() -> None:
     desk = Desk()
     desk.put(seen=context("b4"))
     desk.hear_write(2)
@@ -218,7 +218,7 @@ def test_ok_comes_after_w_owners_and_with_a_sealed_context() -> None:
     assert desk.desk.in_flight == 0
 
 
-def test_an_answer_after_the_end_of_an_operation_is_ignored() -> None:
+def test_response_after_the_operation_completed_is_ignored() -> None:
     desk = Desk()
     desk.put(w=1)
     desk.hear_write(2)
@@ -227,7 +227,7 @@ def test_an_answer_after_the_end_of_an_operation_is_ignored() -> None:
     assert desk.answers == []
 
 
-def test_what_an_owner_holds_beyond_is_merged_here_and_tells_of_rivals() -> None:
+def test_sibling_returned_by_a_replica_is_merged_locally_and_reported_as_newer() -> None:
     desk = Desk()
     desk.put()
     [message] = desk.out.peers[2]
@@ -247,7 +247,7 @@ def test_what_an_owner_holds_beyond_is_merged_here_and_tells_of_rivals() -> None
     assert open_context(CLUSTER_KEY, KEY, sealed) == Context({}, frozenset((dot("a1"),)))
 
 
-def test_a_coordinator_that_cannot_store_what_was_brought_back_does_not_count() -> None:
+def test_coordinator_does_not_count_towards_w_if_it_cannot_store_returned_state() -> None:
     desk = Desk()
     desk.put()
     desk.hear_write(ME)
@@ -285,7 +285,7 @@ def test_refusals_make_a_write_uncertain_once_w_is_out_of_reach(
     assert desk.desk.in_flight == 0
 
 
-def test_too_few_reachable_owners_refuse_a_write_before_any_effect() -> None:
+def test_write_is_refused_unapplied_if_too_few_replicas_are_reachable() -> None:
     desk = Desk(reachable=())
     desk.put()
     failure = desk.failure()
@@ -294,7 +294,7 @@ def test_too_few_reachable_owners_refuse_a_write_before_any_effect() -> None:
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
-def test_an_unreachable_owner_is_not_waited_for() -> None:
+def test_write_does_not_wait_for_an_unreachable_replica() -> None:
     desk = Desk(reachable=(3,))
     desk.put()
     assert list(desk.out.peers) == [3]
@@ -303,7 +303,7 @@ def test_an_unreachable_owner_is_not_waited_for() -> None:
     assert answers == {ME: "pending", 2: "unreached", 3: "refused: abstained"}
 
 
-def test_a_write_is_uncertain_when_the_links_to_its_owners_break() -> None:
+def test_write_is_uncertain_when_the_connections_to_its_replicas_break() -> None:
     desk = Desk()
     desk.put()
     desk.lose(2)
@@ -313,7 +313,7 @@ def test_a_write_is_uncertain_when_the_links_to_its_owners_break() -> None:
     assert desk.desk.reachable == set()
 
 
-def test_a_link_that_breaks_after_the_answer_concerns_no_operation() -> None:
+def test_losing_a_replica_after_its_acknowledgement_does_not_fail_the_write() -> None:
     desk = Desk()
     desk.put(w=3)
     desk.hear_write(2)
@@ -335,7 +335,7 @@ def test_a_write_is_uncertain_at_its_deadline_and_not_before() -> None:
     assert desk.desk.next_wake() is None
 
 
-def test_a_finished_write_is_forgotten_by_the_wheel_within_a_second_or_so() -> None:
+def test_timer_of_a_completed_write_is_released_after_about_a_second() -> None:
     desk = Desk()
     desk.put(w=1, deadline_us=at(600 * SECOND_US))
     desk.hear_write(ME)
@@ -343,7 +343,7 @@ def test_a_finished_write_is_forgotten_by_the_wheel_within_a_second_or_so() -> N
     assert desk.desk.next_wake() is None
 
 
-def test_a_retry_of_a_write_that_is_here_goes_out_again_under_its_first_dot() -> None:
+def test_retry_of_a_locally_stored_write_is_resent_with_its_original_dot() -> None:
     desk = Desk()
     first = record(version("b1", write_id=put("w").write_id))
     desk.held[KEY] = encode(KEY, first)
@@ -356,7 +356,7 @@ def test_a_retry_of_a_write_that_is_here_goes_out_again_under_its_first_dot() ->
 # ---- refusals -----------------------------------------------------------------------------------
 
 
-def test_operations_beyond_the_bound_are_refused_at_once_with_when_to_come_again() -> None:
+def test_operations_beyond_the_in_flight_limit_are_refused_with_a_retry_delay() -> None:
     desk = Desk(operations_in_flight=16)
     for _ in range(16):
         desk.put()
@@ -382,7 +382,7 @@ def test_an_operation_whose_deadline_has_passed_is_never_begun() -> None:
     assert desk.out.peers == {}
 
 
-def test_a_node_whose_clock_is_off_coordinates_neither_reads_nor_writes() -> None:
+def test_node_with_clock_skew_coordinates_neither_reads_nor_writes() -> None:
     desk = Desk()
     desk.desk.clock_is_off = True
     desk.put()
@@ -391,7 +391,7 @@ def test_a_node_whose_clock_is_off_coordinates_neither_reads_nor_writes() -> Non
     assert desk.failure().code is ErrorCode.UNAVAILABLE
 
 
-def test_a_write_stamped_too_far_ahead_is_refused_with_both_figures() -> None:
+def test_write_with_a_future_timestamp_is_refused_with_the_skew_and_the_limit() -> None:
     desk = Desk()
     desk.put(ms=60_001)
     failure = desk.failure()
@@ -401,7 +401,7 @@ def test_a_write_stamped_too_far_ahead_is_refused_with_both_figures() -> None:
     )
 
 
-def test_one_sibling_too_many_is_refused_with_what_to_do() -> None:
+def test_write_beyond_the_sibling_limit_is_refused_with_an_explanation() -> None:
     desk = Desk()
     many = (version(f"b{n}", ms=9) for n in range(1, SIBLINGS_MAX + 1))
     desk.held[KEY] = encode(KEY, record(*many))
@@ -412,7 +412,7 @@ def test_one_sibling_too_many_is_refused_with_what_to_do() -> None:
     assert desk.desk.in_flight == 0
 
 
-# ---- writes sent on -----------------------------------------------------------------------------
+# ---- forwarded writes ----------------------------------------------------------------------------
 
 
 def sent_on(desk: Desk) -> tuple[NodeNumber, ClientPut]:
@@ -421,7 +421,7 @@ def sent_on(desk: Desk) -> tuple[NodeNumber, ClientPut]:
     return owner, message
 
 
-def test_a_write_of_a_key_that_others_own_is_sent_on_to_one_of_them() -> None:
+def test_non_replica_forwards_a_write_to_one_replica() -> None:
     desk, key = elsewhere()
     desk.put(key=key)
     owner, message = sent_on(desk)
@@ -433,7 +433,7 @@ def test_a_write_of_a_key_that_others_own_is_sent_on_to_one_of_them() -> None:
     assert desk.desk.in_flight == 0
 
 
-def test_the_failure_of_a_write_that_was_sent_on_comes_back_as_it_is() -> None:
+def test_failure_of_a_forwarded_write_is_returned_unchanged() -> None:
     desk, key = elsewhere()
     desk.put(key=key)
     owner, _ = sent_on(desk)
@@ -444,7 +444,7 @@ def test_the_failure_of_a_write_that_was_sent_on_comes_back_as_it_is() -> None:
     assert desk.failure() == there._replace(id=8)
 
 
-def test_a_write_is_never_sent_on_twice() -> None:
+def test_write_is_never_forwarded_twice() -> None:
     desk, key = elsewhere()
     desk.put(key=key, origin=-3)
     [message] = desk.out.peers[3]
@@ -453,7 +453,7 @@ def test_a_write_is_never_sent_on_twice() -> None:
     assert message.message == "the key belongs to other nodes, which are reachable"
 
 
-def test_a_write_that_was_sent_here_is_answered_to_the_node_that_sent_it() -> None:
+def test_result_of_a_forwarded_write_goes_to_the_forwarding_node() -> None:
     desk = Desk()
     desk.put(w=1, origin=-3)
     desk.hear_write(ME)
@@ -462,7 +462,7 @@ def test_a_write_that_was_sent_here_is_answered_to_the_node_that_sent_it() -> No
     assert desk.out.clients == {}
 
 
-def test_without_a_reachable_owner_a_write_is_not_applied() -> None:
+def test_write_is_not_applied_if_no_replica_is_reachable() -> None:
     desk, key = elsewhere()
     desk.desk.reachable.clear()
     desk.put(key=key)
@@ -472,7 +472,7 @@ def test_without_a_reachable_owner_a_write_is_not_applied() -> None:
     )
 
 
-def test_a_write_that_was_sent_on_is_uncertain_when_the_link_breaks() -> None:
+def test_forwarded_write_is_uncertain_when_the_connection_breaks() -> None:
     desk, key = elsewhere()
     desk.put(key=key)
     owner, _ = sent_on(desk)
@@ -484,7 +484,7 @@ def test_a_write_that_was_sent_on_is_uncertain_when_the_link_breaks() -> None:
     assert failure.message.endswith("but the connection to it was lost")
 
 
-def test_a_write_that_was_sent_on_is_uncertain_at_its_deadline() -> None:
+def test_forwarded_write_is_uncertain_at_its_deadline() -> None:
     desk, key = elsewhere()
     desk.put(key=key, deadline_us=at(500_000))
     desk.wait(400_000)
@@ -494,7 +494,7 @@ def test_a_write_that_was_sent_on_is_uncertain_at_its_deadline() -> None:
     assert desk.failure().message.endswith("but the deadline passed")
 
 
-def test_a_full_node_sends_writes_on_but_takes_deletes() -> None:
+def test_node_with_a_full_disk_forwards_puts_but_coordinates_deletes() -> None:
     desk = Desk()
     desk.replica.refuses = Status.REFUSED_FULL
     desk.put()
@@ -503,7 +503,7 @@ def test_a_full_node_sends_writes_on_but_takes_deletes() -> None:
     assert isinstance(desk.out.peers[2][0], ReplicaWrite)
 
 
-def test_a_full_node_alone_says_that_it_is_full() -> None:
+def test_isolated_node_with_a_full_disk_reports_storage_full() -> None:
     desk = Desk(reachable=())
     desk.replica.refuses = Status.REFUSED_FULL
     desk.put()
@@ -513,14 +513,14 @@ def test_a_full_node_alone_says_that_it_is_full() -> None:
     )
 
 
-def test_a_node_that_cannot_read_the_key_sends_the_write_on() -> None:
+def test_node_that_cannot_read_the_key_forwards_the_write() -> None:
     desk = Desk()
     desk.unreadable.add(KEY)
     desk.put()
     assert sent_on(desk)[1].id == FIRST_ID + 1
 
 
-def test_a_node_that_cannot_read_the_key_and_reaches_no_other_says_so() -> None:
+def test_isolated_node_that_cannot_read_the_key_reports_corrupt_data() -> None:
     desk = Desk(reachable=())
     desk.held[KEY] = b"\x01garbage"
     desk.put(w=1)
@@ -531,8 +531,8 @@ def test_a_node_that_cannot_read_the_key_and_reaches_no_other_says_so() -> None:
 
 
 @pytest.mark.parametrize("is_explicit", [False, True])
-def test_a_damaged_record_that_nobody_else_has_can_be_replaced(is_explicit: bool) -> None:
-    """By a plain put: an explicit one would have to know what it covers."""
+def test_plain_put_can_overwrite_a_damaged_unreplicated_record(is_explicit: bool) -> None:
+    """An explicit put cannot, because it must know which versions its context covers."""
     desk = Desk(1, reachable=())
     desk.held[KEY] = encode(KEY, record(version("b1")))[:-1] + b"?"
     desk.put(w=1, keyspace=replace(DEFAULT, n=1, r=1, w=1), is_explicit=is_explicit)
@@ -545,7 +545,7 @@ def test_a_damaged_record_that_nobody_else_has_can_be_replaced(is_explicit: bool
 
 
 @pytest.mark.parametrize("kind", ["get", "put"])
-def test_a_stray_answer_never_swallows_an_operation_of_another_kind(kind: str) -> None:
+def test_response_of_the_wrong_kind_does_not_complete_an_operation(kind: str) -> None:
     desk = Desk()
     if kind == "get":
         desk.held.clear()
@@ -559,7 +559,7 @@ def test_a_stray_answer_never_swallows_an_operation_of_another_kind(kind: str) -
     assert desk.desk.in_flight == 1
 
 
-def test_answers_to_an_operation_that_never_was_are_ignored() -> None:
+def test_responses_for_an_unknown_operation_are_ignored() -> None:
     desk = Desk()
     desk.hear_write(2, op_id=9)
     desk.hear_read(2, None, op_id=9)
@@ -572,7 +572,7 @@ def test_answers_to_an_operation_that_never_was_are_ignored() -> None:
 STATE = record(version("b1"), votes=((2, "b1"),))
 
 
-def test_a_read_asks_this_node_within_the_turn_and_the_next_owner_by_message() -> None:
+def test_read_uses_the_local_record_directly_and_sends_a_request_to_one_replica() -> None:
     desk = Desk()
     desk.held[KEY] = encode(KEY, STATE)
     desk.get()
@@ -589,7 +589,7 @@ def test_a_read_asks_this_node_within_the_turn_and_the_next_owner_by_message() -
 @pytest.mark.parametrize(
     ("size", "explain", "will_do"), [(9_000, False, True), (9_000, True, False), (9, False, False)]
 )
-def test_of_a_large_record_held_here_others_are_asked_for_the_core_alone(
+def test_read_of_a_large_local_record_requests_only_metadata_from_other_replicas(
     size: int, explain: bool, will_do: bool
 ) -> None:
     desk = Desk()
@@ -599,7 +599,7 @@ def test_of_a_large_record_held_here_others_are_asked_for_the_core_alone(
     assert {ask.core_will_do for ask in asks if isinstance(ask, ReplicaRead)} == {will_do}
 
 
-def test_a_read_of_one_is_answered_within_the_turn() -> None:
+def test_read_with_r_of_one_completes_within_the_turn() -> None:
     desk = Desk()
     desk.held[KEY] = encode(KEY, STATE)
     desk.get(r=1)
@@ -608,8 +608,8 @@ def test_a_read_of_one_is_answered_within_the_turn() -> None:
     assert desk.desk.in_flight == 0
 
 
-def test_a_life_that_has_met_nobody_does_not_count_for_a_read_that_must_be_current() -> None:
-    """Its store may have been wiped, or be an older one, and nobody could tell it so far."""
+def test_node_that_has_not_met_a_peer_since_starting_refuses_consistent_reads() -> None:
+    """Its store may have been wiped or rolled back, which only a peer can detect."""
     everywhere = Keyspace(name="default", w=3)
     desk = Desk(reachable=())
     desk.held[KEY] = encode(KEY, STATE)
@@ -622,14 +622,14 @@ def test_a_life_that_has_met_nobody_does_not_count_for_a_read_that_must_be_curre
     assert desk.value().value == b"b1"
 
 
-def test_a_life_that_has_met_nobody_answers_reads_that_are_promised_no_more() -> None:
+def test_node_that_has_not_met_a_peer_since_starting_serves_eventual_reads() -> None:
     desk = Desk(reachable=())
     desk.held[KEY] = encode(KEY, STATE)
     desk.get(r=1)
     assert desk.value().value == b"b1"
 
 
-def test_an_owner_that_is_the_only_one_counts_whether_it_has_met_anybody_or_not() -> None:
+def test_sole_replica_serves_reads_without_having_met_a_peer() -> None:
     alone = Keyspace(name="default", n=1, r=1, w=1)
     desk = Desk(reachable=())
     bits, owners = topology().partition_bits, topology().owner_numbers
@@ -640,7 +640,7 @@ def test_an_owner_that_is_the_only_one_counts_whether_it_has_met_anybody_or_not(
     assert desk.value().value == b"b1"
 
 
-def test_what_this_node_could_still_lose_is_shown_only_once_it_is_durable() -> None:
+def test_read_of_an_unsynced_local_write_waits_until_it_is_durable() -> None:
     desk = Desk()
     desk.begin().on_put(SESSION, put())
     desk.desk.on_get(SESSION, get(r=1))
@@ -650,13 +650,13 @@ def test_what_this_node_could_still_lose_is_shown_only_once_it_is_durable() -> N
     assert [reply.id for reply in replies] == [FIRST_ID + 2]
 
 
-def test_absence_has_neither_value_nor_context() -> None:
+def test_absent_key_has_neither_value_nor_context() -> None:
     desk = Desk()
     desk.get(r=1)
     assert desk.value() == GetResult(7, None, b"", 0, Confidence.AGREED, None)
 
 
-def test_a_deleted_key_is_absent_with_a_context_to_go_on_from() -> None:
+def test_deleted_key_is_absent_but_has_a_context() -> None:
     desk = Desk()
     desk.held[KEY] = encode(KEY, record(tombstone("b1")))
     desk.get(r=1)
@@ -664,7 +664,7 @@ def test_a_deleted_key_is_absent_with_a_context_to_go_on_from() -> None:
     assert open_context(CLUSTER_KEY, KEY, desk.value().context) == context("b1")
 
 
-def test_an_expired_value_is_absent_by_physical_time_whoever_is_ahead() -> None:
+def test_expiry_is_judged_by_physical_time_not_by_the_hybrid_clock() -> None:
     desk = Desk()
     desk.replica.clock.observe(stamp(5), WALL_MS)
     for expires_ms, value in ((WALL_MS + 1, b"b1"), (WALL_MS, None)):
@@ -673,7 +673,7 @@ def test_an_expired_value_is_absent_by_physical_time_whoever_is_ahead() -> None:
         assert desk.value().value == value
 
 
-def test_who_changes_what_it_was_shown_replaces_that_and_stamps_it_above_the_others() -> None:
+def test_conflict_read_returns_the_winners_context_and_advances_the_clock_past_losers() -> None:
     desk = Desk(reachable=())
     votes = ((1, "b1"), (2, "b1"), (3, "c1"))
     state = record(version("b1", ms=1), version("c1", ms=7_000), votes=votes)
@@ -687,7 +687,7 @@ def test_who_changes_what_it_was_shown_replaces_that_and_stamps_it_above_the_oth
     assert desk.replica.clock.read(WALL_MS) >= stamp(7_000)
 
 
-def test_siblings_come_with_their_story() -> None:
+def test_siblings_are_returned_in_the_result_detail() -> None:
     desk = Desk()
     desk.held[KEY] = encode(KEY, record(version("b1", ms=1), version("c1", ms=2)))
     desk.get(r=1, keyspace=SIBLINGS)
@@ -697,7 +697,7 @@ def test_siblings_come_with_their_story() -> None:
     assert detail.replicas == ()
 
 
-def test_a_read_that_asks_for_it_is_explained() -> None:
+def test_explained_read_reports_every_replica() -> None:
     desk = Desk()
     desk.get(r=1, explain=True)
     for node in list(desk.out.peers):
@@ -707,7 +707,7 @@ def test_a_read_that_asks_for_it_is_explained() -> None:
     assert [each.node for each in detail.replicas] == OWNERS
 
 
-def test_a_stale_owner_is_mended_before_the_answer() -> None:
+def test_stale_replica_is_repaired_before_the_read_returns() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
@@ -721,7 +721,7 @@ def test_a_stale_owner_is_mended_before_the_answer() -> None:
     assert desk.value().value == b"b1"
 
 
-def test_a_repair_that_fails_is_told() -> None:
+def test_failed_read_repair_is_reported() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
@@ -732,7 +732,7 @@ def test_a_repair_that_fails_is_told() -> None:
     assert detail.repair_failed
 
 
-def test_a_read_that_waits_too_long_for_a_repair_is_woken() -> None:
+def test_read_returns_if_its_repair_times_out() -> None:
     desk = Desk()
     desk.get()
     [node] = desk.out.peers
@@ -741,7 +741,7 @@ def test_a_read_that_waits_too_long_for_a_repair_is_woken() -> None:
     assert desk.value().value == b"b1"
 
 
-def test_a_read_fails_when_the_links_to_its_owners_break() -> None:
+def test_read_fails_when_the_connections_to_its_replicas_break() -> None:
     desk = Desk()
     desk.get()
     desk.lose(2)
@@ -750,21 +750,21 @@ def test_a_read_fails_when_the_links_to_its_owners_break() -> None:
     assert desk.desk.in_flight == 0
 
 
-def test_a_read_of_a_key_that_others_own_asks_r_of_them() -> None:
+def test_read_on_a_non_replica_queries_r_replicas() -> None:
     desk, key = elsewhere()
     desk.get(key=key)
     assert len(desk.out.peers) == 2
     assert ME not in desk.out.peers
 
 
-def test_a_read_whose_record_was_not_fetched_asks_this_node_by_message() -> None:
+def test_read_sends_a_request_to_itself_if_the_record_was_not_prefetched() -> None:
     desk = Desk()
     desk.held.clear()
     desk.get(r=1)
     assert desk.sent(ME) == [ReplicaRead(FIRST_ID + 1, KEY, at(DEADLINE_US), b"")]
 
 
-def test_a_record_that_cannot_be_read_here_is_read_elsewhere() -> None:
+def test_locally_unreadable_record_is_read_from_the_other_replicas() -> None:
     desk = Desk()
     desk.unreadable.add(KEY)
     desk.get()
@@ -782,10 +782,10 @@ def test_every_read_is_answered_by_its_deadline() -> None:
     assert desk.desk.in_flight == 0
 
 
-def test_a_read_that_is_later_than_usual_asks_one_more_and_answers_without_the_slow_one() -> None:
+def test_slow_read_is_hedged_and_completes_without_the_slow_replica() -> None:
     desk = Desk()
     [slow, other] = [node for node in OWNERS if node != ME]
-    for number in range(1, 9):  # what is usual
+    for number in range(1, 9):  # Establish the normal latency.
         desk.get()
         desk.hear_read(slow, STATE, op_id=FIRST_ID + number)
         desk.hear_write(ME, op_id=FIRST_ID + number)
@@ -799,12 +799,13 @@ def test_a_read_that_is_later_than_usual_asks_one_more_and_answers_without_the_s
     assert desk.value().value == b"b1"
 
 
-def test_slow_owners_cost_no_more_than_a_share_of_all_reads() -> None:
+def test_hedged_reads_are_limited_to_a_share_of_all_reads() -> None:
     desk, asked = Desk(), 0
     for number in range(1_000):
         start = 200_000 * number
         desk.get(at(start), deadline_us=at(start + 150_000))
-        desk.wait(start + 120_000)  # nobody has answered: one more is asked, if that is paid for
+        # No replica has responded, so the read is hedged if the budget allows.
+        desk.wait(start + 120_000)
         asked += len(desk.out.peers)
         desk.wait(start + 190_000)
     assert 45 <= asked <= 1_000 * desk.limits.hedge_share + 1
@@ -815,7 +816,7 @@ def test_slow_owners_cost_no_more_than_a_share_of_all_reads() -> None:
 # ---- ids ----------------------------------------------------------------------------------------
 
 
-def test_ids_go_round_past_the_last_and_leave_out_that_of_repairs_nobody_waits_for() -> None:
+def test_operation_ids_wrap_around_and_skip_the_id_of_unawaited_repairs() -> None:
     desk = Desk()
     desk.desk = Coordinator(
         desk.replica,

@@ -1,4 +1,4 @@
-"""What a coordinator asks about counters: kvnode.core.quorum.counters. As a whole cluster."""
+"""Tests for kvnode.core.quorum.counters, on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ KEY = b"#k"
 
 
 def count(world: Cluster, client: Client, by: int) -> tuple[str | None, bytes]:
-    """Have a client count; return the outcome and the number."""
+    """Increment the counter through a client, and return the outcome and the new value."""
     heard: list[tuple[str | None, bytes]] = []
     client.add(KEY, by, then=lambda *told: heard.append(told[-2:]))
     world.run(10_000_000, until=lambda: bool(heard))
     return heard[0]
 
 
-def test_nothing_is_counted_while_a_member_knows_of_no_counters() -> None:
+def test_increments_are_refused_while_a_member_does_not_support_counters() -> None:
     world = Cluster(1, nodes=3)
     client = Client(world, 1)
-    world.run(3_000_000)  # links are open, and all have told
+    world.run(3_000_000)  # All nodes are connected and have reported their capabilities.
     for host in world.hosts.values():
         assert host.life is not None
         host.life.coordinator.on_able_to_count(3, is_able=False)
@@ -37,7 +37,7 @@ def test_nothing_is_counted_while_a_member_knows_of_no_counters() -> None:
     assert count(world, client, 1) == ("ok", b"1")
 
 
-def test_writers_that_are_long_gone_are_folded_and_the_number_stays(
+def test_old_counter_writers_are_folded_without_changing_the_value(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(counters, "COUNTER_WRITERS_KEPT", 3)

@@ -1,4 +1,4 @@
-"""What a node vouches for by its own record, and when it had rather coordinate the read."""
+"""Tests for when a node answers a direct read from its own record, and when it coordinates."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ HELD = record(version("b3", b"v"), seen=context("b3", "c1"))
 
 
 class Desk:
-    """Node 1 of three, which has met the others."""
+    """Node 1 of three, which has already connected to a peer."""
 
     def __init__(self, members: int = 3) -> None:
         limits = Limits()
@@ -64,7 +64,7 @@ class Desk:
         return self.coordinator
 
     def read(self, held: Record | None, **changes: Any) -> GetResult | None:
-        """Return what a client is told that asks by the topology in force; None: it waits."""
+        """Send a direct read with the current epoch. Return its result, or None if it must wait."""
         asked = get(epoch=self.replica.topology.epoch)._replace(**changes)
         self.begin(held, asked.key).on_get(SESSION, asked)
         (answer,) = self.out.clients.get(SESSION, [None])
@@ -80,7 +80,7 @@ class Desk:
         return answer.digest
 
 
-def test_the_value_comes_with_the_digest_that_equal_owners_tell() -> None:
+def test_direct_read_returns_the_same_digest_as_an_identical_replica() -> None:
     desk = Desk()
     told = desk.read(HELD)
     assert told is not None
@@ -90,7 +90,7 @@ def test_the_value_comes_with_the_digest_that_equal_owners_tell() -> None:
     assert desk.coordinator.in_flight == 0
 
 
-def test_absence_has_a_digest_too() -> None:
+def test_absent_key_has_a_digest() -> None:
     desk = Desk()
     told = desk.read(None)
     assert told is not None
@@ -98,7 +98,7 @@ def test_absence_has_a_digest_too() -> None:
     assert told.digest == desk.digest(None) != NO_DIGEST
 
 
-def test_a_deletion_is_no_absence_of_a_record() -> None:
+def test_deleted_key_has_a_different_digest_from_an_absent_key() -> None:
     desk = Desk()
     told = desk.read(record(tombstone("b3")))
     assert told is not None
@@ -106,13 +106,13 @@ def test_a_deletion_is_no_absence_of_a_record() -> None:
     assert told.digest != desk.digest(None)
 
 
-def test_what_has_expired_by_this_nodes_clock_is_absent() -> None:
+def test_value_expired_by_the_local_clock_is_absent() -> None:
     told = Desk().read(record(version("b3", expires_ms=WALL_MS)))
     assert told is not None
     assert told.value is None
 
 
-def test_states_that_differ_in_what_they_have_seen_have_other_digests() -> None:
+def test_records_with_different_contexts_have_different_digests() -> None:
     more = HELD._replace(context=context("b3", "c2"))
     assert digest_of(encode(KEY, HELD)) != digest_of(encode(KEY, more))
 
@@ -129,7 +129,7 @@ def test_states_that_differ_in_what_they_have_seen_have_other_digests() -> None:
     ],
     ids=["a conflict", "seen more", "seen some", "seen others", "another epoch", "a usual get"],
 )
-def test_where_more_must_be_heard_this_node_coordinates(
+def test_read_is_coordinated_if_the_local_record_is_not_sufficient(
     held: Record | None, changes: dict[str, Any]
 ) -> None:
     desk = Desk()
@@ -158,25 +158,27 @@ def moving(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("trouble", [doubted, met_nobody, unreadable, moving])
-def test_what_a_coordinator_would_not_believe_is_not_vouched_for(trouble: Any) -> None:
+def test_replica_that_would_not_count_towards_r_gives_no_digest_or_direct_read(
+    trouble: Any,
+) -> None:
     desk = Desk()
     trouble(desk)
     assert desk.digest(HELD) == NO_DIGEST
     assert desk.read(HELD) is None
 
 
-def test_nothing_is_vouched_for_while_a_keyspace_gets_other_numbers() -> None:
+def test_no_digest_is_given_while_replication_settings_change() -> None:
     altered = replace(DEFAULT, other=ReplicationSettings(3, 3, 1), stage=TransferStage.FILLING)
     assert Desk().digest(HELD, keyspace=altered) == NO_DIGEST
 
 
-def test_who_owns_nothing_of_a_key_vouches_for_nothing() -> None:
+def test_non_replica_gives_no_digest() -> None:
     desk = Desk(5)
     key = owned_by(desk.replica.topology, ME, is_owner=False)
     assert desk.digest(None, key=key) == NO_DIGEST
 
 
-def test_what_a_crash_could_take_back_is_told_once_it_is_durable() -> None:
+def test_direct_read_of_an_unsynced_write_waits_until_it_is_durable() -> None:
     desk = Desk()
     desk.begin(HELD)
     desk.replica._unsynced.add(KEY, 1)

@@ -1,4 +1,4 @@
-"""What a read tells about itself."""
+"""Tests for the explanation and the contexts that a read returns."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def reply(state: Record | None, status: Status = Status.DONE) -> ReplicaReadRepl
 
 
 def read(*, explain: bool = True) -> ReadOp:
-    """Return a read of three owners, as its machine would leave it, with nothing heard yet."""
+    """Return a read of three replicas that has no responses yet."""
     return ReadOp(
         1,
         get(explain=explain),
@@ -73,7 +73,7 @@ def test_dots_are_named_in_hex_and_decimal() -> None:
     assert name_dot(Dot(0xAB, 12)) == "00000000000000ab:12"
 
 
-def test_siblings_are_told_in_full_and_the_winner_is_marked() -> None:
+def test_siblings_are_reported_in_full_and_the_winner_is_marked() -> None:
     first, second = sibling_reports(MERGED, DECISION, WALL_MS)
     assert (first.actor, first.counter, first.timestamp) == (1, 1, stamp(1))
     assert (first.value, first.is_tombstone, first.won) == (b"a1", False, True)
@@ -81,7 +81,7 @@ def test_siblings_are_told_in_full_and_the_winner_is_marked() -> None:
     assert (second.value, second.is_tombstone, second.won) == (b"", True, False)
 
 
-def test_an_expired_sibling_is_told_as_absence_without_its_value() -> None:
+def test_expired_sibling_is_reported_as_a_tombstone_without_its_value() -> None:
     state = record(version("a1", expires_ms=WALL_MS + 5))
     for now_ms, told in ((WALL_MS + 4, (b"a1", False)), (WALL_MS + 5, (b"", True))):
         (found,) = sibling_reports(state, None, now_ms)
@@ -98,11 +98,11 @@ def test_without_a_winner_no_sibling_is_marked(decision: Decision | None) -> Non
     assert [each.won for each in sibling_reports(MERGED, decision, WALL_MS)] == [False, False]
 
 
-def test_votes_point_into_the_siblings() -> None:
+def test_votes_refer_to_siblings_by_index() -> None:
     assert describe(read(), DECISION, MERGED).votes == ((1, 0), (2, 0), (2, 1), (3, 0))
 
 
-def test_a_counter_is_told_as_the_number_that_its_versions_come_to_and_when_it_ends() -> None:
+def test_counter_is_reported_as_its_merged_value_with_its_expiry() -> None:
     ends = WALL_MS + 60
     counts = [
         CounterState().add(1, WriterTotal(1, 5)),
@@ -115,7 +115,7 @@ def test_a_counter_is_told_as_the_number_that_its_versions_come_to_and_when_it_e
     assert (told.value, told.expires_ms, told.won) == (b"5", ends, True)
 
 
-def test_a_story_that_nobody_asked_for_leaves_out_the_replicas() -> None:
+def test_replica_reports_are_omitted_unless_explain_is_requested() -> None:
     op = heard(read(explain=False), 1, reply(MERGED))
     op.mended.append(2)
     op.repair_failed = True
@@ -130,23 +130,23 @@ def test_a_story_that_nobody_asked_for_leaves_out_the_replicas() -> None:
     )
 
 
-def test_an_owner_that_answered_is_told_with_its_versions_and_the_vote_that_counted() -> None:
+def test_responding_replica_is_reported_with_its_versions_and_counted_vote() -> None:
     op = heard(read(), 2, reply(MERGED))
     assert report_of(op, 2) == ReplicaReport(
         2, "record", 250, (A1, B1), B1, is_proven=True, is_primary=True, checksum="ok"
     )
 
 
-def test_an_owner_that_holds_nothing_says_absent() -> None:
+def test_replica_without_a_record_is_reported_as_absent() -> None:
     report = report_of(heard(read(), 1, reply(None)), 1)
     assert (report.answer, report.versions, report.vote) == ("absent", (), A1)
 
 
-def test_an_unproven_owner_is_shown_as_such() -> None:
+def test_unproven_replica_is_reported_as_unproven() -> None:
     assert report_of(heard(read(), 1, reply(MERGED, Status.UNPROVEN)), 1).is_proven is False
 
 
-def test_owners_that_were_not_asked_and_that_are_silent_are_told_apart() -> None:
+def test_pending_response_is_distinguished_from_a_replica_not_queried() -> None:
     op = read()
     op.asked.append(1)
     assert [report_of(op, node).answer for node in (1, 2)] == ["pending", "not asked"]
@@ -162,28 +162,28 @@ def test_owners_that_were_not_asked_and_that_are_silent_are_told_apart() -> None
         ("refused_late", "unknown"),
     ],
 )
-def test_only_damage_is_a_failed_checksum(answer: str, checksum: str) -> None:
+def test_only_damage_is_reported_as_a_failed_checksum(answer: str, checksum: str) -> None:
     op = read()
     op.replies.failed[3] = answer
     report = report_of(op, 3)
     assert (report.answer, report.checksum, report.versions) == (answer, checksum, ())
 
 
-def test_a_reply_that_came_too_late_to_be_checked_and_is_damaged_shows_no_versions() -> None:
+def test_late_damaged_reply_is_reported_without_versions() -> None:
     op = heard(read(), 3, ReplicaReadReply(1, Status.DONE, Encoded(b"\x01\x02"), False))
     assert report_of(op, 3).versions == ()
 
 
-def test_every_owner_is_told_of_in_order() -> None:
+def test_all_replicas_are_reported_in_order() -> None:
     told = describe(heard(read(), 2, reply(MERGED)), DECISION, MERGED).replicas
     assert [each.node for each in told] == [1, 2, 3]
 
 
-# ---- what the reader may say that it has seen ---------------------------------------------------
+# ---- the contexts returned to the reader ---------------------------------------------------------
 
 
 def given(state: Record, *, keyspace: Keyspace = DEFAULT) -> tuple[Context, Context | None]:
-    """Return the context of the first version's answer, and the one for who merges, if any."""
+    """Return the context of a read won by the first version, and its merged context, if any."""
     op = read(explain=False)
     op.request = op.request._replace(keyspace=keyspace)
     op.judged_ms = WALL_MS
@@ -193,29 +193,29 @@ def given(state: Record, *, keyspace: Keyspace = DEFAULT) -> tuple[Context, Cont
     return open_context(CLUSTER_KEY, KEY, result.context), opened
 
 
-def test_the_context_of_one_value_among_several_leaves_the_others_out() -> None:
+def test_context_of_the_winning_value_excludes_the_other_siblings() -> None:
     state = record(version("a5"), version("b3"), tombstone("c1"), seen=context("a5", "b4", "c1"))
     assert given(state) == (context("a5", "b2"), context("a5", "b4", "c1"))
 
 
-def test_what_equals_the_value_is_covered_with_it() -> None:
+def test_context_covers_siblings_that_equal_the_returned_value() -> None:
     state = record(version("a1", b"same"), version("b1", b"same"), version("c1", b"other"))
     assert given(state) == (context("a1", "b1"), context("a1", "b1", "c1"))
     assert given(record(*state.versions[:2])) == (context("a1", "b1"), None)
 
 
-def test_who_is_given_all_siblings_has_seen_all() -> None:
+def test_context_covers_all_siblings_if_all_are_returned() -> None:
     assert given(record(version("a1"), version("b1")), keyspace=SIBLINGS) == (
         context("a1", "b1"),
         None,
     )
 
 
-def test_a_reader_of_one_version_has_seen_all_that_was_superseded() -> None:
+def test_context_of_a_single_version_covers_all_superseded_versions() -> None:
     assert given(record(version("a1"), seen=context("a1", "b4"))) == (context("a1", "b4"), None)
 
 
-def test_of_a_full_context_the_reader_is_given_what_it_was_shown() -> None:
+def test_context_at_its_size_limit_still_covers_only_the_returned_version() -> None:
     lives = dict.fromkeys(range(100, 100 + CONTEXT_ENTRIES_MAX - 1), 9)
     state = record(version("a7"), version("a5"), seen=Context({1: 7, **lives}))
     op_context, merged = given(record(state.versions[1], seen=state.context))

@@ -1,4 +1,4 @@
-"""Writes that others coordinate: to whom they go, and when they are begun anew."""
+"""Tests for forwarded writes: their target, and when they are restarted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CLUSTER = topology(3)
 
 
 class Desk:
-    """Node 1 of three, which has sent a write on to node 2."""
+    """Node 1 of three, which has forwarded a write to node 2."""
 
     def __init__(self) -> None:
         self.replica = Replica(1, 1, CLUSTER, HybridClock(max_skew_ms=60_000), NodeClock())
@@ -53,7 +53,7 @@ class Desk:
         return [*self.ops.out.clients.get(SESSION, [])]
 
 
-def test_a_write_goes_on_under_a_number_of_its_own_and_comes_back_under_its_clients() -> None:
+def test_forwarded_write_gets_a_new_id_and_its_result_has_the_clients_id() -> None:
     desk = Desk()
     assert desk.ops.out.peers == {2: [put(id=1)]}
     desk.forwards.on_reply(1, desk.op, 2, PutResult(1, b"", (2, 3), 0))
@@ -61,14 +61,14 @@ def test_a_write_goes_on_under_a_number_of_its_own_and_comes_back_under_its_clie
     assert desk.ops.table == {}
 
 
-def test_what_was_refused_for_an_older_epoch_is_begun_anew() -> None:
+def test_write_refused_for_a_stale_epoch_is_restarted() -> None:
     desk = Desk()
     desk.follow()
     desk.refuse(2)
     assert (desk.begun, desk.answers, desk.ops.table) == ([(SESSION, put())], [], {})
 
 
-def test_who_refuses_it_though_no_topology_is_newer_is_not_asked_for_ever() -> None:
+def test_stale_epoch_refusal_without_a_newer_topology_fails_the_write() -> None:
     desk = Desk()
     desk.refuse(2)
     [failure] = desk.answers
@@ -76,7 +76,7 @@ def test_who_refuses_it_though_no_topology_is_newer_is_not_asked_for_ever() -> N
     assert (failure.code, failure.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
-def test_what_an_older_node_does_not_understand_goes_to_another_and_ends_with_the_last() -> None:
+def test_write_rejected_by_an_older_node_tries_each_other_replica_then_fails() -> None:
     desk = Desk()
     fault = Failure(1, ErrorCode.INVALID_REQUEST, Outcome.NOT_APPLIED, "flags 8", 0, ())
     desk.forwards.on_reply(1, desk.op, 2, fault)
@@ -88,7 +88,7 @@ def test_what_an_older_node_does_not_understand_goes_to_another_and_ends_with_th
     assert (answer.code, answer.outcome) == (ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED)
 
 
-def test_where_a_silent_node_may_have_it_another_is_asked_under_the_same_number() -> None:
+def test_write_forwarded_to_a_suspect_node_is_sent_to_another_with_the_same_id() -> None:
     desk = Desk()
     desk.ops.suspects.add(2)
     desk.forwards.on_silent(1, desk.op)

@@ -1,8 +1,7 @@
-"""Operations on a key whose copies move: who is asked, who counts, and what becomes of them when
-the topology changes on their way.
+"""Tests for quorums while a partition moves, and for topology changes during an operation.
 
-Node 1 coordinates; rows are given by hand. What others answer is handed in, under the number of the
-latest question.
+Node 1 coordinates, and the tests specify the preference lists. They also supply the responses of
+other nodes, with the id of the latest request.
 """
 
 from __future__ import annotations
@@ -58,30 +57,30 @@ SESSION = SessionId(4)
 STRICT = Keyspace(name="default", sloppy=False)
 BORN = replace(topology(7, keyspaces=[DEFAULT]), partitions=1, owner_numbers=((2, 3, 4),))
 OLD, NEW = (2, 3, 4), (2, 3, 5)
-"""4 makes room for 5."""
+"""Node 5 replaces node 4."""
 
 
 def settled(row: Sequence[NodeNumber] = OLD, epoch: int = 1, **terms: int) -> Topology:
-    """Return a topology; `_5=2`: node 5 has held its copy since epoch 2."""
+    """Return a topology. `_5=2` means that node 5 has been a replica since epoch 2."""
     since = tuple(OwnerTerm(0, int(name[1:]), began) for name, began in sorted(terms.items()))
     return replace(BORN, epoch=epoch, owner_numbers=(tuple(row),), terms=since)
 
 
 def filling(old: Sequence[NodeNumber] = OLD, new: Sequence[NodeNumber] = NEW) -> Topology:
-    """Return epoch 2, in which newcomers are written to and not read."""
+    """Return epoch 2, in which pending replicas receive writes but no reads."""
     fresh = {f"_{node}": 2 for node in new if node not in old}
     moves = (Transfer(0, tuple(new), TransferStage.FILLING, 2),)
     return replace(settled(old, 2, **fresh), transfers=moves)
 
 
 def handed_over() -> Topology:
-    """Return epoch 3, in which the new row is read and both are written."""
+    """Return epoch 3, in which reads go to the new replicas and writes to both old and new."""
     moves = (Transfer(0, OLD, TransferStage.HANDING_OVER, 3),)
     return replace(settled(NEW, 3, _5=2), transfers=moves)
 
 
 class Desk:
-    """Node 1, each call one turn of it."""
+    """Node 1. Each call is one turn."""
 
     def __init__(self, cluster: Topology, *, away: Sequence[NodeNumber] = ()) -> None:
         self.replica = Replica(ME, 1, cluster, HybridClock(max_skew_ms=60_000), NodeClock())
@@ -91,7 +90,7 @@ class Desk:
             self.replica, stand_in, Limits(), cluster_key=CLUSTER_KEY, first_id=100
         )
         self.last = 0
-        """The latest question's number."""
+        """The id of the latest request."""
         self.out = Outbox()
         for node in range(2, 8):
             if node not in away:
@@ -137,7 +136,7 @@ class Desk:
         self.end()
 
     def asked(self, kind: type) -> list[NodeNumber]:
-        """Return whom this turn asked."""
+        """Return the nodes that were sent a message of this kind in the last turn."""
         boxes = self.out.peers.items()
         return sorted(node for node, box in boxes if any(isinstance(one, kind) for one in box))
 
@@ -153,7 +152,7 @@ class Desk:
 
 
 def writing(cluster: Topology, *, away: Sequence[NodeNumber] = (), **changes: object) -> Desk:
-    """Return a desk whose node holds the key too, with a write under way."""
+    """Return a coordinator with a write in flight."""
     desk = Desk(cluster, away=away)
     desk.put(**changes)
     return desk
@@ -161,15 +160,17 @@ def writing(cluster: Topology, *, away: Sequence[NodeNumber] = (), **changes: ob
 
 MINE, MINE_NEW = (ME, 3, 4), (ME, 3, 5)
 
-# ---- writes by rows -----------------------------------------------------------------------------
+# ---- writes with a joint quorum ------------------------------------------------------------------
 
 
-def test_a_write_goes_to_all_who_hold_the_key_in_either_row() -> None:
+def test_write_during_transfer_goes_to_current_and_pending_replicas() -> None:
     assert writing(filling(MINE, MINE_NEW)).asked(ReplicaWrite) == [3, 4, 5]
 
 
 @pytest.mark.parametrize("enough", [(ME, 3), (ME, 4, 5), (3, 4, 5)])
-def test_w_of_each_row_are_enough_whoever_they_are(enough: tuple[NodeNumber, ...]) -> None:
+def test_write_during_transfer_succeeds_with_any_w_of_each_preference_list(
+    enough: tuple[NodeNumber, ...],
+) -> None:
     desk = writing(filling(MINE, MINE_NEW))
     for node in enough:
         assert desk.answers == []
@@ -178,19 +179,19 @@ def test_w_of_each_row_are_enough_whoever_they_are(enough: tuple[NodeNumber, ...
 
 
 @pytest.mark.parametrize("few", [(ME, 4), (3, 4), (ME, 5), (4, 5)])
-def test_w_of_one_row_are_not(few: tuple[NodeNumber, ...]) -> None:
+def test_write_during_transfer_waits_for_both_quorums(few: tuple[NodeNumber, ...]) -> None:
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(*few)
     assert desk.answers == []
 
 
-def test_one_of_four_that_is_away_holds_nobody_up() -> None:
+def test_write_during_transfer_tolerates_one_of_four_replicas_being_down() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[3], keyspace=STRICT)
     desk.took(ME, 4, 5)
     assert desk.acked == (ME, 4, 5)
 
 
-def test_a_write_that_one_row_cannot_take_is_refused_before_any_effect() -> None:
+def test_write_is_refused_unapplied_if_either_quorum_is_unreachable() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[3, 5], keyspace=STRICT)
     [answer] = desk.answers
     assert isinstance(answer, Failure)
@@ -200,7 +201,7 @@ def test_a_write_that_one_row_cannot_take_is_refused_before_any_effect() -> None
     )
 
 
-def test_a_write_is_uncertain_once_one_row_is_out_of_reach() -> None:
+def test_write_is_uncertain_once_either_quorum_becomes_impossible() -> None:
     desk = writing(filling(MINE, MINE_NEW), keyspace=STRICT)
     desk.took(3, status=Status.REFUSED_SKEW)
     assert desk.answers == []
@@ -210,7 +211,7 @@ def test_a_write_is_uncertain_once_one_row_is_out_of_reach() -> None:
     assert answer.outcome is Outcome.UNCERTAIN
 
 
-def test_a_stand_in_fills_the_slot_of_its_owner_in_both_rows() -> None:
+def test_fallback_counts_for_its_replica_in_both_quorums() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[3, 4, 5])
     stand_ins = {
         one.stand_in_for: node
@@ -223,28 +224,28 @@ def test_a_stand_in_fills_the_slot_of_its_owner_in_both_rows() -> None:
     assert desk.acked == (ME, stand_ins[3])
 
 
-def test_where_few_may_stand_in_they_do_for_who_is_in_both_rows() -> None:
+def test_scarce_fallback_is_assigned_to_the_replica_in_both_preference_lists() -> None:
     desk = writing(filling((ME, 4, 3), (ME, 5, 3)), away=[2, 3, 4, 5, 6])
     [message] = [one for one in desk.out.peers[7] if isinstance(one, ReplicaWrite)]
     assert message.stand_in_for == 3
 
 
-def test_who_is_in_either_row_stands_in_for_nobody() -> None:
+def test_current_or_pending_replica_is_never_used_as_a_fallback() -> None:
     desk = writing(filling(MINE, MINE_NEW), away=[2, 3, 6, 7], w=1)
     sent = [one for box in desk.out.peers.values() for one in box if isinstance(one, ReplicaWrite)]
     assert {one.stand_in_for for one in sent} == {0}
 
 
-# ---- who coordinates ----------------------------------------------------------------------------
+# ---- choice of coordinator -----------------------------------------------------------------------
 
 
-def test_a_newcomer_coordinates_where_no_owner_that_is_read_is_healthy() -> None:
+def test_write_is_forwarded_to_a_pending_replica_if_no_current_one_is_healthy() -> None:
     desk = writing(filling())
     assert desk.asked(ClientPut) == [2]
     assert writing(filling(), away=[2, 3, 4]).asked(ClientPut) == [5]
 
 
-def test_a_write_whose_key_came_here_in_this_very_turn_is_begun_in_the_next() -> None:
+def test_write_is_deferred_one_turn_if_the_node_became_a_replica_in_this_turn() -> None:
     desk = Desk(settled(MINE))
     desk.begin()
     desk.replica.begin({}, frozenset(), WALL_MS)
@@ -256,17 +257,17 @@ def test_a_write_whose_key_came_here_in_this_very_turn_is_begun_in_the_next() ->
     assert desk.out.peers[3] == [PutResult(8, b"", (ME, 3), 0)]
 
 
-def test_who_holds_the_key_no_more_says_that_others_do() -> None:
+def test_former_replica_refuses_a_forwarded_write_with_stale_epoch() -> None:
     desk = writing(settled(), origin=-6)
     [answer] = desk.out.peers[6]
     assert isinstance(answer, Failure)
     assert (answer.code, answer.outcome) == (ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED)
 
 
-# ---- writes that follow -------------------------------------------------------------------------
+# ---- topology changes during a write -------------------------------------------------------------
 
 
-def test_a_write_asks_newcomers_too_and_keeps_what_it_has() -> None:
+def test_write_in_flight_adds_pending_replicas_and_keeps_its_acknowledgements() -> None:
     desk = writing(settled(MINE), w=3)
     desk.took(ME, 3)
     desk.follow(filling(MINE, MINE_NEW))
@@ -277,7 +278,7 @@ def test_a_write_asks_newcomers_too_and_keeps_what_it_has() -> None:
     assert desk.acked == (ME, 3, 4, 5)
 
 
-def test_a_write_is_done_at_once_where_the_other_row_was_all_that_it_lacked() -> None:
+def test_write_completes_when_the_transfer_ends_if_only_the_old_quorum_was_missing() -> None:
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(ME, 5)
     assert desk.answers == []
@@ -285,7 +286,7 @@ def test_a_write_is_done_at_once_where_the_other_row_was_all_that_it_lacked() ->
     assert desk.acked == (ME, 5)
 
 
-def test_an_acknowledgement_counts_for_nothing_beyond_its_term() -> None:
+def test_acknowledgement_is_discarded_when_its_replica_starts_a_new_term() -> None:
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(ME, 5)
     again = replace(filling(MINE, MINE_NEW), epoch=4, terms=(OwnerTerm(0, 5, 4),))
@@ -297,7 +298,7 @@ def test_an_acknowledgement_counts_for_nothing_beyond_its_term() -> None:
     assert desk.acked == (ME, 4, 5)
 
 
-def test_what_was_acknowledged_in_an_earlier_term_counts_for_nothing_when_it_comes_late() -> None:
+def test_late_acknowledgement_from_an_earlier_term_does_not_count() -> None:
     desk = writing(filling(MINE, MINE_NEW))
     desk.took(ME, 4)
     earlier = desk.last
@@ -306,7 +307,7 @@ def test_what_was_acknowledged_in_an_earlier_term_counts_for_nothing_when_it_com
     assert desk.answers == []
 
 
-def test_a_stand_in_that_holds_the_key_now_is_asked_for_itself() -> None:
+def test_fallback_that_becomes_a_replica_is_sent_the_write_again_as_a_replica() -> None:
     desk = writing(settled(MINE), away=[3], w=3)
     [(stand_in, message)] = [
         (node, one)
@@ -322,7 +323,7 @@ def test_a_stand_in_that_holds_the_key_now_is_asked_for_itself() -> None:
     assert own.stand_in_for == 0
 
 
-def test_a_write_that_others_hold_as_before_is_left_alone() -> None:
+def test_write_is_not_resent_if_a_new_epoch_keeps_its_replicas() -> None:
     desk = writing(settled(MINE))
     desk.follow(settled(MINE, 2))
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
@@ -330,7 +331,7 @@ def test_a_write_that_others_hold_as_before_is_left_alone() -> None:
     assert desk.acked == (ME, 3)
 
 
-def test_a_question_that_was_too_old_is_put_again_and_once_for_each_epoch() -> None:
+def test_write_refused_for_a_stale_epoch_is_resent_once_per_epoch() -> None:
     desk = writing(settled(MINE))
     desk.took(ME)
     desk.follow(settled(MINE, 2))
@@ -342,7 +343,7 @@ def test_a_question_that_was_too_old_is_put_again_and_once_for_each_epoch() -> N
     assert desk.acked == (ME, 4)
 
 
-def test_a_write_that_was_sent_on_by_an_older_topology_is_begun_anew() -> None:
+def test_write_forwarded_under_an_older_topology_is_restarted() -> None:
     desk = writing(settled())
     refusal = Failure(desk.last, ErrorCode.STALE_EPOCH, Outcome.NOT_APPLIED, "older", 0, ())
     desk.follow(settled((5, 6, 7), 2, _5=2, _6=2, _7=2))
@@ -358,21 +359,21 @@ def test_a_write_that_was_sent_on_by_an_older_topology_is_begun_anew() -> None:
 STATE = record(version("b1"))
 
 
-def test_a_read_asks_r_of_the_row_that_is_read_and_no_newcomer() -> None:
+def test_read_during_transfer_queries_only_the_preference_list_that_serves_reads() -> None:
     for cluster, row in ((filling(), OLD), (handed_over(), NEW)):
         desk = Desk(cluster)
         desk.get(r=3)
         assert desk.asked(ReplicaRead) == sorted(row)
 
 
-def test_a_read_for_which_too_few_of_that_row_are_there_fails_whoever_else_holds_the_key() -> None:
+def test_pending_replicas_do_not_count_towards_the_read_quorum() -> None:
     desk = Desk(filling(), away=[2, 3])
     desk.get(keyspace=STRICT)
     [answer] = desk.answers
     assert isinstance(answer, Failure)
 
 
-def test_a_session_that_owners_do_not_satisfy_asks_the_other_row() -> None:
+def test_session_read_queries_pending_replicas_if_current_ones_are_stale() -> None:
     desk = Desk(filling())
     desk.get(keyspace=STRICT, seen=context("b1"))
     desk.holds(2)
@@ -387,7 +388,7 @@ def test_a_session_that_owners_do_not_satisfy_asks_the_other_row() -> None:
     assert answer.value == b"b1"
 
 
-def test_votes_of_both_rows_count() -> None:
+def test_votes_of_current_and_pending_replicas_count() -> None:
     rivals = version("b1", ms=1), version("c1", ms=2)
     votes = ((2, "b1"), (3, "c1"), (5, "b1"))
     desk = Desk(filling())
@@ -399,7 +400,7 @@ def test_votes_of_both_rows_count() -> None:
     assert answer.value == b"b1"
 
 
-def test_a_read_begins_anew_when_another_row_is_read() -> None:
+def test_read_restarts_when_reads_switch_to_the_new_replicas() -> None:
     desk = Desk(filling())
     desk.get(r=3)
     earlier = desk.last
@@ -414,7 +415,7 @@ def test_a_read_begins_anew_when_another_row_is_read() -> None:
     assert isinstance(answer, GetResult)
 
 
-def test_a_read_whose_repair_was_refused_for_its_epoch_begins_anew() -> None:
+def test_read_restarts_if_its_repair_is_refused_for_a_stale_epoch() -> None:
     desk = Desk(settled())
     desk.get()
     desk.holds(2)
@@ -426,7 +427,7 @@ def test_a_read_whose_repair_was_refused_for_its_epoch_begins_anew() -> None:
     assert desk.asked(ReplicaRead) == [2, 3]
 
 
-def test_a_read_that_was_asked_by_an_older_topology_is_asked_again() -> None:
+def test_read_refused_for_a_stale_epoch_is_resent() -> None:
     desk = Desk(settled())
     desk.get()
     desk.follow(settled(OLD, 2))

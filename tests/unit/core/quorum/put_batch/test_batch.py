@@ -1,4 +1,4 @@
-"""The acknowledgements of a bundle, and of those that leave it."""
+"""Tests for counting the acknowledgements of a put batch and of puts released from it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def bundle(count: int = 4) -> PutBatch:
     )
 
 
-def test_it_is_held_once_w_owners_have_all_of_it() -> None:
+def test_batch_is_complete_once_w_replicas_acknowledge_all_its_puts() -> None:
     one = bundle()
     assert not one.on_acks(2, range(10, 14))
     assert not one.on_acks(3, range(10, 12))
@@ -23,13 +23,13 @@ def test_it_is_held_once_w_owners_have_all_of_it() -> None:
     assert one.acked == (2, 3)
 
 
-def test_who_is_no_owner_does_not_count() -> None:
+def test_acknowledgement_from_a_non_replica_does_not_count() -> None:
     one = bundle()
     one.on_acks(1, one.ids)
     assert not one.on_acks(9, one.ids)
 
 
-def test_a_member_that_leaves_is_not_waited_for_and_keeps_whom_it_heard() -> None:
+def test_released_put_keeps_its_acknowledgements_and_no_longer_blocks_the_batch() -> None:
     one = bundle()
     one.on_acks(1, one.ids)
     one.on_acks(2, range(10, 13))
@@ -38,7 +38,7 @@ def test_a_member_that_leaves_is_not_waited_for_and_keeps_whom_it_heard() -> Non
     assert one.release(11) == [1, 2]
 
 
-def test_an_answer_for_one_that_has_left_counts_for_the_others_alone() -> None:
+def test_ack_range_that_includes_a_released_put_counts_for_the_remaining_puts() -> None:
     one = bundle()
     one.release(11)
     one.on_acks(1, range(10, 14))
@@ -46,7 +46,7 @@ def test_an_answer_for_one_that_has_left_counts_for_the_others_alone() -> None:
     assert one.on_acks(3, range(10, 14))
 
 
-def test_an_answer_that_comes_twice_stands_for_no_other_member() -> None:
+def test_duplicate_acknowledgement_does_not_count_for_other_puts() -> None:
     one = bundle()
     one.on_acks(1, one.ids)
     for _ in range(2):

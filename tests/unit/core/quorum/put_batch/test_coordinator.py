@@ -1,4 +1,4 @@
-"""Puts that come together, at a coordinator: who is sent what, and what each of them hears."""
+"""Tests for the messages and results of puts that a coordinator replicates as a batch."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from tests.unit.core.builders import (
 KEYS = [encode_key("default", b"%d" % number) for number in range(4)]
 SESSION = SessionId(4)
 FIRST = 101
-"""The first id that is given out."""
+"""The first operation id that the coordinator assigns."""
 
 
 def puts(**changes: Any) -> list[ClientPut]:
@@ -53,10 +53,10 @@ def puts(**changes: Any) -> list[ClientPut]:
 
 
 class Desk:
-    """Node 1 of three; each call is one turn, its outbox is kept."""
+    """Node 1 of three. Each call is one turn, whose outbox is kept."""
 
     def __init__(self, held: Record | None = None, *, away: Sequence[int] = ()) -> None:
-        """`held`: of the first key."""
+        """`held` is the stored record of the first key."""
         self.replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
         stand_in = Fallback(self.replica, Hints(bytes_max=1 << 20))
         self.desk = BatchingCoordinator(
@@ -70,7 +70,7 @@ class Desk:
                 self.desk.on_peer_up(node)
 
     def turn(self, act: Callable[[BatchingCoordinator], object], after_us: int = 10) -> list[Any]:
-        """Return what clients are told."""
+        """Run one turn and return the responses to the client."""
         self.out = Outbox()
         self.replica.begin(self.store, frozenset(), WALL_MS, tombstones=dict.fromkeys(KEYS))
         self.desk.begin(self.out, at(after_us), WALL_MS)
@@ -89,7 +89,7 @@ class Desk:
         return self.turn(lambda desk: desk.on_write_reply(node, reply))
 
 
-def test_each_owner_has_one_message_and_all_are_answered_at_once() -> None:
+def test_batch_is_sent_to_each_replica_and_its_puts_complete_together() -> None:
     desk = Desk()
     assert desk.write(puts()) == []
     sent = desk.out.peers
@@ -107,7 +107,7 @@ def test_each_owner_has_one_message_and_all_are_answered_at_once() -> None:
     assert desk.hear(3) == []
 
 
-def test_what_is_no_common_write_goes_by_itself() -> None:
+def test_put_that_misses_the_fast_path_is_not_batched() -> None:
     held = record(version("b1", ms=9, key=KEYS[0]), version("c1", ms=9, key=KEYS[0]))
     desk = Desk(held)
     desk.write(puts())
@@ -115,7 +115,7 @@ def test_what_is_no_common_write_goes_by_itself() -> None:
     assert desk.out.peers[2][-1].key == KEYS[0]
 
 
-def test_a_member_that_an_owner_answers_otherwise_goes_on_by_itself() -> None:
+def test_put_leaves_the_batch_if_a_replica_returns_a_record_for_it() -> None:
     desk = Desk()
     desk.write(puts())
     desk.hear(1)
@@ -128,7 +128,7 @@ def test_a_member_that_an_owner_answers_otherwise_goes_on_by_itself() -> None:
     assert late.id == 1
 
 
-def test_a_refusal_is_that_of_one_member() -> None:
+def test_refusal_fails_only_the_refused_put_of_a_batch() -> None:
     desk = Desk()
     desk.write(puts())
     desk.hear(1)
@@ -139,7 +139,7 @@ def test_a_refusal_is_that_of_one_member() -> None:
 
 
 @pytest.mark.parametrize("event", ["on_peer_down", "on_peer_silent", "on_peer_up"])
-def test_when_something_becomes_of_a_node_each_goes_on_by_itself(event: str) -> None:
+def test_peer_state_change_splits_the_batch_into_single_puts(event: str) -> None:
     desk = Desk()
     desk.write(puts())
     desk.hear(1)
@@ -150,7 +150,7 @@ def test_when_something_becomes_of_a_node_each_goes_on_by_itself(event: str) -> 
     ]
 
 
-def test_when_copies_begin_to_move_old_owners_alone_are_not_enough() -> None:
+def test_batched_put_needs_pending_replicas_once_its_partition_starts_moving() -> None:
     desk = Desk()
     desk.write(puts())
     for node in (1, 2):
@@ -164,7 +164,7 @@ def test_when_copies_begin_to_move_old_owners_alone_are_not_enough() -> None:
     assert [result.id for result in told if isinstance(result, PutResult)] == [1, 2]
 
 
-def test_one_that_takes_long_ends_at_its_deadline() -> None:
+def test_unacknowledged_batch_fails_at_its_deadline() -> None:
     desk = Desk()
     desk.write(puts(deadline_us=at(2 * SECOND_US)))
     assert desk.turn(lambda _: None, after_us=SECOND_US + 50_000) == []
@@ -173,21 +173,21 @@ def test_one_that_takes_long_ends_at_its_deadline() -> None:
     assert {result.outcome for result in failed} == {Outcome.UNCERTAIN}
 
 
-def test_one_that_has_little_time_goes_by_itself_from_the_beginning() -> None:
+def test_put_with_a_short_deadline_is_not_batched() -> None:
     desk = Desk()
     desk.write(puts(deadline_us=at(SECOND_US // 10))[:1])
     (told,) = desk.turn(lambda _: None, after_us=SECOND_US // 8)
     assert told.outcome is Outcome.UNCERTAIN
 
 
-def test_each_is_known_by_who_asked_for_it() -> None:
+def test_batched_put_can_be_traced_to_its_session_and_request() -> None:
     desk = Desk()
     desk.write(puts())
     asked = [desk.desk.asked_by(FIRST + number) for number in range(5)]
     assert asked == [*((SESSION, number) for number in range(4)), None]
 
 
-def test_nobody_is_bundled_with_owners_that_are_away() -> None:
+def test_puts_are_not_batched_while_a_replica_is_down() -> None:
     desk = Desk(away=(3,))
     desk.write(puts())
     assert len(desk.out.held_peers[1]) == 4
@@ -197,7 +197,7 @@ def test_nobody_is_bundled_with_owners_that_are_away() -> None:
     assert isinstance(result, PutResult)
 
 
-def test_a_later_put_of_the_same_key_comes_after_the_earlier_one() -> None:
+def test_puts_of_the_same_key_keep_their_order() -> None:
     desk = Desk(record(version("b1", ms=9, key=KEYS[0]), version("c1", ms=9, key=KEYS[0])))
     twice = [put("1", id=1, key=KEYS[0], ms=1), put("2", id=2, key=KEYS[0], ms=99), *puts()[1:]]
     desk.write(twice)
