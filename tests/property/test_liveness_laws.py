@@ -132,7 +132,7 @@ def test_nobody_is_accused_in_two_looks_that_were_not_waited_for(
     steps: list[tuple[str, int]],
 ) -> None:
     """Time alone accuses nobody: a late look counts for no more than one that came in time. Four
-    of them do (test_a_node_that_is_often_away_still_notices_silence)."""
+    of them do (test_frequently_paused_node_still_detects_a_failed_peer)."""
     now = Instant(1)
     detector = FailureDetector(Limits(), now)
     detector.add(2, now)
