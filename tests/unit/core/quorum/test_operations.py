@@ -1,4 +1,4 @@
-"""What operations share: ids, where answers go, who can be reached and who may stand in."""
+"""Tests for the state that operations share: ids, response routing, reachability and fallbacks."""
 
 from __future__ import annotations
 
@@ -53,22 +53,22 @@ def ring(key: StorageKey) -> list[NodeNumber]:
     return [member.number for member in CLUSTER.preference(partition)]
 
 
-# ---- ids and answers ----------------------------------------------------------------------------
+# ---- ids and responses ---------------------------------------------------------------------------
 
 
-def test_ids_follow_each_other_from_a_start_of_the_lifes_own() -> None:
+def test_ids_are_consecutive_from_a_per_incarnation_start() -> None:
     ops = operations(first_id=41)
     assert [ops.take_id(), ops.take_id()] == [42, 43]
 
 
-def test_ids_go_round_below_those_of_upkeep_and_are_never_nought() -> None:
+def test_ids_wrap_around_below_background_ids_and_skip_zero() -> None:
     ops = operations(first_id=OPERATION_ID_MAX - 1)
     taken = [ops.take_id(), ops.take_id()]
     assert taken == [OPERATION_ID_MAX, 1]
     assert not any(map(is_handoff, taken))
 
 
-def test_an_answer_goes_to_the_session_or_to_the_node_that_sent_the_write_on() -> None:
+def test_response_goes_to_the_client_session_or_the_forwarding_node() -> None:
     ops, out = operations(), Outbox()
     ops.begin(out, NOW, WALL_MS)
     ops.answer(4, RESULT)
@@ -76,27 +76,27 @@ def test_an_answer_goes_to_the_session_or_to_the_node_that_sent_the_write_on() -
     assert (out.clients, out.peers) == ({SessionId(4): [RESULT]}, {3: [RESULT]})
 
 
-def test_a_turn_has_an_outbox_and_instants_of_its_own() -> None:
+def test_begin_sets_the_outbox_and_times_of_the_turn() -> None:
     ops, out = operations(), Outbox()
     ops.begin(out, NOW, WALL_MS)
     assert (ops.out is out, ops.now, ops.wall_ms) == (True, NOW, WALL_MS)
 
 
-# ---- who can be reached -------------------------------------------------------------------------
+# ---- reachability --------------------------------------------------------------------------------
 
 
-def test_the_nearest_are_this_node_the_healthy_and_then_the_suspects() -> None:
+def test_nearest_orders_the_local_node_then_healthy_then_suspect_nodes() -> None:
     ops = operations(up=(2, 3, 4))
     ops.suspects.add(2)
     assert ops.nearest((2, 3, 1, 5, 4)) == [1, 3, 4, 2]
     assert ops.nearest((2, 3)) == [3, 2]
 
 
-def test_the_healthy_keep_the_order_of_the_owners() -> None:
+def test_healthy_nodes_keep_their_preference_list_order() -> None:
     assert operations(up=(2, 3, 4)).nearest((4, 2, 3)) == [4, 2, 3]
 
 
-def test_nodes_that_this_turn_speaks_to_already_come_first_but_no_suspects() -> None:
+def test_nodes_already_contacted_in_this_turn_are_preferred_unless_suspect() -> None:
     ops = operations(up=(2, 3, 4))
     ops.out.send(NodeNumber(3), ReplicaRead(1, StorageKey(b"k"), NOW, b""))
     assert ops.nearest((1, 2, 4, 3)) == [1, 3, 2, 4]
@@ -104,28 +104,28 @@ def test_nodes_that_this_turn_speaks_to_already_come_first_but_no_suspects() -> 
     assert ops.nearest((1, 2, 4, 3)) == [1, 2, 4, 3]
 
 
-def test_a_node_is_healthy_that_is_reached_and_no_suspect_and_this_one_always_is() -> None:
+def test_node_is_healthy_if_local_or_reachable_and_not_suspect() -> None:
     ops = operations(up=(2, 3))
     ops.suspects.add(3)
     assert [ops.is_healthy(node) for node in (ME, 2, 3, 4)] == [True, True, False, False]
 
 
-def test_owners_are_the_first_n_of_the_keys_partition() -> None:
+def test_replicas_are_the_first_n_of_the_preference_list() -> None:
     key = owned_by(CLUSTER, ME, is_owner=True)
     assert list(operations().owners(key, 3)) == ring(key)[:3]
     assert list(operations().owners(key, 1)) == ring(key)[:1]
 
 
-# ---- who may stand in ---------------------------------------------------------------------------
+# ---- fallbacks -----------------------------------------------------------------------------------
 
 
-def test_stand_ins_follow_the_owners_in_the_order_of_the_ring() -> None:
+def test_fallbacks_follow_the_replicas_in_the_preference_list() -> None:
     key = owned_by(CLUSTER, ME, is_owner=True)
     ops = operations(up=(2, 3, 4, 5, 6))
     assert ops.stand_ins(key, ops.owners(key, 3)) == ring(key)[3:]
 
 
-def test_only_the_healthy_stand_in_this_node_among_them() -> None:
+def test_only_healthy_nodes_including_the_local_one_are_fallbacks() -> None:
     key = owned_by(CLUSTER, ME, is_owner=False)
     fallbacks = ring(key)[3:]
     others = [node for node in fallbacks if node != ME]
@@ -136,11 +136,11 @@ def test_only_the_healthy_stand_in_this_node_among_them() -> None:
     assert ops.stand_ins(key, ring(key)[:3]) == [ME]
 
 
-# ---- keyspaces that get other numbers -----------------------------------------------------------
+# ---- keyspaces whose n, r or w is changing -------------------------------------------------------
 
 
 def altering(now: ReplicationSettings, stage: TransferStage = TransferStage.FILLING) -> Operations:
-    """Return operations of a cluster whose keyspace has other numbers beside its own."""
+    """Return the operations of a cluster whose default keyspace is changing its n, r and w."""
     ops, (default, *others) = operations(), CLUSTER.keyspaces
     changing = replace(default, other=now, stage=stage, since=5)
     widened = with_keyspaces(CLUSTER, (changing, *others))
@@ -148,7 +148,7 @@ def altering(now: ReplicationSettings, stage: TransferStage = TransferStage.FILL
     return ops
 
 
-def test_a_write_satisfies_both_sets_of_numbers() -> None:
+def test_write_must_satisfy_both_old_and_new_replication_settings() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.renewed(put())
     three, five = ops.rows(request)
@@ -159,7 +159,7 @@ def test_a_write_satisfies_both_sets_of_numbers() -> None:
     assert operations().rows(put()) == ()
 
 
-def test_a_request_goes_by_the_numbers_in_force_and_what_it_named_stays() -> None:
+def test_request_is_adjusted_to_the_current_replication_settings() -> None:
     ops = operations()
     assert ops.renewed(old := put()) is old
     default, *others = CLUSTER.keyspaces
@@ -169,7 +169,7 @@ def test_a_request_goes_by_the_numbers_in_force_and_what_it_named_stays() -> Non
     assert [ops.renewed(get(r=r)).r for r in (1, 2, 3)] == [1, 1, 1]
 
 
-def test_nothing_counts_on_that_was_acknowledged_by_other_numbers() -> None:
+def test_acknowledgements_from_before_a_replication_change_do_not_count() -> None:
     ops = altering(ReplicationSettings(5, 3, 3))
     request = ops.renewed(put())
     message = ReplicaWrite(1, KEY, Encoded(b""), at(9), WriteKind.WRITE, 0)

@@ -1,7 +1,7 @@
-"""Writes whose owners are away, silent or unwilling: who stands in, for which slot, and when not.
+"""Tests for choosing fallbacks when a write's replicas are down, suspect or refusing.
 
-Node 1 of six coordinates. Owners and stand-ins are named by their place: the key's owners in order,
-then the ring's next nodes. What others answer is handed in.
+Node 1 of six coordinates. Replicas and fallbacks are identified by their position in the preference
+list. A slot is one replica's place in the quorum. The tests supply the responses of other nodes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,9 @@ def ring(key: StorageKey, cluster: Topology = CLUSTER) -> list[NodeNumber]:
 
 
 class Desk:
-    """Node 1 as coordinator of writes of one key; each call is one turn, its outbox is kept."""
+    """Node 1 as the coordinator of one key's writes. Each call is one turn, whose outbox is
+    kept.
+    """
 
     def __init__(
         self,
@@ -136,7 +138,7 @@ class Desk:
 
     @property
     def slots(self) -> dict[NodeNumber, NodeNumber]:
-        """Whom each node was asked to hold a write for: 0, itself."""
+        """For each node that was sent the write, the replica it substitutes for, or 0 for none."""
         return {
             node: message.stand_in_for
             for node, messages in self.out.peers.items()
@@ -146,7 +148,7 @@ class Desk:
 
     @property
     def passed_on(self) -> dict[NodeNumber, int]:
-        """To whom a client's write was sent on, and under which id."""
+        """The nodes to which the client's write was forwarded, with the request id."""
         return {
             node: message.id
             for node, messages in self.out.peers.items()
@@ -172,27 +174,27 @@ class Desk:
 
 
 def without(*places: int) -> Desk:
-    """Return a desk from which the other owners at these places cannot be reached."""
+    """Return a coordinator that cannot reach the other replicas at the given positions."""
     others = Desk().others
     return Desk(away=[others[place] for place in places])
 
 
-# ---- who stands in ------------------------------------------------------------------------------
+# ---- choice of fallbacks -------------------------------------------------------------------------
 
 
-def test_where_all_owners_are_there_nobody_stands_in() -> None:
+def test_no_fallback_is_used_if_all_replicas_are_up() -> None:
     desk = Desk()
     desk.put()
     assert desk.slots == dict.fromkeys(desk.others, 0)
 
 
-def test_each_owner_that_is_away_gets_the_next_healthy_node_of_the_ring() -> None:
+def test_each_down_replica_gets_the_next_healthy_node_as_its_fallback() -> None:
     desk = without(0, 1)
     desk.put()
     assert desk.slots == dict(zip(desk.spare, desk.others, strict=False))
 
 
-def test_a_stand_in_is_sent_what_the_owner_would_have_been_sent() -> None:
+def test_fallback_is_sent_the_same_write_as_the_replica() -> None:
     desk = without(0)
     desk.put()
     [to_owner], [to_stand_in] = desk.sent(desk.others[1]), desk.sent(desk.spare[0])
@@ -200,21 +202,21 @@ def test_a_stand_in_is_sent_what_the_owner_would_have_been_sent() -> None:
     assert to_stand_in == to_owner._replace(stand_in_for=desk.others[0])
 
 
-def test_stand_ins_that_are_away_or_silent_are_passed_over() -> None:
+def test_down_or_suspect_fallbacks_are_skipped() -> None:
     first, second, third = Desk().spare
     desk = Desk(away=[Desk().others[0], first], silent=[second])
     desk.put()
     assert desk.slots == {desk.others[1]: 0, third: desk.others[0]}
 
 
-def test_a_node_never_stands_in_for_two_slots() -> None:
+def test_one_fallback_never_substitutes_for_two_replicas() -> None:
     spare = Desk().spare
     desk = Desk(away=[*Desk().others, *spare[1:]])
     desk.put(w=2)
     assert list(desk.slots) == spare[:1]
 
 
-def test_the_coordinator_never_stands_in_beside_its_own_slot() -> None:
+def test_coordinating_replica_is_never_also_a_fallback() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare])
     desk.put(w=1)
     assert desk.slots == {}
@@ -224,7 +226,7 @@ def test_the_coordinator_never_stands_in_beside_its_own_slot() -> None:
 # ---- slots --------------------------------------------------------------------------------------
 
 
-def test_a_stand_in_counts_for_the_slot_of_its_owner() -> None:
+def test_fallback_acknowledgement_counts_for_its_replica() -> None:
     desk = without(0, 1)
     desk.put(w=2)
     desk.hear(desk.spare[0])
@@ -233,7 +235,7 @@ def test_a_stand_in_counts_for_the_slot_of_its_owner() -> None:
     assert desk.acked == (desk.spare[0], ME)
 
 
-def test_an_owner_and_its_stand_in_are_one_slot() -> None:
+def test_replica_and_its_fallback_count_once_towards_w() -> None:
     desk = Desk()
     desk.put(w=2)
     desk.silence(desk.others[0])
@@ -245,7 +247,7 @@ def test_an_owner_and_its_stand_in_are_one_slot() -> None:
     assert set(desk.acked) == {desk.spare[0], desk.others[0], ME}
 
 
-def test_a_silent_owner_may_still_acknowledge_and_fill_its_slot() -> None:
+def test_acknowledgement_from_a_suspect_replica_counts() -> None:
     desk = Desk()
     desk.put(w=2)
     desk.silence(desk.others[0])
@@ -254,14 +256,14 @@ def test_a_silent_owner_may_still_acknowledge_and_fill_its_slot() -> None:
     assert desk.acked == (ME, desk.others[0])
 
 
-def test_an_owner_that_is_suspected_beforehand_is_asked_and_gets_a_stand_in_at_once() -> None:
+def test_already_suspect_replica_gets_the_write_and_a_fallback_immediately() -> None:
     suspect = Desk().others[0]
     desk = Desk(silent=[suspect])
     desk.put()
     assert desk.slots == {suspect: 0, desk.others[1]: 0, desk.spare[0]: suspect}
 
 
-def test_an_owner_that_acknowledged_before_it_fell_silent_gets_no_stand_in() -> None:
+def test_replica_that_acknowledged_before_becoming_suspect_gets_no_fallback() -> None:
     desk = Desk()
     desk.put(w=3)
     desk.hear(desk.others[0])
@@ -270,14 +272,14 @@ def test_an_owner_that_acknowledged_before_it_fell_silent_gets_no_stand_in() -> 
 
 
 @pytest.mark.parametrize("how", ["silence", "lose"])
-def test_a_stand_in_that_falls_silent_or_is_lost_is_replaced_for_the_same_slot(how: str) -> None:
+def test_fallback_that_becomes_suspect_or_down_is_replaced(how: str) -> None:
     desk = without(0)
     desk.put()
     getattr(desk, how)(desk.spare[0])
     assert desk.slots == {desk.spare[1]: desk.others[0]}
 
 
-def test_an_owner_that_is_lost_after_it_was_silent_has_its_stand_in_already() -> None:
+def test_suspect_replica_that_goes_down_gets_no_second_fallback() -> None:
     desk = Desk()
     desk.put()
     desk.silence(desk.others[0])
@@ -285,10 +287,10 @@ def test_an_owner_that_is_lost_after_it_was_silent_has_its_stand_in_already() ->
     assert desk.slots == {}
 
 
-# ---- disks that are gone ------------------------------------------------------------------------
+# ---- nodes that may have lost their disk ---------------------------------------------------------
 
 
-def test_a_node_that_is_back_is_asked_anew_for_what_it_had_acknowledged() -> None:
+def test_reconnected_node_must_acknowledge_the_write_again() -> None:
     desk = without(0)
     desk.put(w=3)
     for node in (desk.others[1], desk.spare[0]):
@@ -303,7 +305,7 @@ def test_a_node_that_is_back_is_asked_anew_for_what_it_had_acknowledged() -> Non
     assert desk.acked == (ME, desk.others[1], desk.spare[0])
 
 
-def test_a_write_is_uncertain_when_what_a_lost_disk_held_is_not_made_up_for() -> None:
+def test_write_is_uncertain_if_a_reconnected_replica_refuses_the_resend() -> None:
     desk = Desk()
     desk.put(w=3, key=OURS, keyspace=STRICT)
     desk.hear(desk.others[0])
@@ -313,7 +315,7 @@ def test_a_write_is_uncertain_when_what_a_lost_disk_held_is_not_made_up_for() ->
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
-def test_a_node_that_had_acknowledged_nothing_is_not_asked_again() -> None:
+def test_write_is_not_resent_to_a_reconnected_node_that_had_not_acknowledged() -> None:
     desk = Desk()
     desk.put()
     desk.lose(desk.others[0])
@@ -325,7 +327,7 @@ def test_a_node_that_had_acknowledged_nothing_is_not_asked_again() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.ABSTAINED, Status.REFUSED_FULL, Status.REFUSED_LOAD])
-def test_a_refusal_that_concerns_the_owner_alone_is_made_up_for(status: Status) -> None:
+def test_node_specific_refusal_sends_the_write_to_a_fallback(status: Status) -> None:
     desk = Desk()
     desk.put()
     desk.hear(desk.others[0], status)
@@ -337,7 +339,7 @@ def test_a_refusal_that_concerns_the_owner_alone_is_made_up_for(status: Status) 
 @pytest.mark.parametrize(
     "status", [Status.REFUSED_INVALID, Status.REFUSED_SKEW, Status.REFUSED_LATE]
 )
-def test_a_refusal_that_concerns_the_write_is_taken_nowhere_else(status: Status) -> None:
+def test_refusal_caused_by_the_write_itself_uses_no_fallback(status: Status) -> None:
     desk = Desk()
     desk.put(w=2)
     desk.hear(desk.others[0], status)
@@ -346,7 +348,7 @@ def test_a_refusal_that_concerns_the_write_is_taken_nowhere_else(status: Status)
     assert (desk.slots, desk.failure.outcome) == ({}, Outcome.UNCERTAIN)
 
 
-def test_a_write_is_uncertain_once_neither_owners_nor_stand_ins_are_left() -> None:
+def test_write_is_uncertain_once_no_replicas_or_fallbacks_remain() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare[1:]])
     desk.put(w=2)
     assert desk.answers == []
@@ -356,10 +358,10 @@ def test_a_write_is_uncertain_once_neither_owners_nor_stand_ins_are_left() -> No
     assert answers[desk.spare[0]] == "refused: refused_full"
 
 
-# ---- strict keyspaces and too few ---------------------------------------------------------------
+# ---- strict keyspaces and too few nodes ----------------------------------------------------------
 
 
-def test_a_strict_keyspace_refuses_at_once_what_owners_alone_cannot_hold() -> None:
+def test_strict_write_is_refused_immediately_if_too_few_replicas_are_up() -> None:
     desk = without(0, 1)
     desk.put(keyspace=STRICT)
     assert (desk.failure.code, desk.failure.outcome) == (
@@ -371,7 +373,7 @@ def test_a_strict_keyspace_refuses_at_once_what_owners_alone_cannot_hold() -> No
 
 
 @pytest.mark.parametrize("how", ["silence", "lose", "refuse"])
-def test_in_a_strict_keyspace_nobody_ever_stands_in(how: str) -> None:
+def test_strict_write_never_uses_a_fallback(how: str) -> None:
     desk = Desk()
     desk.put(keyspace=STRICT)
     if how == "refuse":
@@ -381,14 +383,14 @@ def test_in_a_strict_keyspace_nobody_ever_stands_in(how: str) -> None:
     assert desk.slots == {}
 
 
-def test_a_strict_write_of_a_key_whose_owners_are_all_away_is_not_applied() -> None:
+def test_strict_write_is_not_applied_if_all_replicas_are_down() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     desk.put(keyspace=STRICT)
     assert desk.failure.message == "no replica of the key is reachable"
     assert not any(desk.kept.values())
 
 
-def test_too_few_stand_ins_refuse_a_write_before_any_effect() -> None:
+def test_write_is_refused_unapplied_if_there_are_too_few_fallbacks() -> None:
     desk = Desk(away=[*Desk().others, *Desk().spare[1:]])
     desk.put(w=3)
     assert desk.failure.outcome is Outcome.NOT_APPLIED
@@ -396,40 +398,42 @@ def test_too_few_stand_ins_refuse_a_write_before_any_effect() -> None:
     assert (desk.out.peers, desk.out.held_peers) == ({}, {})
 
 
-# ---- this node stands in ------------------------------------------------------------------------
+# ---- the coordinator as a fallback ---------------------------------------------------------------
 
 
 def far_away() -> Desk:
-    """Return a desk whose node is no owner of the key, all of whom are away, and is none of the
-    next three on the ring."""
+    """Return a coordinator that is not among the key's replicas or first three fallbacks.
+
+    All replicas of the key are down.
+    """
     cluster = topology(9)
     keys = (encode_key("default", b"%d" % number) for number in range(1_000))
     key = next(key for key in keys if ME not in ring(key, cluster)[:6])
     return Desk(key, away=ring(key, cluster)[:3], cluster=cluster)
 
 
-def test_a_node_far_off_on_the_ring_sends_a_write_on_to_the_first_stand_in() -> None:
+def test_node_far_down_the_preference_list_forwards_a_write_to_the_first_fallback() -> None:
     desk = far_away()
     desk.put()
     assert desk.passed_on == {desk.fallbacks[0]: 101}
     assert not any(desk.kept.values())
 
 
-def test_a_node_far_off_to_which_a_write_was_sent_applies_it_and_sends_it_no_further() -> None:
+def test_node_far_down_the_preference_list_stores_a_forwarded_write_as_a_hint() -> None:
     desk = far_away()
     desk.put(origin=-3)
     assert desk.passed_on == {}
     assert desk.kept[hint_key(desk.owners[0], desk.key)] is not None
 
 
-def test_a_node_far_off_sends_no_strict_write_to_a_stand_in() -> None:
+def test_strict_write_is_not_forwarded_to_a_fallback() -> None:
     desk = far_away()
     desk.put(keyspace=STRICT)
     assert desk.failure.outcome is Outcome.NOT_APPLIED
     assert desk.out.peers == {}
 
 
-def test_a_write_is_applied_here_for_the_first_owner_and_sent_to_stand_ins_of_the_others() -> None:
+def test_coordinating_fallback_hints_the_first_replica_and_uses_fallbacks_for_the_rest() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     desk.put(w=2)
     kept = desk.kept[hint_key(desk.owners[0], THEIRS)]
@@ -446,7 +450,7 @@ def test_a_write_is_applied_here_for_the_first_owner_and_sent_to_stand_ins_of_th
     assert desk.acked == (ME, desk.spare[0])
 
 
-def test_a_silent_owner_is_sent_the_write_that_is_applied_here_in_its_place() -> None:
+def test_coordinating_fallback_also_sends_the_write_to_suspect_replicas() -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, silent=owners)
     desk.put(w=2)
@@ -458,7 +462,7 @@ def test_a_silent_owner_is_sent_the_write_that_is_applied_here_in_its_place() ->
     assert set(desk.acked) == {ME, owners[0], owners[1]}
 
 
-def test_what_a_stand_in_brings_back_is_kept_under_the_hint_of_its_slot() -> None:
+def test_coordinating_fallback_merges_returned_state_into_its_hint() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     desk.put(w=2)
     state = record(version("b1", ms=9, key=THEIRS))
@@ -469,7 +473,7 @@ def test_what_a_stand_in_brings_back_is_kept_under_the_hint_of_its_slot() -> Non
     assert merge.record == encode(THEIRS, state)
 
 
-def test_what_is_brought_back_to_an_owner_goes_to_its_own_record() -> None:
+def test_coordinating_replica_merges_returned_state_into_its_record() -> None:
     desk = without(0)
     desk.put()
     desk.hear(desk.spare[0], state=record(version("b1", ms=9, key=OURS)))
@@ -491,7 +495,7 @@ def test_what_is_brought_back_to_an_owner_goes_to_its_own_record() -> None:
     ],
     ids=["unreadable", "full", "a full disk", "not fetched"],
 )
-def test_a_stand_in_that_cannot_apply_a_write_says_that_it_is_nowhere(
+def test_fallback_that_cannot_store_a_write_reports_not_applied(
     spoil: Callable[[Desk], object], code: ErrorCode
 ) -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
@@ -501,7 +505,7 @@ def test_a_stand_in_that_cannot_apply_a_write_says_that_it_is_nowhere(
     assert desk.out.peers == {}
 
 
-def test_a_write_that_was_sent_here_is_applied_for_an_owner_that_is_away() -> None:
+def test_write_forwarded_to_a_non_replica_is_hinted_for_the_down_replica() -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, away=owners[:1])
     desk.put(origin=-3, w=2)
@@ -509,11 +513,11 @@ def test_a_write_that_was_sent_here_is_applied_for_an_owner_that_is_away() -> No
     assert desk.kept[hint_key(owners[0], THEIRS)] is not None
 
 
-# ---- writes sent on -----------------------------------------------------------------------------
+# ---- forwarded writes ----------------------------------------------------------------------------
 
 
 def passing_on() -> tuple[Desk, NodeNumber, NodeNumber]:
-    """Return a desk whose write is sent on and unanswered: to whom, and who is asked next."""
+    """Forward a write to a node that becomes suspect. Return the coordinator and both targets."""
     desk = Desk(THEIRS)
     desk.put()
     [first] = desk.passed_on
@@ -526,23 +530,21 @@ def not_applied() -> Failure:
     return Failure(101, ErrorCode.UNAVAILABLE, Outcome.NOT_APPLIED, "too few", 0, ())
 
 
-def test_a_write_goes_to_an_owner_that_is_healthy_before_one_that_is_suspected() -> None:
+def test_write_is_forwarded_to_a_healthy_replica_before_a_suspect_one() -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, silent=owners[:2])
     desk.put()
     assert list(desk.passed_on) == owners[2:]
 
 
-def test_a_write_that_was_sent_on_to_one_that_falls_silent_is_sent_to_another_under_one_id() -> (
-    None
-):
+def test_write_is_forwarded_again_with_the_same_id_if_its_target_becomes_suspect() -> None:
     desk, first, second = passing_on()
     assert first != second
     assert {first, second} <= {*desk.owners}
     assert desk.passed_on == {second: 101}
 
 
-def test_whichever_owner_has_the_result_first_gives_it() -> None:
+def test_first_result_from_either_forwarding_target_completes_the_write() -> None:
     for place in (0, 1):
         desk, *asked = passing_on()
         desk.forwarded(asked[place], PutResult(101, b"c", (asked[place],), 0))
@@ -550,7 +552,7 @@ def test_whichever_owner_has_the_result_first_gives_it() -> None:
         assert desk.desk.in_flight == 0
 
 
-def test_one_that_says_not_applied_decides_nothing_while_another_may_apply_it() -> None:
+def test_not_applied_from_one_target_is_not_final_while_another_may_apply_the_write() -> None:
     desk, first, second = passing_on()
     desk.forwarded(second, not_applied())
     assert desk.answers == []
@@ -558,14 +560,14 @@ def test_one_that_says_not_applied_decides_nothing_while_another_may_apply_it() 
     assert desk.acked == (first,)
 
 
-def test_not_applied_is_said_only_when_all_that_were_asked_said_so() -> None:
+def test_forwarded_write_is_not_applied_only_if_all_targets_report_that() -> None:
     desk, first, second = passing_on()
     desk.forwarded(first, not_applied())
     desk.forwarded(second, not_applied())
     assert desk.failure.outcome is Outcome.NOT_APPLIED
 
 
-def test_a_write_may_be_applied_by_one_whose_link_is_gone() -> None:
+def test_forwarded_write_is_uncertain_if_a_disconnected_target_may_have_applied_it() -> None:
     desk, first, second = passing_on()
     desk.lose(first)
     assert desk.answers == []
@@ -574,7 +576,7 @@ def test_a_write_may_be_applied_by_one_whose_link_is_gone() -> None:
     assert desk.failure.message.endswith("stopped responding may have applied it")
 
 
-def test_a_write_is_uncertain_once_the_links_to_all_that_were_asked_are_gone() -> None:
+def test_forwarded_write_is_uncertain_once_all_targets_are_disconnected() -> None:
     desk, first, second = passing_on()
     desk.lose(second)
     assert desk.answers == []
@@ -582,7 +584,7 @@ def test_a_write_is_uncertain_once_the_links_to_all_that_were_asked_are_gone() -
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
-def test_a_write_is_not_sent_on_to_a_suspect_in_the_place_of_another() -> None:
+def test_write_is_forwarded_to_a_fallback_rather_than_another_suspect_replica() -> None:
     desk = Desk(THEIRS)
     desk.put()
     [first] = desk.passed_on
@@ -592,7 +594,7 @@ def test_a_write_is_not_sent_on_to_a_suspect_in_the_place_of_another() -> None:
     assert stand_in not in desk.owners
 
 
-def test_a_strict_write_is_sent_on_to_nobody_when_all_owners_are_suspected() -> None:
+def test_strict_write_is_not_forwarded_again_if_all_replicas_are_suspect() -> None:
     desk = Desk(THEIRS)
     desk.put(keyspace=STRICT)
     [first] = desk.passed_on
@@ -601,7 +603,7 @@ def test_a_strict_write_is_sent_on_to_nobody_when_all_owners_are_suspected() -> 
     assert desk.passed_on == {}
 
 
-def test_an_owner_that_cannot_apply_a_write_itself_never_sends_it_on_to_itself() -> None:
+def test_replica_that_cannot_apply_a_write_never_forwards_it_to_itself() -> None:
     desk = Desk()
     desk.replica.refuses = Status.REFUSED_FULL
     desk.put()
@@ -610,7 +612,7 @@ def test_an_owner_that_cannot_apply_a_write_itself_never_sends_it_on_to_itself()
     assert list(desk.passed_on) == [node for node in desk.others if node != first]
 
 
-def test_every_write_sent_on_is_answered_by_its_deadline() -> None:
+def test_forwarded_write_is_answered_by_its_deadline() -> None:
     desk, _, _ = passing_on()
     desk.turn(lambda each: None, 2 * SECOND_US)
     assert desk.answers == []
@@ -619,16 +621,16 @@ def test_every_write_sent_on_is_answered_by_its_deadline() -> None:
     assert desk.desk.in_flight == 0
 
 
-# ---- left to the silent -------------------------------------------------------------------------
+# ---- writes that depend only on suspect nodes ----------------------------------------------------
 
 
 LATE_US = 1_000 * SILENT_MS + 20_000
 TRIO = topology(3)
-"""Nobody is left to stand in."""
+"""A cluster without fallback nodes."""
 
 
 def left_alone(*silent: int) -> Desk:
-    """Return a desk whose write only others at these places can help to w = 2; they are silent."""
+    """Return a coordinator whose write lacks one acknowledgement. The given peers are suspect."""
     desk = Desk(cluster=TRIO)
     desk.put(w=2)
     desk.hear(ME)
@@ -637,7 +639,7 @@ def left_alone(*silent: int) -> Desk:
     return desk
 
 
-def test_a_write_that_only_silent_nodes_can_help_ends_soon_for_others_may_reach_more() -> None:
+def test_write_that_depends_only_on_suspect_nodes_fails_after_a_short_grace_period() -> None:
     desk = left_alone(0, 1)
     desk.turn(lambda _: None, LATE_US // 2)
     assert desk.answers == []
@@ -650,7 +652,7 @@ def test_a_write_that_only_silent_nodes_can_help_ends_soon_for_others_may_reach_
     assert desk.desk.in_flight == 0
 
 
-def test_who_falls_silent_once_more_within_that_moment_does_not_prolong_it() -> None:
+def test_renewed_suspicion_does_not_extend_the_grace_period() -> None:
     desk = left_alone(0, 1)
     for act in (desk.desk.on_peer_heard, desk.desk.on_peer_silent):
         desk.turn(lambda _, act=act: act(desk.others[1]), LATE_US // 2)  # type: ignore[misc]
@@ -658,27 +660,27 @@ def test_who_falls_silent_once_more_within_that_moment_does_not_prolong_it() -> 
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
-def test_a_silent_node_that_acknowledges_within_that_moment_counts() -> None:
+def test_suspect_node_that_acknowledges_within_the_grace_period_counts() -> None:
     desk = left_alone(0, 1)
     desk.hear(desk.others[1])
     assert desk.acked == (ME, desk.others[1])
 
 
-def test_while_one_is_left_that_is_not_silent_a_write_goes_on() -> None:
+def test_write_keeps_waiting_while_one_replica_is_not_suspect() -> None:
     desk = left_alone(0)
     desk.turn(lambda _: None, LATE_US)
     assert desk.answers == []
     assert desk.desk.in_flight == 1
 
 
-def test_a_write_is_left_to_the_silent_also_when_the_last_other_is_lost() -> None:
+def test_grace_period_starts_when_the_last_healthy_replica_goes_down() -> None:
     desk = left_alone(0)
     desk.lose(desk.others[1])
     desk.turn(lambda _: None, LATE_US)
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
-def test_a_write_begun_where_all_others_are_silent_is_left_to_them_from_the_start() -> None:
+def test_grace_period_starts_immediately_if_all_other_replicas_are_already_suspect() -> None:
     desk = Desk(cluster=TRIO, silent=(2, 3))
     desk.put(w=2)
     desk.hear(ME)
@@ -686,7 +688,7 @@ def test_a_write_begun_where_all_others_are_silent_is_left_to_them_from_the_star
     assert desk.failure.outcome is Outcome.UNCERTAIN
 
 
-def test_with_stand_ins_no_write_is_left_to_the_silent() -> None:
+def test_write_with_healthy_fallbacks_does_not_fail_early() -> None:
     desk = Desk()
     desk.put(w=2)
     desk.hear(ME)
@@ -697,7 +699,7 @@ def test_with_stand_ins_no_write_is_left_to_the_silent() -> None:
 
 
 @pytest.mark.parametrize("is_known_before", [True, False])
-def test_a_write_that_was_sent_on_to_silent_nodes_alone_ends_soon(*, is_known_before: bool) -> None:
+def test_write_forwarded_only_to_suspect_nodes_fails_early(*, is_known_before: bool) -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, away=owners[1:], silent=owners[:1] if is_known_before else ())
     desk.put(keyspace=STRICT, w=1)
@@ -712,7 +714,7 @@ def test_a_write_that_was_sent_on_to_silent_nodes_alone_ends_soon(*, is_known_be
     assert desk.desk.in_flight == 0
 
 
-def test_a_write_that_was_sent_on_is_not_left_to_the_silent_while_another_may_answer() -> None:
+def test_forwarded_write_does_not_fail_early_while_a_healthy_target_may_answer() -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, away=owners[2:])
     desk.put(keyspace=STRICT, w=1)
@@ -725,7 +727,7 @@ def test_a_write_that_was_sent_on_is_not_left_to_the_silent_while_another_may_an
     assert desk.desk.in_flight == 1
 
 
-def test_a_write_that_was_sent_on_waits_for_one_that_is_heard_again() -> None:
+def test_forwarded_write_keeps_waiting_if_its_target_responds_again() -> None:
     owners = ring(THEIRS)[:3]
     desk = Desk(THEIRS, away=owners[1:])
     desk.put(keyspace=STRICT, w=1)
@@ -738,7 +740,7 @@ def test_a_write_that_was_sent_on_waits_for_one_that_is_heard_again() -> None:
 # ---- time ---------------------------------------------------------------------------------------
 
 
-def test_a_write_that_is_woken_before_its_deadline_asks_to_be_woken_again() -> None:
+def test_write_woken_before_its_deadline_schedules_another_wakeup() -> None:
     desk, out = Desk(), Outbox()
     ops = Operations(desk.replica, first_id=100)
     writes = PutCoordinator(
@@ -758,7 +760,7 @@ def test_a_write_that_is_woken_before_its_deadline_asks_to_be_woken_again() -> N
     assert at(2 * SECOND_US) < due <= op.request.deadline_us
 
 
-def test_a_write_that_too_few_could_hold_is_not_kept_here_in_an_owners_place() -> None:
+def test_no_hint_is_stored_for_a_write_that_cannot_reach_w() -> None:
     desk = Desk(THEIRS, away=range(2, 7))
     desk.put(w=2)
     assert desk.failure.message == "write quorum not met: 1 of 2 required replicas are reachable"
@@ -766,7 +768,7 @@ def test_a_write_that_too_few_could_hold_is_not_kept_here_in_an_owners_place() -
     assert not any(desk.kept.values())
 
 
-def test_one_sibling_too_many_is_refused_by_a_stand_in_with_what_to_do() -> None:
+def test_fallback_refuses_a_write_beyond_the_sibling_limit_with_advice() -> None:
     desk = Desk(THEIRS, away=ring(THEIRS)[:3])
     for count in range(SIBLINGS_MAX):
         desk.put(write_id=b"%016d" % count, is_explicit=True)
@@ -778,7 +780,7 @@ def test_one_sibling_too_many_is_refused_by_a_stand_in_with_what_to_do() -> None
     assert desk.kept == kept
 
 
-def test_a_strict_write_whose_owners_are_all_suspected_is_sent_on_to_one_of_them() -> None:
+def test_strict_write_is_forwarded_to_a_suspect_replica_if_all_are_suspect() -> None:
     desk = Desk(THEIRS, silent=ring(THEIRS)[:3])
     desk.put(keyspace=STRICT)
     assert list(desk.passed_on) == desk.owners[:1]

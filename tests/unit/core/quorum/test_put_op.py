@@ -1,4 +1,4 @@
-"""One write: when it is ok, when it is uncertain, and what its writer may say that it has seen."""
+"""Tests for one write: when it succeeds or is uncertain, and which context it returns."""
 
 from __future__ import annotations
 
@@ -57,23 +57,23 @@ def failed(answer: Failure | PutResult | None) -> Failure:
 # ---- three outcomes -----------------------------------------------------------------------------
 
 
-def test_ok_comes_with_the_wth_owner_and_names_those_that_hold_it() -> None:
+def test_write_succeeds_at_w_acknowledgements_and_lists_the_replicas() -> None:
     op = write(w=2)
     assert op.on_ack(1, None, at(10)) is None
     assert op.on_ack(3, None, at(20)) == PutResult(8, b"", (1, 3), 0)
 
 
-def test_w_of_one_is_ok_at_the_first_owner() -> None:
+def test_write_with_w_of_one_succeeds_at_the_first_acknowledgement() -> None:
     assert write(w=1).on_ack(2, None, at(10)) == PutResult(8, b"", (2,), 0)
 
 
-def test_an_owner_counts_once() -> None:
+def test_duplicate_acknowledgement_counts_once() -> None:
     op = write(w=2)
     assert op.on_ack(1, None, at(10)) is None
     assert op.on_ack(1, None, at(20)) is None
 
 
-def test_an_owner_that_is_back_counts_once_it_has_acknowledged_anew() -> None:
+def test_reconnected_replica_counts_only_after_acknowledging_again() -> None:
     op = write(w=3)
     op.on_ack(1, None, at(10))
     op.on_ack(2, None, at(10))
@@ -84,7 +84,7 @@ def test_an_owner_that_is_back_counts_once_it_has_acknowledged_anew() -> None:
     assert op.on_ack(2, None, at(30)) == PutResult(8, b"", (1, 3, 2), 0)
 
 
-def test_a_coordinator_counts_once_it_holds_durably_what_an_owner_brought_back() -> None:
+def test_coordinator_counts_only_once_returned_state_is_durably_merged() -> None:
     op = write(w=2)
     op.expect_merge(1)
     assert op.on_ack(2, None, at(10)) is None
@@ -92,14 +92,14 @@ def test_a_coordinator_counts_once_it_holds_durably_what_an_owner_brought_back()
     assert op.on_merged() == PutResult(8, b"", (2, 1), 0)
 
 
-def test_owners_enough_without_the_coordinator_wait_for_no_merge() -> None:
+def test_write_does_not_wait_for_the_local_merge_if_w_other_replicas_acknowledge() -> None:
     op = write(w=2)
     op.expect_merge(1)
     assert op.on_ack(2, None, at(10)) is None
     assert op.on_ack(3, None, at(20)) == PutResult(8, b"", (2, 3), 0)
 
 
-def test_who_does_not_own_the_key_does_not_count() -> None:
+def test_responses_from_non_replicas_do_not_count() -> None:
     op = write(w=1)
     assert op.on_ack(9, None, at(10)) is None
     assert op.on_failure(9, "unreached", at(10)) is None
@@ -123,7 +123,7 @@ def test_a_write_is_uncertain_as_soon_as_w_is_out_of_reach() -> None:
     )
 
 
-def test_a_deadline_leaves_a_write_uncertain_and_says_who_is_pending() -> None:
+def test_write_is_uncertain_at_its_deadline_and_lists_the_unanswered_replicas() -> None:
     op = write(w=2)
     op.on_ack(1, None, at(10))
     failure = op.on_deadline(at(5_000))
@@ -137,7 +137,7 @@ def test_a_deadline_leaves_a_write_uncertain_and_says_who_is_pending() -> None:
     )
 
 
-def test_no_failure_is_ever_called_not_applied() -> None:
+def test_started_write_never_fails_as_not_applied() -> None:
     op = write(w=3)
     assert failed(op.on_failure(2, "unreached", at(1))).outcome is Outcome.UNCERTAIN
     assert op.on_deadline(Instant(NOW)).outcome is Outcome.UNCERTAIN
@@ -158,52 +158,52 @@ def test_a_failure_after_the_acknowledgement_is_ignored() -> None:
     assert op.on_failure(1, "unreached", at(2)) is None
 
 
-def test_an_owner_is_awaited_until_it_answered_or_failed() -> None:
+def test_replica_is_awaited_until_it_answers_or_fails() -> None:
     op = write()
     op.on_ack(1, None, at(1))
     op.on_failure(2, "unreached", at(1))
     assert [op.is_awaiting(node) for node in OWNERS] == [False, False, True]
 
 
-# ---- what the writer has seen -------------------------------------------------------------------
+# ---- the returned context ------------------------------------------------------------------------
 
 
-def test_a_writer_has_seen_what_its_write_superseded_at_its_coordinator() -> None:
+def test_result_context_covers_versions_superseded_on_the_coordinator() -> None:
     op = write(state=record(MINE, seen=context("a1", "b4")))
     assert op.result_context() == context("a1", "b4")
 
 
-def test_a_writer_has_seen_what_its_write_superseded_at_other_owners() -> None:
+def test_result_context_covers_versions_superseded_on_other_replicas() -> None:
     op = write(state=record(MINE, seen=context("a1", "b4")))
     op.on_ack(2, record(MINE, seen=context("a1", "b2", "c7")), at(1))
     assert op.result_context() == context("a1", "b4", "c7")
 
 
-def test_a_writer_has_not_seen_a_sibling_that_survives_beside_its_write() -> None:
+def test_result_context_excludes_a_surviving_sibling() -> None:
     op = write(state=record(MINE, version("b4", ms=9)), seen=context("c2"))
     assert op.result_context() == Context({3: 2}, context(single=("a1",)).dots)
 
 
-def test_a_writer_has_seen_every_attempt_of_its_own_that_is_held() -> None:
+def test_result_context_covers_every_stored_attempt_of_the_write() -> None:
     earlier = version("b4", ms=5, write_id=MINE.write_id)
     op = write(w=2)
     op.on_ack(2, record(MINE, earlier), at(10))
     assert op.result_context() == context(single=("a1", "b4"))
 
 
-def test_a_sibling_at_another_owner_is_not_seen_either() -> None:
+def test_result_context_excludes_a_sibling_on_another_replica() -> None:
     op = write()
     op.on_ack(2, record(MINE, version("b4", ms=9)), at(1))
     assert op.result_context() == context(single=("a1",))
 
 
-def test_a_write_that_was_superseded_elsewhere_does_not_claim_what_superseded_it() -> None:
+def test_result_context_excludes_the_version_that_superseded_the_write() -> None:
     op = write()
     op.on_ack(2, record(version("b4", ms=9), seen=context("a1", "b4")), at(1))
     assert op.result_context() == context(single=("a1",))
 
 
-def test_a_writer_that_never_sees_its_sibling_is_told_of_its_latest_writes_alone() -> None:
+def test_result_context_keeps_only_the_latest_dots_while_a_sibling_stays_unseen() -> None:
     seen = context()
     for number in range(1, 2 * CONTEXT_ENTRIES_MAX):
         op = write(state=record(MINE, version("b4", ms=9)), seen=seen)
@@ -214,7 +214,7 @@ def test_a_writer_that_never_sees_its_sibling_is_told_of_its_latest_writes_alone
     assert not covers(seen, dot("b4"))
 
 
-def test_contexts_of_all_who_acknowledge_are_no_longer_together_than_one_may_be() -> None:
+def test_merged_result_context_stays_within_the_size_limit() -> None:
     mine = record(MINE, seen=Context(dict.fromkeys(range(1, CONTEXT_ENTRIES_MAX), 1)))
     theirs = record(MINE, seen=Context(dict.fromkeys(range(200, 700), 1)))
     op = write(state=mine)
@@ -223,28 +223,28 @@ def test_contexts_of_all_who_acknowledge_are_no_longer_together_than_one_may_be(
     assert covers(op.result_context(), MINE.dot)
 
 
-# ---- rivals -------------------------------------------------------------------------------------
+# ---- newer concurrent versions -------------------------------------------------------------------
 
 
-def test_a_newer_rival_at_the_coordinator_comes_back_with_the_result() -> None:
+def test_result_reports_the_timestamp_of_a_newer_sibling_on_the_coordinator() -> None:
     op = write(w=1, state=record(MINE, version("b4", ms=9)))
     assert op.on_ack(1, None, at(1)) == PutResult(8, b"", (1,), stamp(9))
 
 
-def test_the_newest_rival_of_all_owners_comes_back() -> None:
+def test_result_reports_the_newest_sibling_timestamp_of_all_replicas() -> None:
     op = write(w=2, state=record(MINE, version("b4", ms=6)))
     op.on_ack(1, None, at(1))
     result = op.on_ack(2, record(MINE, version("c1", ms=8)), at(2))
     assert result == PutResult(8, b"", (1, 2), stamp(8))
 
 
-def test_an_older_sibling_and_a_duplicate_are_no_rivals() -> None:
+def test_older_sibling_and_duplicate_are_not_reported_as_newer() -> None:
     duplicate = version("b1", ms=5, write_id=write_id("a1"))
     op = write(w=1, state=record(MINE, duplicate, version("c1", ms=4)))
     assert op.on_ack(1, None, at(1)) == PutResult(8, b"", (1,), 0)
 
 
-def test_an_explicit_write_has_no_rivals_since_it_asked_to_stand_beside_them() -> None:
+def test_explicit_write_does_not_report_newer_siblings() -> None:
     mine = version("a1", ms=5, is_explicit=True)
     state = record(mine, version("b4", ms=9))
     op = PutOp(
@@ -260,10 +260,10 @@ def test_an_explicit_write_has_no_rivals_since_it_asked_to_stand_beside_them() -
     assert op.on_ack(1, None, at(1)) == PutResult(8, b"", (1,), 0)
 
 
-# ---- what owners bring back ---------------------------------------------------------------------
+# ---- state that replicas return ------------------------------------------------------------------
 
 
-def test_all_that_was_brought_back_must_be_merged() -> None:
+def test_write_waits_until_all_returned_states_are_merged() -> None:
     op = write(w=3)
     for node in (1, 2, 3):
         op.expect_merge(1)
@@ -274,8 +274,7 @@ def test_all_that_was_brought_back_must_be_merged() -> None:
 
 
 def replaced(**request: Any) -> PutOp:
-    """Return a retry of a write that was superseded before it came: the coordinator spreads what
-    replaced it."""
+    """Return a retry of an already superseded write, which replicates the newer version."""
     newer = record(version("b4", ms=9), seen=context("a1", "b4"))
     return PutOp(
         put(w=2, **request),
@@ -289,24 +288,24 @@ def replaced(**request: Any) -> PutOp:
     )
 
 
-def test_a_retry_of_what_was_superseded_has_seen_no_more_than_it_came_with() -> None:
+def test_retry_of_a_superseded_write_returns_only_its_original_context() -> None:
     op = replaced(seen=context("c2"))
     op.on_ack(1, None, at(1))
     op.on_ack(2, record(version("c7", ms=12), seen=context("b4", "c7")), at(2))
     assert op.result_context() == context("c2")
 
 
-def test_a_retry_of_what_was_superseded_has_no_rivals() -> None:
+def test_retry_of_a_superseded_write_reports_no_newer_sibling() -> None:
     op = replaced()
     assert op.on_ack(1, None, at(1)) is None
     result = op.on_ack(2, record(version("c7", ms=12), seen=context("b4", "c7")), at(2))
     assert result == PutResult(8, b"", (1, 2), 0)
 
 
-# ---- rows ---------------------------------------------------------------------------------------
+# ---- joint quorums -------------------------------------------------------------------------------
 
 
-def test_each_row_needs_its_own_number_of_slots() -> None:
+def test_each_quorum_of_a_joint_quorum_needs_its_own_w() -> None:
     rows = (WriteQuorum((1, 2, 3), 2), WriteQuorum((1, 2, 3, 4, 5), 3))
     assert lacking(rows, (1, 2), 2) == 1
     assert lacking(rows, (1, 4, 5), 2) == 1
@@ -315,13 +314,13 @@ def test_each_row_needs_its_own_number_of_slots() -> None:
     assert by_need(rows, (4, 1, 5, 2)) == [1, 2, 4, 5]
 
 
-def test_of_each_actor_the_latest_single_dots_are_kept() -> None:
+def test_trimmed_context_keeps_the_latest_single_dots_of_each_actor() -> None:
     seen = context("c9", single=("a1", "a2", "a3", "b1"))
     assert latest(seen, 4) is seen
     assert latest(seen, 2) == context("c9", single=("a2", "a3", "b1"))
 
 
-def test_a_touch_covers_what_it_made_and_hears_of_a_later_one() -> None:
+def test_touch_context_covers_its_version_and_a_later_timestamp_is_reported() -> None:
     op = write(is_touch=True, timestamp=stamp(7))
     assert covers(op.result_context(), MINE.dot)
     assert op._newer == 0

@@ -1,6 +1,7 @@
-"""One read: whom it asks, when it has heard enough, whom it mends, what it answers.
+"""Tests for one read: the nodes it queries, its quorum, its repairs and its result.
 
-A read is fed events and has its effects recorded by `Effects`; no node, no clock, no store.
+The tests feed events to a read, and `Effects` records its actions. There is no node, clock or
+store.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ RIVAL = record(version("c1", ms=3))
 
 @dataclass
 class Effects(ReadEffects):
-    """Takes down what a read has done for it."""
+    """Records the effects that a read requests."""
 
     asked: list[NodeNumber] = field(default_factory=list)
     mended: dict[NodeNumber, Record] = field(default_factory=dict)
@@ -69,7 +70,7 @@ class Effects(ReadEffects):
     failures: list[Failure] = field(default_factory=list)
     now_ms: int = WALL_MS
     fallbacks: Sequence[NodeNumber] = ()
-    """Stand-ins."""
+    """The fallback nodes."""
     suspects: Sequence[NodeNumber] = ()
     second_row: Sequence[NodeNumber] = ()
     usual_us: int = WIDEN_US
@@ -130,7 +131,7 @@ class Effects(ReadEffects):
 
 
 class Reading:
-    """A started read with its effects, and short words for what happens to it."""
+    """A started read with its effects, and helpers that feed it events."""
 
     def __init__(
         self,
@@ -202,11 +203,11 @@ class Reading:
 # ---- agreement ----------------------------------------------------------------------------------
 
 
-def test_a_read_asks_the_r_nearest_owners() -> None:
+def test_read_queries_the_r_nearest_replicas() -> None:
     assert Reading(owners=(1, 2, 3), reachable=(3, 1, 2)).fx.asked == [3, 1]
 
 
-def test_replies_that_agree_answer_at_once() -> None:
+def test_matching_replies_complete_the_read_immediately() -> None:
     read = Reading()
     read.hear(1, OLD)
     assert read.fx.is_open
@@ -220,7 +221,7 @@ def core(state: Record) -> bytes:
     return core_of(encode(KEY, state))
 
 
-def test_the_core_of_a_record_will_do_where_another_sent_all_of_an_equal_one() -> None:
+def test_metadata_reply_suffices_if_it_matches_a_full_reply() -> None:
     read = Reading()
     read.hear_bytes(2, core(OLD))
     read.hear(1, OLD)
@@ -228,7 +229,7 @@ def test_the_core_of_a_record_will_do_where_another_sent_all_of_an_equal_one() -
     assert (read.fx.asked, read.fx.mended) == ([1, 2], {})
 
 
-def test_a_core_that_is_no_others_is_asked_for_again_with_its_payload() -> None:
+def test_full_record_is_requested_if_a_metadata_reply_matches_no_other() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear_bytes(2, core(NEW))
@@ -239,7 +240,7 @@ def test_a_core_that_is_no_others_is_asked_for_again_with_its_payload() -> None:
     assert read.fx.value == b"b1"
 
 
-def test_where_nobody_sent_all_of_a_record_cores_are_no_answer() -> None:
+def test_metadata_replies_alone_do_not_complete_a_read() -> None:
     read = Reading()
     read.refuse(1)
     read.hear_bytes(2, core(OLD))
@@ -251,7 +252,7 @@ def test_where_nobody_sent_all_of_a_record_cores_are_no_answer() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_votes_are_asked_for_where_a_core_said_nothing_of_them() -> None:
+def test_conflict_requests_full_records_because_metadata_has_no_votes() -> None:
     held = record(version("a1", ms=1), votes=((1, "a1"),))
     rival = record(version("c1", ms=3), votes=((3, "c1"),))
     read = Reading(r=3)
@@ -265,7 +266,7 @@ def test_votes_are_asked_for_where_a_core_said_nothing_of_them() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_siblings_are_asked_for_with_their_votes() -> None:
+def test_siblings_are_fetched_in_full_with_their_votes() -> None:
     both = record(version("a1"), version("c1"), votes=((2, "c1"),))
     read = Reading(keyspace=SIBLINGS)
     read.hear(1, record(version("a1"), version("c1")))
@@ -276,14 +277,14 @@ def test_siblings_are_asked_for_with_their_votes() -> None:
     assert merged.votes == both.votes
 
 
-def test_one_owner_is_enough_for_r_of_one() -> None:
+def test_one_replica_is_enough_for_r_of_one() -> None:
     read = Reading(r=1)
     read.hear(1, OLD)
     assert read.fx.value == b"a1"
     assert read.fx.asked == [1]
 
 
-def test_absence_everywhere_is_an_answer() -> None:
+def test_key_absent_on_r_replicas_is_returned_as_absent() -> None:
     read = Reading()
     read.hear(1, None)
     read.hear(2, None)
@@ -291,7 +292,7 @@ def test_absence_everywhere_is_an_answer() -> None:
     assert read.fx.answers[0][1] == EMPTY
 
 
-def test_votes_that_differ_are_no_reason_to_mend() -> None:
+def test_differing_votes_do_not_trigger_read_repair() -> None:
     read = Reading()
     read.hear(1, record(version("a1"), votes=((1, "a1"),)))
     read.hear(2, record(version("a1"), votes=((1, "a1"), (2, "a1"))))
@@ -299,7 +300,7 @@ def test_votes_that_differ_are_no_reason_to_mend() -> None:
     assert read.fx.mended == {}
 
 
-def test_a_story_has_the_votes_of_all_that_answered() -> None:
+def test_explained_read_includes_the_votes_of_all_replies() -> None:
     read = Reading(explain=True)
     read.hear(1, record(version("a1"), votes=((1, "a1"),)))
     read.hear(2, record(version("a1"), votes=((2, "a1"),)))
@@ -309,7 +310,7 @@ def test_a_story_has_the_votes_of_all_that_answered() -> None:
     assert [vote.owner for vote in read.fx.answers[0][1].votes] == [1, 2, 3]
 
 
-def test_a_story_does_not_wait_for_the_silent_beyond_the_widening() -> None:
+def test_explained_read_stops_waiting_for_a_slow_replica_at_the_hedge_delay() -> None:
     read = Reading(explain=True)
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -318,7 +319,7 @@ def test_a_story_does_not_wait_for_the_silent_beyond_the_widening() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_an_owner_is_heard_once_and_strangers_never() -> None:
+def test_duplicate_replies_and_replies_from_non_replicas_are_ignored() -> None:
     read = Reading()
     read.hear(9, OLD)
     read.hear(1, OLD)
@@ -327,7 +328,7 @@ def test_an_owner_is_heard_once_and_strangers_never() -> None:
     assert list(read.op.replies.answered) == [1]
 
 
-def test_what_comes_after_the_answer_changes_nothing() -> None:
+def test_events_after_the_read_completed_are_ignored() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -339,10 +340,10 @@ def test_what_comes_after_the_answer_changes_nothing() -> None:
     assert 3 not in read.op.replies.answered
 
 
-# ---- descent and repair -------------------------------------------------------------------------
+# ---- read repair ---------------------------------------------------------------------------------
 
 
-def test_a_stale_replier_is_mended_before_the_answer() -> None:
+def test_stale_replica_is_repaired_before_the_read_returns() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -353,14 +354,14 @@ def test_a_stale_replier_is_mended_before_the_answer() -> None:
     assert (read.op.mended, read.op.repair_failed) == ([1], False)
 
 
-def test_an_owner_that_holds_nothing_is_stale_beside_one_that_holds_something() -> None:
+def test_replica_without_the_record_is_repaired() -> None:
     read = Reading()
     read.hear(1, None)
     read.hear(2, OLD)
     assert read.fx.mended == {1: OLD}
 
 
-def test_two_halves_of_the_truth_are_both_mended_with_the_whole() -> None:
+def test_replicas_with_different_siblings_are_both_repaired_with_the_merge() -> None:
     read = Reading(keyspace=SIBLINGS)
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -372,7 +373,7 @@ def test_two_halves_of_the_truth_are_both_mended_with_the_whole() -> None:
     assert read.op.mended == [2, 1]
 
 
-def test_a_repair_that_takes_too_long_lets_the_answer_go_and_says_so() -> None:
+def test_read_returns_and_reports_failure_if_the_repair_times_out() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -382,7 +383,7 @@ def test_a_repair_that_takes_too_long_lets_the_answer_go_and_says_so() -> None:
     assert (read.op.repair_failed, read.op.mended) == (True, [])
 
 
-def test_a_repair_never_outlives_the_deadline() -> None:
+def test_read_waits_for_a_repair_no_longer_than_its_deadline() -> None:
     read = Reading(deadline_us=at(1_000))
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -392,7 +393,7 @@ def test_a_repair_never_outlives_the_deadline() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.REFUSED_FULL, Status.ABSTAINED, Status.REFUSED_LATE])
-def test_a_repair_that_is_refused_lets_the_answer_go_and_says_so(status: Status) -> None:
+def test_read_returns_and_reports_failure_if_the_repair_is_refused(status: Status) -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -401,7 +402,7 @@ def test_a_repair_that_is_refused_lets_the_answer_go_and_says_so(status: Status)
     assert (read.op.repair_failed, read.op.mended) == (True, [])
 
 
-def test_a_repair_whose_link_breaks_lets_the_answer_go_and_says_so() -> None:
+def test_read_returns_and_reports_failure_if_the_repaired_replica_disconnects() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -411,7 +412,7 @@ def test_a_repair_whose_link_breaks_lets_the_answer_go_and_says_so() -> None:
     assert read.op.repair_failed
 
 
-def test_only_what_is_being_mended_can_end_the_wait() -> None:
+def test_only_the_replica_under_repair_can_end_the_repair_wait() -> None:
     read = Reading()
     read.mend(1)
     read.hear(1, OLD)
@@ -422,7 +423,7 @@ def test_only_what_is_being_mended_can_end_the_wait() -> None:
     assert read.fx.is_open
 
 
-def test_an_early_wake_while_mending_waits_on() -> None:
+def test_early_wakeup_during_repair_keeps_waiting() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, NEW)
@@ -431,7 +432,7 @@ def test_an_early_wake_while_mending_waits_on() -> None:
     assert read.fx.wakes[-1] == 10 + REPAIR_US
 
 
-def test_a_join_that_no_replica_could_store_is_answered_unmended() -> None:
+def test_merge_beyond_the_sibling_limit_is_returned_without_repair() -> None:
     half = SIBLINGS_MAX // 2 + 1
     left = record(*(version(f"a{n}") for n in range(1, half + 1)))
     right = record(*(version(f"b{n}") for n in range(1, half + 1)))
@@ -442,7 +443,7 @@ def test_a_join_that_no_replica_could_store_is_answered_unmended() -> None:
     assert (read.fx.mended, read.op.repair_failed) == ({}, True)
 
 
-def test_of_contexts_that_are_too_long_together_the_youngest_lives_are_told() -> None:
+def test_oversized_merged_context_keeps_the_newest_actors() -> None:
     read = Reading()
     for number, first in ((1, 10), (2, 10 + CONTEXT_ENTRIES_MAX // 2)):
         lives = (1, *range(first, first + CONTEXT_ENTRIES_MAX - 1))
@@ -454,7 +455,7 @@ def test_of_contexts_that_are_too_long_together_the_youngest_lives_are_told() ->
     assert covers(told.context, dot("a1"))
 
 
-def test_what_a_mend_brings_back_is_decided_on() -> None:
+def test_result_includes_newer_state_returned_by_a_repair() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, record(version("a1", ms=1), version("d1", b"a1", ms=1)))
@@ -465,7 +466,7 @@ def test_what_a_mend_brings_back_is_decided_on() -> None:
     assert names(read.fx.answers[0][1]) == ["b2"]
 
 
-def test_a_mend_that_brings_back_damage_or_nothing_new_changes_no_answer() -> None:
+def test_damaged_or_stale_repair_response_does_not_change_the_result() -> None:
     for brings in (b"\x01garbage", encode(KEY, OLD)):
         read = Reading()
         read.hear(1, OLD)
@@ -477,7 +478,7 @@ def test_a_mend_that_brings_back_damage_or_nothing_new_changes_no_answer() -> No
 # ---- conflicts ----------------------------------------------------------------------------------
 
 
-def test_concurrent_versions_are_decided_only_after_all_owners_were_asked() -> None:
+def test_conflict_is_decided_only_after_all_replicas_are_queried() -> None:
     read = Reading()
     read.hear(1, record(version("a1", ms=1), votes=((1, "a1"),)))
     read.hear(2, record(version("c1", ms=3), votes=((2, "c1"),)))
@@ -490,7 +491,7 @@ def test_concurrent_versions_are_decided_only_after_all_owners_were_asked() -> N
     assert read.fx.decision.confidence is Confidence.VOTED
 
 
-def test_a_conflict_among_replies_of_all_owners_is_decided_at_once() -> None:
+def test_conflict_is_decided_immediately_if_all_replicas_have_replied() -> None:
     read = Reading(r=3)
     for node, state in ((1, OLD), (2, RIVAL), (3, OLD)):
         read.hear(node, state)
@@ -513,7 +514,7 @@ def test_the_winner_does_not_depend_on_the_order_of_replies(order: tuple[int, ..
     assert read.fx.decision.rule == "most votes: 2 to 1"
 
 
-def test_a_conflict_with_a_silent_owner_is_answered_provisionally_in_time() -> None:
+def test_conflict_result_is_provisional_if_a_replica_does_not_reply_in_time() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -531,7 +532,7 @@ def test_a_conflict_waits_no_longer_than_the_deadline() -> None:
     assert read.fx.wakes[-1] == 1_000
 
 
-def test_a_conflict_is_decided_when_the_last_silent_owner_is_lost() -> None:
+def test_conflict_is_decided_when_the_last_awaited_replica_goes_down() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -542,7 +543,7 @@ def test_a_conflict_is_decided_when_the_last_silent_owner_is_lost() -> None:
     assert read.fx.decision.confidence is Confidence.PROVISIONAL
 
 
-def test_a_conflict_is_decided_when_the_last_silent_owner_abstains() -> None:
+def test_conflict_is_decided_when_the_last_awaited_replica_abstains() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -550,7 +551,7 @@ def test_a_conflict_is_decided_when_the_last_silent_owner_abstains() -> None:
     assert read.op.phase is Phase.MENDING
 
 
-def test_a_vote_goes_on_while_an_owner_is_silent() -> None:
+def test_vote_continues_while_a_replica_has_not_replied() -> None:
     read = Reading(owners=(1, 2, 3, 4))
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -558,7 +559,7 @@ def test_a_vote_goes_on_while_an_owner_is_silent() -> None:
     assert read.op.phase is Phase.VOTING
 
 
-def test_an_owner_that_is_unproven_is_unheard_in_a_vote() -> None:
+def test_unproven_replica_leaves_a_vote_provisional() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -569,7 +570,7 @@ def test_an_owner_that_is_unproven_is_unheard_in_a_vote() -> None:
 
 
 @pytest.mark.parametrize("keyspace", [NEWEST, SIBLINGS])
-def test_only_majority_asks_all_owners_in_a_conflict(keyspace: object) -> None:
+def test_conflict_queries_all_replicas_only_with_majority_resolution(keyspace: object) -> None:
     read = Reading(keyspace=keyspace)
     read.hear(1, OLD)
     read.hear(2, RIVAL)
@@ -577,7 +578,7 @@ def test_only_majority_asks_all_owners_in_a_conflict(keyspace: object) -> None:
     assert read.op.phase is Phase.MENDING
 
 
-def test_expiry_is_judged_once_though_it_comes_while_the_vote_goes_on() -> None:
+def test_version_that_expires_during_the_vote_is_still_treated_as_live() -> None:
     read = Reading()
     read.hear(1, record(tombstone("a1", ms=1)))
     read.hear(2, record(version("c1", ms=3, expires_ms=WALL_MS + 1)))
@@ -590,10 +591,10 @@ def test_expiry_is_judged_once_though_it_comes_while_the_vote_goes_on() -> None:
     assert read.fx.value == b"c1"
 
 
-# ---- damage, abstention, proof ------------------------------------------------------------------
+# ---- damaged, abstaining and unproven replicas ---------------------------------------------------
 
 
-def test_an_owner_that_abstains_is_replaced() -> None:
+def test_another_replica_is_queried_if_one_abstains() -> None:
     read = Reading()
     read.refuse(1)
     assert read.fx.asked == [1, 2, 3]
@@ -625,14 +626,14 @@ def test_a_read_fails_as_soon_as_r_is_out_of_reach() -> None:
 
 
 @pytest.mark.parametrize("status", [Status.REFUSED_LATE, Status.REFUSED_LOAD])
-def test_owners_that_are_late_or_loaded_are_not_called_damaged(status: Status) -> None:
+def test_late_or_overloaded_replicas_are_not_reported_as_corrupt(status: Status) -> None:
     read = Reading()
     read.refuse(1, status)
     read.refuse(2, status)
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
 
 
-def test_an_unproven_owner_does_not_count_but_what_it_holds_does() -> None:
+def test_unproven_replica_does_not_count_towards_r_but_its_record_is_merged() -> None:
     read = Reading()
     read.hear(1, NEW, status=Status.UNPROVEN)
     assert read.fx.asked == [1, 2, 3]
@@ -642,7 +643,7 @@ def test_an_unproven_owner_does_not_count_but_what_it_holds_does() -> None:
     assert read.fx.mended == {2: NEW, 3: NEW}
 
 
-def test_unproven_owners_alone_cannot_answer() -> None:
+def test_read_fails_if_all_replicas_are_unproven() -> None:
     read = Reading()
     for node in (1, 2, 3):
         read.hear(node, OLD, status=Status.UNPROVEN)
@@ -666,7 +667,7 @@ def test_a_damaged_reply_counts_as_an_abstention(cut: int | None, order: tuple[i
     assert read.fx.value == b"b1"
 
 
-def test_damage_everywhere_is_reported_as_such() -> None:
+def test_damage_on_all_replicas_is_reported_as_corrupt_data() -> None:
     read = Reading()
     for node in (1, 2, 3):
         read.hear_bytes(node, b"\x01\x02")
@@ -685,10 +686,10 @@ def test_a_reply_found_damaged_at_the_end_of_a_vote_does_not_leave_it_waiting() 
     assert read.fx.decision.rule.endswith("2 of 4 owners unheard")
 
 
-# ---- reach --------------------------------------------------------------------------------------
+# ---- reachability --------------------------------------------------------------------------------
 
 
-def test_too_few_reachable_owners_fail_at_once() -> None:
+def test_read_fails_immediately_if_too_few_replicas_are_reachable() -> None:
     read = Reading(reachable=(3,))
     assert read.fx.asked == []
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
@@ -700,13 +701,13 @@ def test_too_few_reachable_owners_fail_at_once() -> None:
     assert answers == {1: "unreached", 2: "unreached", 3: "pending"}
 
 
-def test_an_owner_that_is_lost_is_replaced() -> None:
+def test_another_replica_is_queried_if_one_goes_down() -> None:
     read = Reading()
     read.lose(2)
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_an_owner_that_is_lost_before_it_is_asked_never_is() -> None:
+def test_replica_that_goes_down_before_being_queried_is_never_queried() -> None:
     read = Reading()
     assert read.op.is_awaiting(3)
     read.lose(3)
@@ -720,7 +721,7 @@ def test_an_owner_that_is_lost_before_it_is_asked_never_is() -> None:
     )
 
 
-def test_losing_an_owner_twice_or_after_its_reply_changes_nothing() -> None:
+def test_losing_a_replica_twice_or_after_its_reply_changes_nothing() -> None:
     read = Reading()
     read.hear(1, OLD)
     read.lose(1)
@@ -730,7 +731,7 @@ def test_losing_an_owner_twice_or_after_its_reply_changes_nothing() -> None:
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_a_reply_from_an_owner_taken_for_lost_counts() -> None:
+def test_reply_from_a_replica_considered_down_counts() -> None:
     read = Reading()
     read.lose(1)
     read.hear(1, OLD)
@@ -742,7 +743,7 @@ def test_a_reply_from_an_owner_taken_for_lost_counts() -> None:
 # ---- time ---------------------------------------------------------------------------------------
 
 
-def test_owners_that_are_later_than_usual_are_not_waited_for() -> None:
+def test_read_is_hedged_if_a_replica_is_slower_than_usual() -> None:
     read = Reading(usual_us=7_000)
     assert read.fx.wakes == [7_000]
     read.wake(7_000)
@@ -753,7 +754,7 @@ def test_owners_that_are_later_than_usual_are_not_waited_for() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_one_more_owner_is_asked_at_a_time() -> None:
+def test_read_is_hedged_to_one_more_replica_at_a_time() -> None:
     read = Reading(owners=(1, 2, 3, 4), usual_us=7_000)
     read.wake(7_000)
     assert read.fx.asked == [1, 2, 3]
@@ -762,7 +763,7 @@ def test_one_more_owner_is_asked_at_a_time() -> None:
     assert read.fx.asked == [1, 2, 3, 4]
 
 
-def test_an_owner_that_cannot_be_paid_for_is_asked_when_it_can() -> None:
+def test_hedge_is_postponed_until_the_budget_allows_it() -> None:
     read = Reading(usual_us=7_000, budget=0)
     read.wake(7_000)
     assert read.fx.asked == [1, 2]
@@ -772,30 +773,30 @@ def test_an_owner_that_cannot_be_paid_for_is_asked_when_it_can() -> None:
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_nothing_is_spent_when_there_is_nobody_to_ask() -> None:
+def test_no_hedge_budget_is_spent_if_no_replica_is_left() -> None:
     read = Reading(usual_us=7_000, budget=5, r=3)
     read.wake(7_000)
     assert (read.fx.asked, read.fx.budget) == ([1, 2, 3], 5)
 
 
-def test_nothing_is_spent_on_a_silent_owner() -> None:
+def test_no_hedge_budget_is_spent_on_a_suspect_replica() -> None:
     read = Reading(usual_us=7_000, budget=5, suspects=(3,))
     read.wake(7_000)
     assert (read.fx.asked, read.fx.budget) == ([1, 2], 5)
 
 
-def test_an_early_wake_waits_on() -> None:
+def test_wakeup_before_the_hedge_delay_keeps_waiting() -> None:
     read = Reading()
     read.wake(WIDEN_US - 1)
     assert read.fx.asked == [1, 2]
     assert read.fx.wakes == [WIDEN_US, WIDEN_US]
 
 
-def test_a_deadline_nearer_than_widening_is_the_first_wake() -> None:
+def test_deadline_before_the_hedge_delay_is_the_first_wakeup() -> None:
     assert Reading(deadline_us=at(20)).fx.wakes == [20]
 
 
-def test_the_deadline_fails_a_read_and_tells_who_answered_what() -> None:
+def test_read_times_out_at_its_deadline_and_lists_each_replicas_response() -> None:
     read = Reading()
     read.hear(1, None, after_us=30)
     read.wake(WIDEN_US)
@@ -816,7 +817,7 @@ def test_the_deadline_fails_a_read_and_tells_who_answered_what() -> None:
 # ---- sessions -----------------------------------------------------------------------------------
 
 
-def test_a_session_read_keeps_asking_until_it_covers_what_was_seen() -> None:
+def test_session_read_queries_more_replicas_until_its_context_is_covered() -> None:
     read = Reading(seen=context("b1"))
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -826,7 +827,7 @@ def test_a_session_read_keeps_asking_until_it_covers_what_was_seen() -> None:
     assert read.fx.mended == {1: NEW, 2: NEW}
 
 
-def test_a_session_read_fails_when_no_owner_has_what_was_seen() -> None:
+def test_session_read_fails_if_no_replica_covers_its_context() -> None:
     read = Reading(seen=context(single=("b1",)))
     for node in (1, 2, 3, 1, 2, 3):
         read.hear(node, OLD)
@@ -836,7 +837,7 @@ def test_a_session_read_fails_when_no_owner_has_what_was_seen() -> None:
     )
 
 
-def test_a_session_read_fails_at_the_deadline_for_want_of_what_was_seen() -> None:
+def test_session_read_is_unavailable_if_its_context_is_uncovered_at_the_deadline() -> None:
     read = Reading(seen=context("b1"))
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -845,7 +846,7 @@ def test_a_session_read_fails_at_the_deadline_for_want_of_what_was_seen() -> Non
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
 
 
-def test_a_session_is_not_answered_with_absence_of_what_it_wrote() -> None:
+def test_session_read_does_not_return_absent_for_its_own_write() -> None:
     read = Reading(seen=context("a1"))
     read.hear(1, None)
     read.hear(2, None)
@@ -854,7 +855,7 @@ def test_a_session_is_not_answered_with_absence_of_what_it_wrote() -> None:
     assert read.fx.mended == {1: OLD, 2: OLD}
 
 
-def test_a_watermark_is_covered_by_one_owner_that_has_passed_it() -> None:
+def test_watermark_is_covered_if_one_replica_has_passed_it() -> None:
     read = Reading(watermark=bytes(16))
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -863,14 +864,14 @@ def test_a_watermark_is_covered_by_one_owner_that_has_passed_it() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_a_session_that_is_covered_is_answered_at_once() -> None:
+def test_covered_session_read_completes_immediately() -> None:
     read = Reading(seen=context("a1"))
     read.hear(1, NEW)
     read.hear(2, NEW)
     assert read.fx.value == b"b1"
 
 
-def test_a_session_with_a_context_and_a_watermark_wants_both_covered() -> None:
+def test_session_read_needs_both_its_context_and_its_watermark_covered() -> None:
     read = Reading(seen=context("a1"), watermark=bytes(16))
     read.hear(1, NEW)
     read.hear(2, NEW)
@@ -878,17 +879,17 @@ def test_a_session_with_a_context_and_a_watermark_wants_both_covered() -> None:
     assert read.op.silent() == [3]
 
 
-def test_those_asked_and_not_yet_heard_are_silent() -> None:
+def test_silent_lists_the_queried_nodes_that_have_not_replied() -> None:
     read = Reading()
     assert read.op.silent() == [1, 2]
     read.hear(1, OLD)
     assert read.op.silent() == [2]
 
 
-# ---- explained ----------------------------------------------------------------------------------
+# ---- explained reads -----------------------------------------------------------------------------
 
 
-def test_a_read_to_be_explained_asks_every_owner_and_waits_for_all() -> None:
+def test_explained_read_queries_and_waits_for_all_replicas() -> None:
     read = Reading(explain=True)
     assert read.fx.asked == [1, 2, 3]
     read.hear(1, OLD)
@@ -898,7 +899,7 @@ def test_a_read_to_be_explained_asks_every_owner_and_waits_for_all() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_an_explanation_waits_for_the_silent_no_longer_than_the_widening() -> None:
+def test_explained_read_returns_at_the_hedge_delay_without_the_last_reply() -> None:
     read = Reading(explain=True)
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -906,7 +907,7 @@ def test_an_explanation_waits_for_the_silent_no_longer_than_the_widening() -> No
     assert read.fx.value == b"a1"
 
 
-def test_a_story_with_a_damaged_reply_mends_only_those_that_were_heard() -> None:
+def test_explained_read_does_not_repair_a_replica_whose_reply_was_damaged() -> None:
     read = Reading(explain=True)
     read.hear(1, OLD)
     read.hear_bytes(2, encode(KEY, OLD)[:-1] + b"#")
@@ -915,16 +916,16 @@ def test_a_story_with_a_damaged_reply_mends_only_those_that_were_heard() -> None
     assert read.op.replies.failed[2].startswith("damaged: ")
 
 
-# ---- stand-ins ----------------------------------------------------------------------------------
+# ---- fallbacks -----------------------------------------------------------------------------------
 
 
-def test_stand_ins_are_not_thought_of_while_owners_are_enough() -> None:
+def test_fallbacks_are_not_queried_while_there_are_enough_replicas() -> None:
     read = Reading(stand_ins=(4, 5))
     read.wake(WIDEN_US)
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_stand_ins_are_asked_at_once_where_owners_are_too_few() -> None:
+def test_fallbacks_are_queried_immediately_if_too_few_replicas_are_reachable() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     assert read.fx.asked == [3, 4]
     read.hear(3, OLD)
@@ -933,7 +934,7 @@ def test_stand_ins_are_asked_at_once_where_owners_are_too_few() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_too_few_owners_and_stand_ins_together_fail_at_once() -> None:
+def test_read_fails_immediately_with_too_few_replicas_and_fallbacks() -> None:
     read = Reading(r=3, reachable=(3,), stand_ins=(4,))
     assert read.fx.asked == []
     assert (
@@ -942,7 +943,7 @@ def test_too_few_owners_and_stand_ins_together_fail_at_once() -> None:
     )
 
 
-def test_a_stand_in_that_keeps_nothing_does_not_count_and_another_is_asked() -> None:
+def test_fallback_without_a_hint_does_not_count_and_another_is_queried() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(4, None)
     assert read.fx.asked == [3, 4, 5]
@@ -952,7 +953,7 @@ def test_a_stand_in_that_keeps_nothing_does_not_count_and_another_is_asked() -> 
     assert read.fx.value == b"a1"
 
 
-def test_absence_cannot_be_read_from_stand_ins() -> None:
+def test_fallbacks_cannot_confirm_that_a_key_is_absent() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, None)
     read.hear(4, None)
@@ -964,7 +965,7 @@ def test_absence_cannot_be_read_from_stand_ins() -> None:
     }  # fmt: skip
 
 
-def test_an_answer_that_needed_stand_ins_says_so() -> None:
+def test_result_that_needed_fallbacks_is_marked_in_its_confidence() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, OLD)
     read.hear(4, OLD)
@@ -972,7 +973,7 @@ def test_an_answer_that_needed_stand_ins_says_so() -> None:
     assert read.fx.decision.rule.endswith("fallback nodes completed the quorum")
 
 
-def test_an_answer_that_r_owners_gave_does_not_speak_of_stand_ins() -> None:
+def test_result_from_r_replicas_is_not_marked_as_needing_fallbacks() -> None:
     read = Reading(stand_ins=(4,))
     read.hear(1, OLD)
     read.fall_silent(2)
@@ -982,7 +983,7 @@ def test_an_answer_that_r_owners_gave_does_not_speak_of_stand_ins() -> None:
     assert read.fx.decision.confidence is Confidence.AGREED
 
 
-def test_a_conflict_among_stand_ins_keeps_its_own_confidence() -> None:
+def test_conflict_involving_a_fallback_keeps_provisional_confidence() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, RIVAL)
     read.hear(4, OLD)
@@ -991,7 +992,7 @@ def test_a_conflict_among_stand_ins_keeps_its_own_confidence() -> None:
     assert read.fx.decision.rule.endswith("fallback nodes completed the quorum")
 
 
-def test_an_owner_is_mended_with_what_a_stand_in_keeps_and_never_the_stand_in() -> None:
+def test_replica_is_repaired_from_a_hint_but_the_fallback_is_never_repaired() -> None:
     read = Reading(reachable=(3,), stand_ins=(4, 5))
     read.hear(3, OLD)
     read.hear(4, record(version("b1", ms=2)))
@@ -1000,7 +1001,7 @@ def test_an_owner_is_mended_with_what_a_stand_in_keeps_and_never_the_stand_in() 
     assert read.fx.value == b"b1"
 
 
-def test_an_owner_that_falls_silent_is_replaced_at_once_and_may_still_answer() -> None:
+def test_suspect_replica_is_substituted_immediately_but_its_reply_still_counts() -> None:
     read = Reading(stand_ins=(4,))
     read.fall_silent(1)
     assert read.fx.asked == [1, 2, 3]
@@ -1009,21 +1010,21 @@ def test_an_owner_that_falls_silent_is_replaced_at_once_and_may_still_answer() -
     assert read.fx.value == b"a1"
 
 
-def test_one_that_fell_silent_is_replaced_once() -> None:
+def test_replica_suspected_twice_is_substituted_once() -> None:
     read = Reading(stand_ins=(4, 5))
     read.fall_silent(1)
     read.fall_silent(1)
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_an_owner_that_answered_before_it_fell_silent_is_not_replaced() -> None:
+def test_replica_that_replied_before_becoming_suspect_is_not_substituted() -> None:
     read = Reading(stand_ins=(4,))
     read.hear(1, OLD)
     read.fall_silent(1)
     assert read.fx.asked == [1, 2]
 
 
-def test_when_all_fall_silent_the_read_still_waits_for_them() -> None:
+def test_read_still_accepts_replies_after_all_replicas_become_suspect() -> None:
     read = Reading()
     for node in (1, 2, 3):
         read.fall_silent(node)
@@ -1033,7 +1034,7 @@ def test_when_all_fall_silent_the_read_still_waits_for_them() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_when_only_the_silent_are_left_the_read_ends_soon_for_others_may_reach_more() -> None:
+def test_read_that_depends_only_on_suspect_replicas_fails_early() -> None:
     read = Reading()
     read.hear(1, OLD)
     for node in (2, 3):
@@ -1046,7 +1047,7 @@ def test_when_only_the_silent_are_left_the_read_ends_soon_for_others_may_reach_m
     assert "read quorum not met: 1 of 2 required replicas responded" in failure.message
 
 
-def test_a_read_whose_late_owners_did_answer_asks_for_no_instant_that_is_over() -> None:
+def test_no_wakeup_is_scheduled_in_the_past_after_suspect_replicas_reply() -> None:
     read = Reading(seen=context("z1"))
     for node in (1, 2, 3):
         read.fall_silent(node)
@@ -1057,12 +1058,12 @@ def test_a_read_whose_late_owners_did_answer_asks_for_no_instant_that_is_over() 
     assert read.fx.wakes[-1] > 1_000 * (SILENT_MS + 100)
 
 
-def test_suspects_are_asked_around_at_once() -> None:
+def test_extra_node_is_queried_from_the_start_for_each_suspect_replica() -> None:
     assert Reading(suspects=(1,), stand_ins=(4,)).fx.asked == [1, 2, 3]
     assert Reading(suspects=(1, 2), stand_ins=(4,)).fx.asked == [1, 2, 3, 4]
 
 
-def test_a_suspect_that_is_asked_in_anothers_place_is_not_relied_on() -> None:
+def test_suspect_substitute_is_not_relied_on_for_the_quorum() -> None:
     read = Reading(suspects=(3,), stand_ins=(4,))
     read.hear(1, OLD)
     read.fall_silent(2)
@@ -1074,7 +1075,7 @@ def test_a_suspect_that_is_asked_in_anothers_place_is_not_relied_on() -> None:
     assert "read quorum not met: 1 of 2 required replicas responded" in read.fx.failure.message
 
 
-def test_a_suspect_that_answers_after_all_counts() -> None:
+def test_reply_from_a_suspect_substitute_counts() -> None:
     read = Reading(suspects=(3,))
     read.hear(1, OLD)
     read.fall_silent(2)
@@ -1082,7 +1083,7 @@ def test_a_suspect_that_answers_after_all_counts() -> None:
     assert read.fx.value == b"a1"
 
 
-def test_a_vote_asks_suspects_too_and_nobody_but_owners() -> None:
+def test_vote_queries_suspect_replicas_but_no_fallbacks() -> None:
     read = Reading(stand_ins=(4,))
     read.fx.suspects = (3,)
     read.hear(1, OLD)
@@ -1091,7 +1092,7 @@ def test_a_vote_asks_suspects_too_and_nobody_but_owners() -> None:
 
 
 @pytest.mark.parametrize("is_known_before", [True, False])
-def test_a_session_waits_a_moment_for_the_silent_and_then_asks_floors(
+def test_session_read_waits_briefly_for_suspects_then_checks_node_clocks(
     *, is_known_before: bool
 ) -> None:
     read = Reading(seen=context("b1"), stand_ins=(4,), suspects=(3,) if is_known_before else ())
@@ -1112,7 +1113,7 @@ def test_a_session_waits_a_moment_for_the_silent_and_then_asks_floors(
     assert "has all the writes that this session has seen" in read.fx.failure.message
 
 
-def test_a_session_is_answered_by_a_silent_node_that_speaks_in_time() -> None:
+def test_session_read_is_satisfied_by_a_suspect_replica_that_replies_in_time() -> None:
     read = Reading(seen=context("b1"), suspects=(3,))
     read.hear(1, OLD)
     read.hear(2, OLD)
@@ -1120,7 +1121,7 @@ def test_a_session_is_answered_by_a_silent_node_that_speaks_in_time() -> None:
     assert set(read.fx.mended) == {1, 2}
 
 
-def test_an_owner_that_is_lost_or_abstains_is_replaced_by_a_stand_in_once_owners_run_out() -> None:
+def test_fallbacks_replace_down_or_abstaining_replicas_once_no_replica_is_left() -> None:
     read = Reading(stand_ins=(4, 5))
     read.lose(1)
     read.refuse(2)
@@ -1131,7 +1132,7 @@ def test_an_owner_that_is_lost_or_abstains_is_replaced_by_a_stand_in_once_owners
     assert read.fx.failure.code is ErrorCode.CORRUPT_DATA
 
 
-def test_a_session_asks_stand_ins_for_what_owners_have_not() -> None:
+def test_session_read_queries_fallbacks_for_writes_that_the_replicas_lack() -> None:
     read = Reading(seen=context("b1"), stand_ins=(4, 5))
     for node in (1, 2):
         read.hear(node, OLD)
@@ -1142,7 +1143,7 @@ def test_a_session_asks_stand_ins_for_what_owners_have_not() -> None:
     assert set(read.fx.mended) == {1, 2, 3}
 
 
-def test_a_session_fails_when_stand_ins_have_not_what_was_seen_either() -> None:
+def test_session_read_fails_if_neither_replicas_nor_fallbacks_cover_its_context() -> None:
     read = Reading(seen=context("b1"), stand_ins=(4,))
     for node in (1, 2, 3):
         read.hear(node, OLD)
@@ -1154,7 +1155,7 @@ def test_a_session_fails_when_stand_ins_have_not_what_was_seen_either() -> None:
     assert "has all the writes that this session has seen" in read.fx.failure.message
 
 
-def test_in_a_strict_keyspace_no_stand_in_is_asked() -> None:
+def test_strict_read_never_queries_a_fallback() -> None:
     strict = Keyspace(name="default", sloppy=False)
     assert Reading(keyspace=strict, reachable=(3,), stand_ins=(4, 5)).fx.asked == []
     read = Reading(keyspace=strict, stand_ins=(4, 5), seen=context("b1"))
@@ -1164,7 +1165,7 @@ def test_in_a_strict_keyspace_no_stand_in_is_asked() -> None:
     assert read.fx.asked == [1, 2, 3]
 
 
-def test_a_conflict_asks_the_owners_that_are_left_and_no_further_stand_in() -> None:
+def test_conflict_does_not_query_additional_fallbacks() -> None:
     read = Reading(reachable=(2, 3), r=2, stand_ins=(4, 5))
     read.fall_silent(2)
     assert read.fx.asked == [2, 3, 4]
@@ -1180,7 +1181,7 @@ RIGHT, WRONG = record(version("a1", b"right")), record(version("a1", b"wrong"))
 
 @pytest.mark.parametrize("third", [RIGHT, WRONG])
 @pytest.mark.parametrize("keyspace", [NEWEST, SIBLINGS, Keyspace(name="default")])
-def test_one_dot_with_two_payloads_asks_all_owners_and_the_bytes_of_most_are_the_answer(
+def test_dot_with_two_payloads_queries_all_replicas_and_returns_the_majority_payload(
     third: Record, keyspace: Keyspace
 ) -> None:
     reading = Reading(keyspace=keyspace)
@@ -1197,7 +1198,7 @@ def test_one_dot_with_two_payloads_asks_all_owners_and_the_bytes_of_most_are_the
     assert reading.op.repair_failed
 
 
-def test_a_dispute_among_those_that_can_be_heard_is_answered_with_the_greater_bytes() -> None:
+def test_tied_payload_dispute_returns_the_greater_payload() -> None:
     values = []
     for first, second in ((RIGHT, WRONG), (WRONG, RIGHT)):
         reading = Reading(reachable=(1, 2))
@@ -1210,7 +1211,7 @@ def test_a_dispute_among_those_that_can_be_heard_is_answered_with_the_greater_by
     assert values == [max(RIGHT, WRONG).versions[0].value] * 2
 
 
-def test_a_session_whose_delete_was_reaped_is_answered_once_floors_cover_it() -> None:
+def test_session_read_of_a_reaped_delete_succeeds_once_a_node_clock_covers_it() -> None:
     read = Reading(seen=context("a1", "b1"))
     for node in (1, 2, 3):
         read.hear(node, EMPTY)
@@ -1224,7 +1225,7 @@ def test_a_session_whose_delete_was_reaped_is_answered_once_floors_cover_it() ->
     assert not read.fx.is_open
 
 
-def test_a_session_that_no_floor_covers_either_fails() -> None:
+def test_session_read_fails_if_no_node_clock_covers_its_context() -> None:
     read = Reading(seen=context("b1"))
     for _ in range(2):
         for node in (1, 2, 3):
@@ -1232,7 +1233,7 @@ def test_a_session_that_no_floor_covers_either_fails() -> None:
     assert read.fx.failure.code is ErrorCode.UNAVAILABLE
 
 
-def test_an_owner_that_falls_silent_while_all_are_asked_is_not_replaced() -> None:
+def test_replica_that_becomes_suspect_during_a_vote_is_not_substituted() -> None:
     read = Reading(stand_ins=(4,))
     read.hear(1, OLD)
     read.hear(2, RIVAL)

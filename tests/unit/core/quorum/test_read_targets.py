@@ -1,4 +1,4 @@
-"""Whom a read asks next: owners by nearness, nobody twice, then whoever else may know more."""
+"""Tests for the order in which a read queries nodes: nearest replicas first, each only once."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.core.builders import KEY, get
 
 
 class Asker(ReadOp):
-    """A read that only asks; its own effects."""
+    """A read that only chooses its targets, and serves as its own effects object."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Asker(ReadOp):
         self._ask(self, len(self._reachable))
 
 
-def test_as_many_are_asked_as_are_wanted_and_nobody_twice() -> None:
+def test_requested_number_of_nodes_is_queried_without_repeats() -> None:
     read = Asker()
     assert read.more(2) == 2
     assert read.asked == [1, 2]
@@ -54,20 +54,20 @@ def test_as_many_are_asked_as_are_wanted_and_nobody_twice() -> None:
     assert read.asked == read.silent() == [1, 2, 3]
 
 
-def test_who_is_late_already_is_asked_and_not_counted_on() -> None:
+def test_suspect_replica_is_queried_but_not_counted_on() -> None:
     read = Asker(late=[1])
     assert read.more(1) == 1
     assert read.asked == [1, 2]
 
 
-def test_who_has_failed_is_not_asked() -> None:
+def test_failed_replica_is_not_queried() -> None:
     read = Asker()
     read.replies.failed[1] = UNREACHED
     read.more(2)
     assert read.asked == [2, 3]
 
 
-def test_who_must_see_more_asks_the_other_row_and_stand_ins_once() -> None:
+def test_widened_read_queries_pending_replicas_and_fallbacks_once() -> None:
     read = Asker(other_row=[4])
     read.more(2)
     read.everybody()

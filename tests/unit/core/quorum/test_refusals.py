@@ -1,4 +1,4 @@
-"""Refusals: typed, at once, and never leaving a writer in doubt."""
+"""Tests that a coordinator's refusals have an error code and never leave a write uncertain."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ask(request: ClientGet | ClientPut, **changes: Any) -> Failure | None:
 
 
 @pytest.mark.parametrize("request_", [get(), put()], ids=["get", "put"])
-def test_what_can_succeed_is_taken_on(request_: ClientGet | ClientPut) -> None:
+def test_request_just_within_the_limits_is_accepted(request_: ClientGet | ClientPut) -> None:
     assert ask(request_, in_flight=1_599) is None
     assert ask(request_, now=at(5_000_000 - 1)) is None
 
@@ -66,7 +66,7 @@ def test_a_refused_write_is_not_applied_and_a_refused_read_has_no_outcome(
     assert read.message == write.message == message
 
 
-def test_only_load_says_when_to_come_again() -> None:
+def test_only_overload_refusals_have_a_retry_delay() -> None:
     loaded, off = ask(put(), in_flight=1_600), ask(put(), clock_is_off=True)
     assert loaded is not None
     assert off is not None
@@ -75,12 +75,12 @@ def test_only_load_says_when_to_come_again() -> None:
 
 
 @pytest.mark.parametrize(("ms", "is_refused"), [(-(10**9), False), (60_000, False), (60_001, True)])
-def test_a_stamp_is_refused_beyond_the_skew_that_is_allowed(ms: int, is_refused: bool) -> None:
+def test_timestamp_beyond_the_allowed_skew_is_refused(ms: int, is_refused: bool) -> None:
     refusal = refuse_skew(put(timestamp=stamp(ms)), CLOCK, wall_ms=WALL_MS, limits=LIMITS)
     assert (refusal is not None) is is_refused
 
 
-def test_a_refused_stamp_is_told_with_both_figures() -> None:
+def test_skew_refusal_states_the_skew_and_the_limit() -> None:
     refusal = refuse_skew(put(timestamp=stamp(90_000)), CLOCK, wall_ms=WALL_MS, limits=LIMITS)
     assert refusal == refused(
         put(),

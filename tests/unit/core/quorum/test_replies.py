@@ -1,6 +1,6 @@
-"""What a read has heard: who counts, what the join is, and who is behind it.
+"""Tests for a read's replies: which count towards r, their merge, and which replicas are stale.
 
-Nodes 1 to 3 own the key; 4 and 5 stand in.
+Nodes 1 to 3 replicate the key. Nodes 4 and 5 are fallbacks.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.unit.core.builders import KEY, context, names, record, version
 OWNERS = (1, 2, 3)
 OLD = record(version("a1", ms=1))
 NEW = record(version("b1", ms=2))
-"""Concurrent with OLD, and newer by its stamp."""
+"""Concurrent with OLD, but with a later timestamp."""
 AFTER = record(version("b1", ms=2), seen=context("a1", "b1"))
 
 
@@ -42,23 +42,23 @@ def merged(replies: dict[NodeNumber, Record | None]) -> Record:
     return found.merged
 
 
-# ---- who counts ---------------------------------------------------------------------------------
+# ---- which replies count -------------------------------------------------------------------------
 
 
-def test_proven_owners_and_stand_ins_that_keep_something_count() -> None:
+def test_proven_replicas_and_fallbacks_with_a_hint_count_towards_r() -> None:
     found = heard({1: OLD, 2: None, 4: OLD})
     assert (found.believed, found.owners_believed) == (3, 2)
     assert found.at == {1: 10, 2: 20, 4: 40}
 
 
-def test_a_stand_in_that_keeps_nothing_has_said_nothing() -> None:
+def test_fallback_without_a_hint_does_not_count() -> None:
     found = heard({4: None})
     assert (found.believed, found.answered) == (0, {})
     assert found.failed == {4: KEEPS_NOTHING}
     assert found.has(4)
 
 
-def test_who_sent_a_core_alone_holds_what_an_equal_one_sent_whole() -> None:
+def test_metadata_reply_resolves_to_the_matching_full_record() -> None:
     found = heard({1: OLD})
     for node, state in ((2, OLD), (3, NEW)):
         core = Encoded(core_of(encode(KEY, state)))
@@ -67,25 +67,25 @@ def test_who_sent_a_core_alone_holds_what_an_equal_one_sent_whole() -> None:
     assert found.record_of(3) == core_of(encode(KEY, NEW)), "nobody has sent all of it"
 
 
-def test_an_unproven_owner_is_heard_and_does_not_count() -> None:
+def test_reply_of_an_unproven_replica_is_recorded_but_does_not_count() -> None:
     found = heard({1: OLD}, Status.UNPROVEN)
     assert (found.believed, found.owners_believed, list(found.answered)) == (0, 0, [1])
 
 
 @pytest.mark.parametrize("node", [1, 4])
-def test_a_refusal_is_no_reply(node: NodeNumber) -> None:
+def test_refusal_is_recorded_as_a_failure(node: NodeNumber) -> None:
     found = heard({node: None}, Status.ABSTAINED)
     assert (found.believed, found.answered, found.failed) == (0, {}, {node: "abstained"})
 
 
-def test_a_node_taken_for_lost_counts_once_it_answers() -> None:
+def test_node_considered_unreachable_counts_once_it_replies() -> None:
     found = ReadReplies(KEY, OWNERS)
     found.failed[1] = "unreached"
     hear(found, 1, OLD)
     assert (found.believed, found.failed) == (1, {})
 
 
-def test_nobody_is_heard_before_an_answer() -> None:
+def test_no_reply_is_recorded_initially() -> None:
     assert not ReadReplies(KEY, OWNERS).has(1)
 
 
@@ -100,67 +100,67 @@ def test_a_damaged_reply_turns_into_an_abstention(node: NodeNumber) -> None:
     assert found.failed[node].startswith("damaged: ")
 
 
-# ---- the join -----------------------------------------------------------------------------------
+# ---- merging -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations((1, 2, 4))))
-def test_what_a_stand_in_keeps_supersedes_what_is_older_at_owners_in_any_order(
+def test_newer_hint_supersedes_older_replica_versions_in_any_order(
     order: tuple[NodeNumber, ...],
 ) -> None:
     states = {1: OLD, 2: OLD, 4: NEW}
     assert names(merged({node: states[node] for node in order})) == ["b1"]
 
 
-def test_concurrent_versions_of_owners_stand_beside_each_other() -> None:
+def test_concurrent_versions_of_replicas_become_siblings() -> None:
     assert names(merged({1: OLD, 2: NEW})) == ["a1", "b1"]
 
 
-def test_what_a_stand_in_keeps_that_is_older_buries_nothing() -> None:
+def test_older_hint_supersedes_nothing() -> None:
     assert names(merged({1: NEW, 4: OLD})) == ["a1", "b1"]
 
 
-def test_nothing_heard_is_nothing_held() -> None:
+def test_merge_of_absent_replies_is_empty() -> None:
     assert merged({1: None, 2: None}) == EMPTY
 
 
-# ---- who is behind ------------------------------------------------------------------------------
+# ---- stale replicas ------------------------------------------------------------------------------
 
 
-def test_owners_with_another_state_than_the_join_are_stale_and_stand_ins_never() -> None:
+def test_replicas_that_differ_from_the_merge_are_stale_but_fallbacks_never_are() -> None:
     found = heard({1: OLD, 2: None, 3: AFTER, 4: OLD})
     found.merge(in_full=False)
     assert found.stale() == [1, 2]
 
 
-def test_an_owner_is_stale_beside_a_stand_in_that_keeps_something_newer() -> None:
+def test_replica_is_stale_if_a_fallback_has_a_newer_version() -> None:
     found = heard({1: OLD, 4: NEW})
     found.merge(in_full=False)
     assert found.stale() == [1]
 
 
-def test_replies_that_are_alike_make_nobody_stale() -> None:
+def test_no_replica_is_stale_if_all_replies_match() -> None:
     found = heard({1: OLD, 2: OLD, 4: OLD})
     found.merge(in_full=False)
     assert found.stale() == []
 
 
-def test_an_owner_that_holds_nothing_is_stale_though_all_others_agree() -> None:
+def test_replica_without_the_record_is_stale_even_if_all_others_agree() -> None:
     found = heard({1: OLD, 2: OLD, 3: None})
     found.merge(in_full=False)
     assert found.stale() == [3]
 
 
-# ---- what mends bring back ----------------------------------------------------------------------
+# ---- state that repairs return -------------------------------------------------------------------
 
 
-def test_what_a_mended_owner_knew_better_is_learnt() -> None:
+def test_newer_state_from_a_repaired_replica_is_merged() -> None:
     found = heard({1: OLD, 2: OLD})
     found.merge(in_full=False)
     assert found.learn(encode(KEY, AFTER))
     assert found.merged == AFTER
 
 
-def test_what_is_known_or_damaged_is_no_news() -> None:
+def test_known_or_damaged_state_from_a_repair_is_ignored() -> None:
     found = heard({1: AFTER})
     found.merge(in_full=False)
     assert not found.learn(encode(KEY, OLD))
@@ -168,7 +168,7 @@ def test_what_is_known_or_damaged_is_no_news() -> None:
     assert found.merged == AFTER
 
 
-def test_one_owner_that_has_passed_the_watermark_covers_it() -> None:
+def test_one_replica_that_has_passed_the_watermark_covers_it() -> None:
     found = heard({1: OLD})
     assert not found.covers_watermark()
     found.add(2, ReplicaReadReply(7, Status.DONE, Encoded(b""), True), 10)
