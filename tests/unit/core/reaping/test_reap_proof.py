@@ -1,4 +1,4 @@
-"""What owners have said, and what of it is in the way."""
+"""Tests for which replicas block the reaping of a tombstone, given their reported node clocks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEAD = record(tombstone("b1"), seen=context("b1"))
 
 
 def obstacles(*, b: bytes | None, c: bytes | None, held: Record = DEAD) -> list[ReapBlocker]:
-    """Return what is in the way at a node that has seen all, by what the others report."""
+    """Return the reap blockers on an up-to-date node, given the reports of the other two."""
     floors = NodeClock()
     replica = Replica(ME, 9, TOPOLOGY, HybridClock(max_skew_ms=60_000), floors)
     partition = replica.trees.partition_of(KEY)
@@ -43,11 +43,11 @@ def seen(*names: str) -> bytes:
     return floors.report(PLACE)
 
 
-def test_nothing_is_in_the_way_once_all_owners_have_seen_all() -> None:
+def test_nothing_blocks_reaping_once_all_replicas_have_seen_the_tombstone() -> None:
     assert obstacles(b=seen("b1"), c=seen("b1")) == []
 
 
-def test_who_is_silent_and_who_sends_nonsense_is_in_the_way() -> None:
+def test_missing_or_malformed_report_blocks_reaping() -> None:
     silent, confused = obstacles(b=None, c=b"no report")
     assert (silent.node, silent.is_heard) == (B, False)
     assert (confused.node, [lack.floor for lack in confused.lacks]) == (C, [0])

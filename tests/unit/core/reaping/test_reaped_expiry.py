@@ -1,4 +1,4 @@
-"""What was reaped is known for as long as anybody may bring something older."""
+"""Tests that a reaped record is remembered while any member may have an older hint for it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ ME, B, C = 1, 2, 3
 
 
 def known_after(*answers: tuple[int, ...]) -> int:
-    """Return how many records are still known of one that was reaped before any question, if these
-    members said to each that they keep nothing."""
+    """Return how many reaped records are still remembered after some rounds of requests.
+
+    One record is reaped first. Each argument lists the members that report no hints in one round.
+    """
     replica = Replica(ME, 9, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     forgetting = ReapedExpiry(replica)
     partition = replica.trees.partition_of(KEY)
@@ -33,10 +35,10 @@ def known_after(*answers: tuple[int, ...]) -> int:
     return forgetting.remembered
 
 
-def test_it_is_forgotten_once_all_others_keep_nothing() -> None:
+def test_reaped_record_is_forgotten_once_all_members_report_no_hints() -> None:
     assert known_after((B, C)) == 0
     assert known_after((B,), (C,)) == 0, "whatever they keep since then is newer"
 
 
-def test_it_is_known_while_one_is_silent_or_keeps_something() -> None:
+def test_reaped_record_is_remembered_until_every_member_reports_no_hints() -> None:
     assert known_after(()) == known_after((B,)) == 1

@@ -1,4 +1,4 @@
-"""Reaping: what may go, what is in the way, and what nobody asks for."""
+"""Tests for which records the reaper removes, what blocks it, and which work it avoids."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ DEAD = record(tombstone("a2", ms=LONG_AGO_MS), seen=context("a2", "b1"))
 
 
 class Grave:
-    """Node 1 with a store that holds one record, and what it has heard of others' floors."""
+    """Node 1, with one stored record and the node clocks that its peers have reported."""
 
     def __init__(self, held: Record = DEAD) -> None:
         self.floors = NodeClock()
@@ -57,7 +57,7 @@ class Grave:
         self.wall_ms = WALL_MS
         self.now = NOW
         self.keeps: dict[int, bool] = {B: False, C: False}
-        """Members that answer, and whether they keep hints for this node."""
+        """The members that respond, and whether each has hints for this node."""
         self.answers: tuple[RootResult, ...] = ()
         self.asked: list[RootsRequest] = []
         self.fetched = 0
@@ -86,12 +86,12 @@ class Grave:
         return self
 
     def walk_again(self) -> bool:
-        """Have a pass begin when it is time."""
+        """Advance time by one interval and run a pass."""
         self.now = Instant(self.now + 1_000 * LIMITS.exchange_interval_ms)
         return self.walk()
 
     def walk(self) -> bool:
-        """Run one pass; returns whether the record is still there."""
+        """Run one pass, and return whether the record still exists."""
         began = self.now
         while (wakes_at := self.reaping.next_wake()) is not None and wakes_at <= began + _PASS_US:
             self.now = max(self.now, wakes_at)
@@ -99,11 +99,11 @@ class Grave:
         return self.held(KEY) is not None
 
     def turn(self) -> None:
-        """Have it do what is due, and take what it asks for."""
+        """Run the reaper's due work and answer its requests."""
         self.take(*self.asked_for())
 
     def slices(self) -> list[Scanned]:
-        """Return what it asks for first."""
+        """Return the results of the reaper's next scans."""
         while not (found := self.asked_for()):
             wakes_at = self.reaping.next_wake()
             assert wakes_at is not None
@@ -139,7 +139,7 @@ class Grave:
             self.engine.write(self.replica.end())
 
     def remember(self, question: int) -> None:
-        """Have it know of another record that it was reaped after this question."""
+        """Replace the record with a note that it was reaped after the request with this id."""
         batch = WriteBatch()
         batch.delete(Family.RECORDS, KEY)
         batch.delete(Family.TOMBSTONES, self.entries[0])
@@ -151,7 +151,7 @@ class Grave:
 
     @property
     def entries(self) -> list[bytes]:
-        """The names of all tombstones."""
+        """The keys of all entries in the tombstone index."""
         return [name for name, _ in self.engine.scan(Family.TOMBSTONES, b"", None, 2_000)]
 
 
@@ -165,31 +165,31 @@ def ripe(held: Record = DEAD) -> Grave:
     return Grave(held).sees(*ALL).hears(B, *ALL).hears(C, *ALL)
 
 
-def test_a_tombstone_goes_once_every_owner_s_floor_covers_it() -> None:
+def test_tombstone_is_reaped_once_every_replicas_node_clock_covers_it() -> None:
     node = ripe()
     assert not node.walk()
     assert node.reaping.reaped == 1
 
 
-def test_a_record_with_a_live_version_stays() -> None:
+def test_record_with_a_live_version_is_not_reaped() -> None:
     assert ripe(record(version("a2"), seen=context("a2", "b1"))).walk()
     assert ripe(record(tombstone("a2"), version("b1"), seen=context("a2", "b1"))).walk()
 
 
-def test_an_owner_that_has_said_nothing_is_in_the_way() -> None:
+def test_replica_that_has_not_reported_blocks_reaping() -> None:
     node = Grave().sees(*ALL).hears(B, *ALL)
     assert node.walk()
     assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, False, False, ())]
 
 
-def test_a_floor_that_does_not_cover_the_dot_or_the_context_is_in_the_way() -> None:
+def test_node_clock_that_misses_the_dot_or_the_context_blocks_reaping() -> None:
     for names, lack in ((("a1", "b1"), MissingDots(1, 2, 1)), (("a1", "a2"), MissingDots(2, 1, 0))):
         node = Grave().sees(*ALL).hears(B, *ALL).hears(C, *names)
         assert node.walk()
         assert node.reaping.proof.obstacles(KEY, DEAD) == [ReapBlocker(C, True, True, (lack,))]
 
 
-def test_this_node_s_own_floor_must_cover_it_too() -> None:
+def test_local_node_clock_must_also_cover_the_tombstone() -> None:
     node = Grave().sees("a1", "a2").hears(B, *ALL).hears(C, *ALL)
     assert node.walk()
     assert node.reaping.proof.obstacles(KEY, DEAD) == [
@@ -197,39 +197,39 @@ def test_this_node_s_own_floor_must_cover_it_too() -> None:
     ]
 
 
-def test_this_node_s_own_floors_are_looked_up_and_not_reported(
+def test_local_node_clock_is_checked_without_building_a_report(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A report has an entry for every life that has written in the partition."""
+    """A report is large: it has an entry for every incarnation that wrote in the partition."""
     node = ripe()
     monkeypatch.delattr(NodeClock, "report")
     assert not node.walk()
 
 
-def test_an_owner_that_is_not_proven_is_in_the_way_whatever_it_says() -> None:
+def test_unproven_replica_blocks_reaping_regardless_of_its_report() -> None:
     assert Grave().sees(*ALL).hears(B, *ALL).hears(C, *ALL, is_proven=False).walk()
     node = ripe()
     node.replica.proving.doubt([node.partition])
     assert node.walk()
 
 
-def test_the_last_word_of_an_owner_counts() -> None:
+def test_latest_report_of_a_replica_replaces_earlier_ones() -> None:
     assert ripe().hears(C, "a1").walk()
 
 
-def test_other_owners_take_back_what_was_said() -> None:
+def test_replica_change_discards_the_partitions_reports() -> None:
     node = ripe()
     node.reaping.follow({node.partition})
     assert node.walk()
 
 
-def test_what_was_said_holds_while_other_partitions_move() -> None:
+def test_reports_stay_valid_while_other_partitions_move() -> None:
     node = ripe()
     node.reaping.follow({Partition(node.partition ^ 1)})
     assert not node.walk()
 
 
-def test_what_expired_goes_only_after_the_greatest_skew() -> None:
+def test_expired_value_is_reaped_only_after_the_maximum_clock_skew() -> None:
     node = ripe(record(version("a2", expires_ms=WALL_MS), seen=context("a2", "b1")))
     assert node.walk()
     node.wall_ms = WALL_MS + LIMITS.max_skew_ms - 1
@@ -238,8 +238,8 @@ def test_what_expired_goes_only_after_the_greatest_skew() -> None:
     assert not node.walk_again()
 
 
-def test_a_tombstone_stays_until_its_stamp_is_over_by_every_clock_that_is_allowed() -> None:
-    """Else a put by a clock that is behind would be older than what is remembered, and be lost."""
+def test_tombstone_is_reaped_only_once_it_is_older_than_the_maximum_clock_skew() -> None:
+    """Otherwise a put from a slow clock would be older than the reaped delete, and be lost."""
     node = ripe(record(tombstone("a2", ms=10_000), seen=context("a2", "b1")))
     node.wall_ms += 10_000 + LIMITS.max_skew_ms - 1
     assert node.walk()
@@ -247,7 +247,7 @@ def test_a_tombstone_stays_until_its_stamp_is_over_by_every_clock_that_is_allowe
     assert not node.walk_again()
 
 
-def test_a_record_that_was_written_anew_since_the_slice_was_read_stays() -> None:
+def test_record_rewritten_since_the_scan_is_not_reaped() -> None:
     node = ripe()
     slices = node.slices()
     alive = record(version("a3"), seen=context("a3", "b1"))
@@ -257,7 +257,7 @@ def test_a_record_that_was_written_anew_since_the_slice_was_read_stays() -> None
     assert node.entries == []
 
 
-def test_a_record_that_cannot_be_read_stays_and_is_tried_again() -> None:
+def test_unreadable_record_is_kept_and_retried() -> None:
     node = ripe()
     sound = node.held(KEY)
     assert isinstance(sound, bytes)
@@ -270,15 +270,15 @@ def test_a_record_that_cannot_be_read_stays_and_is_tried_again() -> None:
     assert not node.walk_again()
 
 
-def test_what_nobody_keeps_anything_older_of_leaves_nothing() -> None:
+def test_reaping_leaves_no_index_entry_if_no_member_has_hints() -> None:
     node = ripe()
     assert not node.walk()
     assert node.entries == []
 
 
-def test_what_was_reaped_is_known_until_every_member_keeps_nothing_for_this_node() -> None:
+def test_reaped_record_is_remembered_until_no_member_has_hints_for_this_node() -> None:
     node = ripe()
-    node.keeps = {B: True}  # C is silent
+    node.keeps = {B: True}  # C does not respond.
     assert not node.walk()
     for keeps in ({B: True}, {B: False}, {B: True, C: False}):
         assert node.entries == [KEY], "it was forgotten too early"
@@ -292,23 +292,23 @@ def test_what_was_reaped_is_known_until_every_member_keeps_nothing_for_this_node
     assert node.reaping.forgetting.remembered == 0
 
 
-def test_what_a_member_was_asked_before_it_was_reaped_says_nothing_of_it() -> None:
+def test_hint_check_sent_before_the_reap_does_not_expire_the_reaped_record() -> None:
     node = ripe()
-    node.remember(node.replica.questions.last + 1)  # that of the walk which comes
+    node.remember(node.replica.questions.last + 1)  # the request id of the next pass
     node.walk()
     assert node.entries == [KEY]
     node.walk_again()
     assert node.entries == []
 
 
-def test_what_an_earlier_life_reaped_is_older_than_whatever_this_one_asks() -> None:
+def test_record_reaped_by_an_earlier_incarnation_predates_all_new_requests() -> None:
     node = ripe()
     node.remember(RequestIdAllocator(77).last)
     node.walk()
     assert node.entries == []
 
 
-def test_an_answer_to_an_earlier_question_does_not_count() -> None:
+def test_response_to_an_earlier_request_does_not_count() -> None:
     node = ripe()
     node.keeps = {}
     assert not node.walk()
@@ -320,8 +320,8 @@ def test_an_answer_to_an_earlier_question_does_not_count() -> None:
     assert node.entries == [KEY]
 
 
-def test_the_graves_of_an_older_store_are_queued_and_reaped() -> None:
-    """They stood under their keys, without an order of time."""
+def test_tombstone_entries_in_the_old_format_are_migrated_and_reaped() -> None:
+    """The old format indexed tombstones by key, not by due time."""
     node = ripe()
     (name,) = node.entries
     batch = WriteBatch()
@@ -334,7 +334,7 @@ def test_the_graves_of_an_older_store_are_queued_and_reaped() -> None:
     assert node.entries == []
 
 
-def test_owners_are_asked_what_they_have_seen_of_what_is_due() -> None:
+def test_node_clocks_are_requested_for_partitions_with_due_tombstones() -> None:
     node = Grave().sees(*ALL)
     told = NodeClock()
     for name in ALL:
@@ -346,15 +346,15 @@ def test_owners_are_asked_what_they_have_seen_of_what_is_due() -> None:
     assert {line.digest for ask in node.asked for line in ask.lines} == {0}, "nothing is compared"
 
 
-def test_nothing_is_asked_nor_read_where_nothing_is_due() -> None:
+def test_reaper_sends_and_reads_nothing_if_nothing_is_due() -> None:
     node = ripe(record(version("a2", expires_ms=WALL_MS * 2), seen=context("a2", "b1")))
-    node.walk()  # a life begins with looking at all
+    node.walk()  # The first pass after a start checks every partition.
     node.asked.clear()
     assert node.walk_again()
     assert (node.asked, node.fetched) == ([], 0)
 
 
-def test_what_waits_for_a_floor_is_not_read_again_before_that_has_risen() -> None:
+def test_blocked_tombstone_is_not_reread_until_the_blocking_node_clock_advances() -> None:
     node = ripe().hears(C, "a1", "b1")
     for _ in range(3):
         assert node.walk_again()
@@ -364,7 +364,7 @@ def test_what_waits_for_a_floor_is_not_read_again_before_that_has_risen() -> Non
     assert node.fetched == 2
 
 
-def test_what_waits_for_a_silent_owner_is_not_read_at_all() -> None:
+def test_tombstone_is_not_read_while_a_replica_has_not_reported() -> None:
     node = Grave().sees(*ALL).hears(B, *ALL)
     assert node.walk()
     assert node.fetched == 0
@@ -373,7 +373,7 @@ def test_what_waits_for_a_silent_owner_is_not_read_at_all() -> None:
     assert node.reaping.tombstones == 0
 
 
-def test_what_came_late_is_found_behind_what_was_looked_at() -> None:
+def test_late_tombstone_with_an_earlier_due_time_is_still_found() -> None:
     node = ripe()
     assert not node.walk()
     older = record(tombstone("a2", ms=LONG_AGO_MS - 5_000), seen=context("a2", "b1"))
@@ -381,7 +381,7 @@ def test_what_came_late_is_found_behind_what_was_looked_at() -> None:
     assert not node.walk_again()
 
 
-def test_nothing_is_reaped_while_others_do_not_confirm_this_node_s_clock() -> None:
+def test_nothing_is_reaped_until_peers_confirm_the_local_clock() -> None:
     node, out = ripe(), Outbox()
     node.reaping.on_time(NOW, WALL_MS, out, is_allowed=False)
     assert out.peers == {}
@@ -391,8 +391,8 @@ def test_nothing_is_reaped_while_others_do_not_confirm_this_node_s_clock() -> No
     assert not node.walk()
 
 
-def test_a_slice_is_judged_by_the_time_at_which_others_were_asked() -> None:
-    """A clock may jump while it is being read."""
+def test_expiry_is_judged_by_the_time_at_which_the_peers_were_queried() -> None:
+    """The clock may jump while the slice is being read."""
     node = ripe(record(version("a2", expires_ms=WALL_MS), seen=context("a2", "b1")))
     slices = node.slices()
     node.wall_ms += 86_400_000
@@ -400,8 +400,8 @@ def test_a_slice_is_judged_by_the_time_at_which_others_were_asked() -> None:
     assert node.held(KEY) is not None
 
 
-def test_all_owners_reap_what_was_over_at_the_same_time() -> None:
-    """Else one has dropped what the other has not, and comparing them finds differences."""
+def test_all_replicas_use_the_same_rounded_cutoff_time() -> None:
+    """Otherwise replicas would reap at different times, and anti-entropy would find differences."""
     share_ms = LIMITS.exchange_interval_ms // 8
     for late_ms in (0, 1, share_ms - 1):
         node = ripe(record(tombstone("a2"), seen=context("a2", "b1")))
@@ -411,9 +411,9 @@ def test_all_owners_reap_what_was_over_at_the_same_time() -> None:
         assert not node.walk_again()
 
 
-def test_partitions_take_turns_and_each_has_one_within_the_interval() -> None:
+def test_partitions_are_staggered_and_each_is_visited_within_the_interval() -> None:
     node = ripe()
-    assert not node.walk()  # a life begins with all of them
+    assert not node.walk()  # The first pass after a start visits every partition.
     node.hold(KEY, DEAD)
     found = []
     for _ in range(8):
@@ -424,7 +424,7 @@ def test_partitions_take_turns_and_each_has_one_within_the_interval() -> None:
     assert not found[-1]
 
 
-def test_a_step_is_followed_at_once_or_after_a_rest_for_clients_unless_the_pass_is_late() -> None:
+def test_reaper_pauses_between_steps_only_under_client_load_and_when_not_behind() -> None:
     interval_us = 1_000 * LIMITS.exchange_interval_ms
     for is_busy, took_us, rest_us in (
         (False, 5_000, 0),
@@ -439,8 +439,8 @@ def test_a_step_is_followed_at_once_or_after_a_rest_for_clients_unless_the_pass_
         assert node.reaping.next_wake() == node.now + rest_us
 
 
-def test_a_slice_that_was_cut_is_gone_on_with_behind_its_last_entry() -> None:
-    """As where not all records of it go into one turn."""
+def test_truncated_slice_is_continued_after_its_last_entry() -> None:
+    """A slice is truncated if its records do not all fit into one turn."""
     node = ripe()
     found = node.slices()
     while not any(each.pairs for each in found):
@@ -453,8 +453,8 @@ def test_a_slice_that_was_cut_is_gone_on_with_behind_its_last_entry() -> None:
     assert (node.partition, None) in node.reaping._todo
 
 
-def test_what_a_lost_owner_had_said_counts_no_more() -> None:
-    """It may come back without its store."""
+def test_report_of_a_replica_that_went_down_is_discarded() -> None:
+    """The replica may return without its data."""
     node = ripe()
     node.reaping.proof.on_down(C)
     assert node.walk()
