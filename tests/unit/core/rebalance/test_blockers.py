@@ -1,4 +1,4 @@
-"""What waits, and for whom: the lines that people read."""
+"""Tests for the messages that tell an operator what rebalancing is waiting for."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def unproven(topology: Topology) -> ClusterView:
     return replace(view, standings=told)
 
 
-def test_nothing_waits_where_nothing_moves_or_all_is_due() -> None:
+def test_no_blockers_if_nothing_moves_or_every_step_is_due() -> None:
     assert waiting(born(), seen(born())) == ()
     assert waiting(JOINING, seen(JOINING)) == ()
 
 
-def test_a_newcomer_that_is_away_is_named_with_the_ways_out() -> None:
+def test_unreachable_pending_replica_is_named_with_the_remedies() -> None:
     text = (
         "n6 is unreachable, which blocks 128 partitions: start it, or run `kvnode transfers "
         "--cancel`; only if its disk is permanently lost, run `kvnode remove n6 --lost`"
@@ -45,11 +45,11 @@ def test_a_newcomer_that_is_away_is_named_with_the_ways_out() -> None:
     assert waiting(filling(), seen(filling(), away=[6])) == (text,)
 
 
-def test_a_newcomer_that_is_at_work_says_how_much_is_left() -> None:
+def test_streaming_pending_replica_is_shown_with_its_remaining_partitions() -> None:
     assert waiting(filling(), unproven(filling())) == ("n6 has 128 partitions left to receive",)
 
 
-def test_a_newcomer_without_room_is_named_with_what_it_lacks() -> None:
+def test_pending_replica_without_disk_space_is_named_with_the_sizes() -> None:
     full = seen(JOINING, copy_bytes=12 * GB // 10, free_bytes=9 * GB // 10)
     (line,) = waiting(JOINING, full)
     first = JOINING.goals[0].partition
@@ -59,13 +59,13 @@ def test_a_newcomer_without_room_is_named_with_what_it_lacks() -> None:
     )
 
 
-def test_what_is_paused_says_how_it_goes_on() -> None:
+def test_paused_rebalancing_shows_how_to_resume() -> None:
     paused = changed(JOINING, [SteerTransfers(TransferAction.PAUSE)], b"")
     line = "paused: 128 partitions will move after `kvnode transfers --resume`"
     assert waiting(paused, seen(paused)) == (line,)
 
 
-def test_copies_that_were_lost_and_are_made_no_more_since_that_was_cancelled_have_a_line() -> None:
+def test_under_replicated_partitions_are_reported_after_a_cancelled_transfer() -> None:
     few = changed(born(3), [RemoveNode("n3", lost=True)], b"lost")
     while (following := due(few, seen(few))) is not None:
         few = following
@@ -80,7 +80,7 @@ def test_copies_that_were_lost_and_are_made_no_more_since_that_was_cancelled_hav
     assert len(resumed.goals) == 256
 
 
-def test_a_lost_ones_place_that_only_a_new_node_takes_has_a_line() -> None:
+def test_lost_replica_that_only_a_new_node_can_replace_is_reported() -> None:
     narrow = Keyspace(name="narrow", n=2, w=2, r=1)
     few = settled(born(3, Keyspace(name="default"), narrow), RemoveNode("n3", lost=True))
     lacking = sum(len(few.row(each, 2)) == 1 for each in range(few.partitions))
@@ -91,14 +91,14 @@ def test_a_lost_ones_place_that_only_a_new_node_takes_has_a_line() -> None:
     assert all(len(more.row(each, 2)) == 2 for each in range(more.partitions))
 
 
-def test_old_owners_that_may_still_read_by_the_old_row_are_named() -> None:
+def test_old_replicas_that_may_not_know_the_new_topology_are_named() -> None:
     handed = due(filling(), seen(filling()))
     assert handed is not None
     lines = waiting(handed, seen(handed, away=[1, 2]))
     assert any(line.startswith("n1 and n2 may not know the new replicas of ") for line in lines)
 
 
-def test_who_leaves_and_keeps_something_says_so() -> None:
+def test_leaving_node_that_may_still_have_data_is_reported() -> None:
     leaving = changed(JOINING, [RemoveNode("n6")], b"")
     view = seen(leaving)
     keeps = {**view.standings, 6: view.standings[6]._replace(keeps=True)}
@@ -111,7 +111,7 @@ def test_who_leaves_and_keeps_something_says_so() -> None:
     )
 
 
-def test_who_leaves_and_is_needed_for_a_majority_says_so() -> None:
+def test_leaving_node_needed_for_a_majority_is_reported() -> None:
     leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
     (line,) = waiting(leaving, seen(leaving, away=[1, 2]))
     assert line.startswith(

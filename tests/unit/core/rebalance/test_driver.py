@@ -1,4 +1,4 @@
-"""Who takes a step, and when."""
+"""Tests for which member proposes the next rebalancing step, and when."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ JOINING = changed(born(), [AddNode("n6", "a:6")], b"")
 
 
 def taken_at(number: int, topology: Topology, view: ClusterView, *, until: int) -> int | None:
-    """Return when a member takes the step, if it looks whenever it wants to."""
+    """Return the time at which a member proposes the step, polling at each of its wakeups."""
     driver, now = RebalanceDriver(number), 0
     while now <= until:
         if driver.take(topology, view, now) is not None:
@@ -25,17 +25,17 @@ def taken_at(number: int, topology: Topology, view: ClusterView, *, until: int) 
     return None
 
 
-def test_nobody_looks_where_nothing_moves() -> None:
+def test_driver_does_not_poll_if_nothing_moves() -> None:
     assert RebalanceDriver(1).next_wake(born()) is None
     assert RebalanceDriver(1).next_wake(JOINING) == 0
 
 
-def test_the_first_voter_that_is_up_takes_the_step_and_epochs_are_apart() -> None:
+def test_first_live_voter_proposes_the_step_after_the_minimum_epoch_interval() -> None:
     assert taken_at(1, JOINING, seen(JOINING), until=EPOCH_US) == EPOCH_US
     assert taken_at(2, JOINING, seen(JOINING, away=[1]), until=EPOCH_US) == EPOCH_US
 
 
-def test_the_others_take_it_one_by_one_if_it_stays_due() -> None:
+def test_other_voters_propose_an_overdue_step_one_after_another() -> None:
     view = seen(JOINING)
     assert taken_at(2, JOINING, view, until=STEP_LATE_US) is None
     second = taken_at(2, JOINING, view, until=2 * STEP_LATE_US)
@@ -45,7 +45,7 @@ def test_the_others_take_it_one_by_one_if_it_stays_due() -> None:
     assert STEP_LATE_US <= second < 2 * STEP_LATE_US <= third
 
 
-def test_a_step_is_proposed_once_and_again_if_nothing_came_of_it() -> None:
+def test_step_is_proposed_once_and_again_only_after_a_timeout() -> None:
     driver, view = RebalanceDriver(1), seen(JOINING)
     taken = [
         now for now in range(0, 6_000_000, 100_000) if driver.take(JOINING, view, now) is not None
@@ -53,7 +53,7 @@ def test_a_step_is_proposed_once_and_again_if_nothing_came_of_it() -> None:
     assert taken == [EPOCH_US, EPOCH_US + 5_000_000]
 
 
-def test_after_a_new_epoch_it_looks_soon_and_then_less_and_less() -> None:
+def test_driver_polls_soon_after_a_new_epoch_and_then_backs_off() -> None:
     driver, nothing = RebalanceDriver(1), ClusterView({}, [1])
     looks = []
     topology = replace(JOINING, epoch=7)
@@ -65,8 +65,8 @@ def test_after_a_new_epoch_it_looks_soon_and_then_less_and_less() -> None:
     assert looks == [500_000, 1_500_000, 2_500_000, 3_500_000, 4_500_000]
 
 
-def test_a_step_waits_a_while_for_partitions_that_still_fill() -> None:
-    """Each epoch costs clients something."""
+def test_step_waits_briefly_for_partitions_that_are_still_streaming() -> None:
+    """Every new epoch has a cost for clients."""
     filling = due(JOINING, seen(JOINING))
     assert filling is not None
     first = filling.transfers[0].partition
@@ -79,7 +79,7 @@ def test_a_step_waits_a_while_for_partitions_that_still_fill() -> None:
     assert taken_at(1, filling, everyone, until=EPOCH_US) == EPOCH_US
 
 
-def test_no_step_waits_for_a_newcomer_that_is_away() -> None:
+def test_step_does_not_wait_for_a_pending_replica_that_is_down() -> None:
     two = changed(JOINING, [AddNode("n7", "a:7")], b"")
     filling = due(two, seen(two))
     assert filling is not None
@@ -87,7 +87,7 @@ def test_no_step_waits_for_a_newcomer_that_is_away() -> None:
     assert taken_at(1, filling, waiting, until=EPOCH_US) == EPOCH_US
 
 
-def test_who_is_not_the_first_in_line_looks_seldom_until_a_member_is_gone() -> None:
+def test_backup_driver_polls_rarely_until_a_member_goes_down() -> None:
     driver, view = RebalanceDriver(2), seen(JOINING)
     assert driver.take(JOINING, view, 0) is None
     assert driver.take(JOINING, view, EPOCH_US) is None

@@ -1,4 +1,4 @@
-"""Members tell how they stand, and one of them has the next step decided."""
+"""Tests that members send status reports and that one of them proposes the next step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GROWING = changed(founded(3), [AddNode("n4", "127.0.0.1:7004")], b"")
 
 
 class Members:
-    """What an agreement is asked for."""
+    """A fake proposer that records the proposed topologies."""
 
     def __init__(self) -> None:
         self.proposed: list[Topology] = []
@@ -39,28 +39,28 @@ def mover(
 
 
 def told(moving: Rebalancer, ms: int) -> list[MemberStatus]:
-    """Have time pass, and return what the first other member is told, once it is durable."""
+    """Advance time, and return the reports for the first peer, which wait for the WAL sync."""
     out = Outbox()
     moving.on_time(Instant(1_000 * ms), out)
     assert not out.peers
     return next(iter(out.held_peers.values()), [])  # type: ignore[return-value]
 
 
-def test_a_member_tells_of_itself_now_and_then_though_nothing_moves() -> None:
+def test_member_sends_periodic_status_reports_when_nothing_moves() -> None:
     moving, _ = mover(founded(3))
     assert told(moving, 0) == [MemberStatus(1, frozenset(), 7, 10**12)]
     assert told(moving, 5_000) == []
     assert told(moving, 11_000) != []
 
 
-def test_news_are_told_soon_and_the_rest_each_second_while_anything_moves() -> None:
+def test_member_sends_a_status_report_every_second_during_rebalancing() -> None:
     moving, _ = mover(GROWING)
     assert told(moving, 0) != []
     assert told(moving, 300) == []
     assert told(moving, 1_500) != []
 
 
-def test_the_first_in_line_has_the_step_decided_that_is_due() -> None:
+def test_only_the_first_member_proposes_the_due_step() -> None:
     first, proposed = mover(GROWING)
     second, others = mover(GROWING, 2)
     for moving in (first, second):
@@ -73,7 +73,7 @@ def test_the_first_in_line_has_the_step_decided_that_is_due() -> None:
     assert others.proposed == []
 
 
-def test_who_left_is_forgotten() -> None:
+def test_status_of_a_removed_member_is_forgotten() -> None:
     moving, _ = mover(GROWING)
     moving.on_standing(4, MemberStatus(2))
     moving.follow(founded(3))

@@ -1,4 +1,4 @@
-"""The steps of partitions that move, and of members that come and go by them."""
+"""Tests for the rebalancing steps that move partitions and add or remove members."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def step(topology: Topology, view: ClusterView | None = None) -> Topology:
     return following
 
 
-def test_nothing_is_due_where_nothing_moves() -> None:
+def test_no_step_is_due_if_nothing_moves() -> None:
     assert not is_moving(born())
     assert due(born(), seen(born())) is None
 
 
 @pytest.mark.slow
-def test_an_empty_cluster_has_grown_within_three_epochs() -> None:
+def test_empty_cluster_adds_a_node_in_three_epochs() -> None:
     joining, filling, handed, settled = steps(changed(born(), [SIX], b""))
     assert (len(joining.goals), joining.transfers) == (128, ())
     assert (filling.goals, stages(filling)) == ((), {TransferStage.FILLING})
@@ -59,7 +59,7 @@ def test_an_empty_cluster_has_grown_within_three_epochs() -> None:
     assert settled.owner_numbers == handed.owner_numbers
 
 
-def test_each_partition_goes_on_by_itself() -> None:
+def test_each_partition_advances_independently() -> None:
     filling = step(changed(born(), [SIX], b""))
     view = seen(filling)
     first = min(transfer.partition for transfer in filling.transfers)
@@ -72,24 +72,24 @@ def test_each_partition_goes_on_by_itself() -> None:
     assert due(filling, replace(view, standings={**told, 6: MemberStatus(2)})) is None
 
 
-def test_the_new_row_is_alone_once_the_old_one_cannot_be_read() -> None:
+def test_transfer_ends_only_once_no_read_can_use_the_old_replicas() -> None:
     handed = step(step(changed(born(), [SIX], b"")))
     behind = {number: MemberStatus(handed.epoch - 1) for number in range(1, 7)}
     assert due(handed, ClusterView(behind, range(1, 7))) is None
     assert step(handed).transfers == ()
 
 
-def test_a_newcomer_that_dies_holds_up_its_own_partitions_alone() -> None:
+def test_dead_pending_replica_blocks_only_its_own_partitions() -> None:
     filling = step(changed(born(), [SIX, AddNode("n7", "a:7")], b""))
     after = step(filling, seen(filling, away=[7]))
     waiting = [each for each in after.transfers if each.stage is TransferStage.FILLING]
     assert waiting
     assert all(7 in each.row for each in waiting)
-    assert due(after, seen(after, away=[7])) is not None  # n6's are done
+    assert due(after, seen(after, away=[7])) is not None  # The partitions of n6 are done.
 
 
-def test_who_has_just_left_a_row_and_returns_to_it_is_a_newcomer() -> None:
-    # It may lack what was written since its row is no more read.
+def test_replica_that_just_left_a_partition_returns_as_a_pending_replica() -> None:
+    # It may lack writes made since reads moved to the new replicas.
     handed = step(step(changed(born(), [SIX], b"")))
     partition, old, *_ = handed.transfers[0]
     (gone,) = {*old} - {*handed.owner_numbers[partition]}
@@ -100,7 +100,7 @@ def test_who_has_just_left_a_row_and_returns_to_it_is_a_newcomer() -> None:
     assert again.term(partition, gone) == again.epoch
 
 
-def test_while_paused_nothing_begins_and_what_moves_ends() -> None:
+def test_pause_starts_no_new_transfers_but_finishes_running_ones() -> None:
     filling = step(changed(born(), [SIX], b""))
     paused = changed(filling, [SteerTransfers(TransferAction.PAUSE), SetNode("n1", weight=0)], b"")
     assert paused.is_paused
@@ -113,9 +113,10 @@ def test_while_paused_nothing_begins_and_what_moves_ends() -> None:
     assert resumed.partitions_of(1) == ()
 
 
-def test_who_leaves_is_a_member_until_it_keeps_nothing() -> None:
+def test_leaving_node_stays_a_member_until_it_has_no_data() -> None:
     *_, handed, leaving, left = steps(changed(born(), [RemoveNode("n5")], b""))
-    assert handed.partitions_of(5) != ()  # what it tells then says nothing of these copies
+    # Its status in this epoch says nothing about these replicas.
+    assert handed.partitions_of(5) != ()
     member = leaving.by_number(5)
     assert member is not None
     assert (member.state, leaving.partitions_of(5)) == (MemberState.LEAVING, ())
@@ -126,20 +127,20 @@ def test_who_leaves_is_a_member_until_it_keeps_nothing() -> None:
     assert left.by_number(5) is None
 
 
-def test_who_leaves_stays_while_too_few_voters_would_answer_without_it() -> None:
+def test_leaving_node_stays_while_it_is_needed_for_a_majority() -> None:
     leaving = steps(changed(born(), [RemoveNode("n5")], b""))[-2]
     assert due(leaving, seen(leaving, away=[1, 2])) is None
     assert step(leaving, seen(leaving, away=[1])).by_number(5) is None
 
 
-def test_a_keyspace_with_more_copies_than_any_may_be_made_while_others_move() -> None:
+def test_keyspace_with_a_higher_n_can_be_created_during_rebalancing() -> None:
     filling = step(changed(born(), [SIX], b""))
     wide = changed(filling, [CreateKeyspace("carts", {"n": 5})], b"")
     assert all(len(transfer.row) == 5 for transfer in wide.transfers)
     assert not is_moving(steps(wide)[-1])
 
 
-# --- how many at a time ---------------------------------------------------------------------------
+# ---- concurrent transfers ------------------------------------------------------------------------
 
 MB = 1 << 20
 
@@ -149,7 +150,7 @@ def with_free(free_bytes: int = 10**12) -> ClusterView:
 
 
 def begun(beginnings: TransferStarter) -> int:
-    """Return how many partitions may begin."""
+    """Start as many transfers as are allowed, and return their number."""
     count = 0
     while beginnings.obstacle([6]) is None and count < 1_000:
         beginnings.begin([6])
@@ -157,25 +158,26 @@ def begun(beginnings: TransferStarter) -> int:
     return count
 
 
-def test_partitions_fill_together_while_the_window_holds_them() -> None:
+def test_concurrent_transfers_are_limited_by_the_byte_window() -> None:
     assert begun(TransferStarter(with_free(), 64 * MB, ())) == TRANSFER_WINDOW_BYTES // (64 * MB)
     assert begun(TransferStarter(with_free(), 64 * MB, (6, 6, 7))) == 2
-    assert begun(TransferStarter(with_free(), 0, ())) == 1_000  # an empty cluster moves at once
+    # In an empty cluster all partitions move together.
+    assert begun(TransferStarter(with_free(), 0, ())) == 1_000
 
 
-def test_one_larger_than_the_window_fills_alone() -> None:
+def test_partition_larger_than_the_window_is_transferred_alone() -> None:
     large = TransferStarter(with_free(), 4 * TRANSFER_WINDOW_BYTES, ())
     assert begun(large) == 1
     assert large.obstacle([6]) == TransferBlocker(6, BlockReason.BUSY)
 
 
-def test_none_begins_without_room_for_it_and_for_merges() -> None:
+def test_transfer_needs_disk_space_for_the_partition_and_for_compaction() -> None:
     assert begun(TransferStarter(with_free(MIN_FREE_BYTES + 130 * MB), 100 * MB, ())) == 1
     full = TransferStarter(with_free(MIN_FREE_BYTES + 129 * MB), 100 * MB, ())
     assert full.obstacle([6]) == TransferBlocker(6, BlockReason.NO_ROOM)
 
 
-def test_none_begins_whose_newcomers_are_not_all_there() -> None:
+def test_transfer_does_not_start_while_a_pending_replica_is_down() -> None:
     assert TransferStarter(with_free(), 0, ()).obstacle([6, 7]) == TransferBlocker(
         7, BlockReason.AWAY
     )
