@@ -1,4 +1,4 @@
-"""What a turn sees and changes, and what goes along with each change."""
+"""Tests for the records that a turn reads and changes, and the indexes that follow each change."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def shelf() -> Changes:
 def turn(
     each: Changes, before: Record | None, *after: Record
 ) -> dict[tuple[Family, bytes], bytes | None]:
-    """Store records of KEY one after another in one turn; returns what reaches the store."""
+    """Store the records of KEY in order in one turn, and return the resulting batch changes."""
     data = encode(KEY, before) if before else None
     each.begin({KEY: data}, frozenset(), WALL_MS)
     for state in after:
@@ -68,7 +68,7 @@ def turn(
     return {(family, key): value for family, key, value in each.end().changes}
 
 
-def test_a_record_that_is_stored_is_seen_by_the_rest_of_the_turn() -> None:
+def test_stored_record_is_visible_for_the_rest_of_the_turn() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each._store(KEY, ALIVE, was_open=False)
@@ -76,7 +76,7 @@ def test_a_record_that_is_stored_is_seen_by_the_rest_of_the_turn() -> None:
     assert each.is_dirty(KEY)
 
 
-def test_a_record_without_versions_is_removed_and_its_bytes_are_told() -> None:
+def test_record_without_versions_is_deleted_but_its_encoding_is_returned() -> None:
     each = shelf()
     gone = Record(context("a1"), (), ())
     each.begin({KEY: encode(KEY, ALIVE)}, frozenset(), WALL_MS)
@@ -96,7 +96,9 @@ def test_a_record_without_versions_is_removed_and_its_bytes_are_told() -> None:
     ],
     ids=["new", "changed", "removed", "come and gone"],
 )
-def test_trees_follow_records_once_a_turn(before: Record | None, after: tuple[Record, ...]) -> None:
+def test_hash_tree_reflects_the_last_record_of_each_turn(
+    before: Record | None, after: tuple[Record, ...]
+) -> None:
     each = shelf()
     if before is not None:
         turn(each, None, before)
@@ -107,7 +109,7 @@ def test_trees_follow_records_once_a_turn(before: Record | None, after: tuple[Re
 
 
 def graves_of(changes: dict[tuple[Family, bytes], bytes | None]) -> dict[int, bool]:
-    """Return when the record has, or had, a place in the queue of its partition."""
+    """Return each due time in the tombstone index, and whether its entry was added or removed."""
     found = [
         (name, value) for (family, name), value in changes.items() if family is Family.TOMBSTONES
     ]
@@ -115,13 +117,13 @@ def graves_of(changes: dict[tuple[Family, bytes], bytes | None]) -> dict[int, bo
     return {due_at(name): value is not None for name, value in found}
 
 
-def test_what_is_nothing_but_tombstones_is_a_grave_and_no_more_once_it_lives() -> None:
+def test_deleted_record_enters_the_tombstone_index_and_leaves_it_when_rewritten() -> None:
     each = shelf()
     assert graves_of(turn(each, None, GRAVE)) == {WALL_MS: True}
     assert graves_of(turn(each, GRAVE, record(version("a2")))) == {WALL_MS: False}
 
 
-def test_what_expires_is_a_grave_from_its_last_expiry_on_or_its_last_stamp() -> None:
+def test_expiring_record_is_due_at_its_latest_expiry_or_timestamp() -> None:
     soon, later = WALL_MS + 500, WALL_MS + 700
     state = record(version("a1", expires_ms=soon), version("b1", expires_ms=later))
     assert graves_of(turn(shelf(), None, state)) == {later: True}
@@ -138,11 +140,11 @@ def test_what_expires_is_a_grave_from_its_last_expiry_on_or_its_last_stamp() -> 
     ],
     ids=["alive", "beside a tombstone", "beside one that expires"],
 )
-def test_what_lives_is_no_grave(state: Record) -> None:
+def test_record_with_a_permanent_value_is_not_in_the_tombstone_index(state: Record) -> None:
     assert graves_of(turn(shelf(), None, state)) == {}
 
 
-def test_a_grave_that_is_removed_is_remembered_from_the_same_turn_on() -> None:
+def test_removed_tombstone_is_remembered_in_the_same_turn() -> None:
     each = shelf()
     value = turn(each, GRAVE, Record(context("a1"), (), ()))[Family.TOMBSTONES, KEY]
     reaped = reaped_of(value)
@@ -151,8 +153,8 @@ def test_a_grave_that_is_removed_is_remembered_from_the_same_turn_on() -> None:
     assert each.reaped(KEY) == reaped
 
 
-def test_a_tombstone_that_goes_is_remembered_whatever_stood_beside_it() -> None:
-    """Another owner has reaped it, and says that what came beside it is superseded, too."""
+def test_removed_tombstone_is_remembered_even_if_it_had_a_sibling() -> None:
+    """Another replica has reaped the tombstone, and its context also supersedes the sibling."""
     state = record(tombstone("a1", ms=5), version("b1"))
     reaped = reaped_of(
         turn(shelf(), state, Record(context("a1", "b1"), (), ()))[Family.TOMBSTONES, KEY]
@@ -161,7 +163,7 @@ def test_a_tombstone_that_goes_is_remembered_whatever_stood_beside_it() -> None:
     assert reaped.stamp == stamp(5)
 
 
-def test_nothing_is_remembered_of_what_nobody_has_anything_older_of() -> None:
+def test_removed_tombstone_is_not_remembered_if_no_node_has_older_data() -> None:
     each = shelf()
     each.begin({KEY: encode(KEY, GRAVE)}, frozenset(), WALL_MS)
     each.remove(KEY, GRAVE, is_known_everywhere=True)
@@ -169,7 +171,7 @@ def test_nothing_is_remembered_of_what_nobody_has_anything_older_of() -> None:
     assert graves_of(changes) == {WALL_MS: False}
 
 
-def test_a_record_that_cannot_be_read_is_never_taken_for_an_absent_one() -> None:
+def test_unreadable_record_is_never_treated_as_absent() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset((KEY,)), WALL_MS)
     for read in (each._read_raw, each._load, each._read):
@@ -178,7 +180,7 @@ def test_a_record_that_cannot_be_read_is_never_taken_for_an_absent_one() -> None
     assert each.has_fetched(KEY)
 
 
-def test_damage_is_an_alarm_and_unreadable() -> None:
+def test_damaged_record_is_unreadable_and_raises_an_alarm() -> None:
     each = shelf()
     each.begin({KEY: Encoded(b"\x01\x02")}, frozenset(), WALL_MS)
     for read in (each._load, each._read):
@@ -187,7 +189,7 @@ def test_damage_is_an_alarm_and_unreadable() -> None:
     assert len(each.alarms) == 2
 
 
-def test_floors_trees_and_doubts_are_in_the_batch_of_the_records() -> None:
+def test_node_clock_trees_and_unproven_marks_share_the_batch_with_the_records() -> None:
     each = shelf()
     each.begin({KEY: None}, frozenset(), WALL_MS)
     each._store(KEY, ALIVE, was_open=False)
@@ -211,14 +213,14 @@ def test_a_conflict_enters_and_leaves_the_index_and_is_counted_once() -> None:
     assert each.conflicts.open == 0
 
 
-def test_what_expires_is_in_the_index_whenever_it_is_written() -> None:
+def test_expired_siblings_still_enter_the_conflict_index() -> None:
     past = record(version("a1", expires_ms=1), version("b1", expires_ms=2))
     each = shelf()
     assert turn(each, None, past)[Family.CONFLICTS, KEY] == b""
     assert each.conflicts.open == 1
 
 
-def test_what_is_pruned_leaves_index_and_count() -> None:
+def test_pruned_conflict_leaves_the_index_and_the_count() -> None:
     each = shelf()
     turn(each, None, OPEN)
     each.begin({KEY: encode(KEY, OPEN)}, frozenset(), WALL_MS)
@@ -229,17 +231,17 @@ def test_what_is_pruned_leaves_index_and_count() -> None:
     assert each.peek(KEY).versions == OPEN.versions[1:]
 
 
-# ---- terms --------------------------------------------------------------------------------------
+# ---- ownership terms -----------------------------------------------------------------------------
 
 
 def moved(epoch: int, *, to: int = 1) -> Topology:
-    """Return an epoch in which a node owns KEY's partition since then."""
+    """Return a topology in which node `to` became a replica of KEY's partition in this epoch."""
     partition = partition_of_key(KEY, TOPOLOGY.partition_bits)
     return replace(TOPOLOGY, epoch=epoch, terms=(OwnerTerm(partition, to, epoch),))
 
 
 def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
-    """Begin another life, which knows the topology that was followed last."""
+    """Simulate a restart with the topology that the node last applied."""
     floors, proving = NodeClock(), UnprovenPartitions(1, followed)
     floors.load(scan_all(engine, Family.FLOORS))
     trees, log = trees_of(followed), ConflictLog(bytes_max=0)
@@ -248,7 +250,7 @@ def reopened(engine: MemoryEngine, followed: Topology) -> Changes:
     return each
 
 
-def test_who_owned_nothing_for_a_while_is_new_and_keeps_what_it_has() -> None:
+def test_replica_in_a_new_term_is_unproven_but_keeps_its_records() -> None:
     each, engine = shelf(), MemoryEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
@@ -258,7 +260,7 @@ def test_who_owned_nothing_for_a_while_is_new_and_keeps_what_it_has() -> None:
 
     each.follow(moved(4, to=2))
     assert each.proving.is_whole, "another one's term"
-    for _ in range(2):  # once before the turn, and in it
+    for _ in range(2):  # once before the turn and once in it
         each.follow(moved(7))
     assert each.proving.unproven == (partition,)
     assert not each.floors.has_seen(partition, dot("a1"))
@@ -272,7 +274,7 @@ def test_who_owned_nothing_for_a_while_is_new_and_keeps_what_it_has() -> None:
     assert again.floors.drops == 0, "it is of this term already"
 
 
-def test_a_life_that_ended_before_it_had_stored_that_it_is_new_finds_it_out() -> None:
+def test_new_term_is_detected_after_a_crash_before_it_was_stored() -> None:
     each, engine = shelf(), MemoryEngine()
     partition = each.trees.partition_of(KEY)
     each.begin({KEY: None}, frozenset(), WALL_MS)
@@ -283,11 +285,11 @@ def test_a_life_that_ended_before_it_had_stored_that_it_is_new_finds_it_out() ->
     assert not again.floors.has_seen(partition, dot("a1"))
 
 
-# ---- partitions that are given up ---------------------------------------------------------------
+# ---- dropped partitions --------------------------------------------------------------------------
 
 
 def stored(engine: MemoryEngine) -> dict[str, int]:
-    """Return how many entries each family has of the records' kind."""
+    """Return the number of entries in each column family that holds per-record data."""
     return {each.name: len([*scan_all(engine, each)]) for each in OF_RECORDS}
 
 
@@ -297,7 +299,7 @@ BESIDE = next(key for key in KEYS if partition_of_key(key, 4) == partition_of_ke
 OTHER = next(key for key in KEYS if partition_of_key(key, 4) != partition_of_key(KEY, 4))
 
 
-def test_all_of_a_partition_goes_at_once_and_what_comes_then_is_new() -> None:
+def test_clearing_a_partition_removes_all_its_data_but_keeps_later_writes() -> None:
     each, engine = shelf(), MemoryEngine()
     partition = each.trees.partition_of(KEY)
     twins = record(version("a1"), version("b1"))
@@ -326,7 +328,7 @@ def test_all_of_a_partition_goes_at_once_and_what_comes_then_is_new() -> None:
     assert each.trees.census.records == 2
 
 
-def test_what_could_not_be_read_of_it_is_absent_too() -> None:
+def test_unreadable_record_is_absent_after_its_partition_is_cleared() -> None:
     each = shelf()
     each.begin({}, frozenset((KEY, OTHER)), WALL_MS)
     each.clear(each.trees.partition_of(KEY))
@@ -335,7 +337,7 @@ def test_what_could_not_be_read_of_it_is_absent_too() -> None:
         each._load(OTHER)
 
 
-def test_who_gets_to_own_one_more_keyspace_forgets_what_it_had_seen_and_counts_on() -> None:
+def test_gaining_a_keyspace_resets_the_node_clock_but_keeps_the_partition_proven() -> None:
     each, engine = shelf(), MemoryEngine()
     one = Keyspace(name="one", n=1, r=1, w=1)
     grows = replace(one, other=ReplicationSettings(3, 2, 2), stage=TransferStage.FILLING, since=7)

@@ -1,4 +1,4 @@
-"""The sums of runs of a collection: how they grow, what they tell, when they are forgotten."""
+"""Tests for building, comparing and discarding the chunk digests of a collection."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def grown(records: dict[StorageKey, int], start: StorageKey = ROOM) -> ChunkDige
 RECORDS = {entry(number): number + 1 for number in range(100)}
 
 
-def test_runs_begin_where_keys_say_so_and_sum_up_what_is_in_them() -> None:
+def test_chunk_boundaries_depend_on_keys_and_digests_xor_their_entries() -> None:
     runs = grown(RECORDS).told(ROOM)
     assert runs is not None
     assert list(runs) == [ROOM, *(key for key in RECORDS if begins_run(key))]
@@ -45,7 +45,7 @@ def test_runs_begin_where_keys_say_so_and_sum_up_what_is_in_them() -> None:
     assert total == 100  # 1 ^ 2 ^ ... ^ 100
 
 
-def test_a_change_is_found_in_its_run() -> None:
+def test_changed_entry_is_located_in_its_chunk() -> None:
     mine, other = grown(RECORDS), grown(RECORDS)
     other.on_change(entry(42), RECORDS[entry(42)], 7_000)
     ours, theirs = mine.told(ROOM), other.told(ROOM)
@@ -57,8 +57,8 @@ def test_a_change_is_found_in_its_run() -> None:
     assert not differing(ours, ours, b"\xff")
 
 
-def test_what_is_appended_goes_on_in_runs_and_what_comes_between_does_not() -> None:
-    """Both are known by a scan of all."""
+def test_appended_entries_extend_the_digests_incrementally() -> None:
+    """The result equals that of a full scan."""
     sums = grown(RECORDS)
     more = {entry(number): number for number in range(100, 200)}
     for key, after in more.items():
@@ -66,17 +66,17 @@ def test_what_is_appended_goes_on_in_runs_and_what_comes_between_does_not() -> N
     assert sums.told(ROOM) == grown(RECORDS | more).told(ROOM)
 
 
-def test_one_that_many_came_between_is_grown_anew() -> None:
+def test_digests_are_rebuilt_after_many_insertions_between_existing_keys() -> None:
     sums = grown({})
     sums.on_change(entry(99_999), 0, 1)
     for number in range(500):
         sums.on_change(entry(number), 0, 1)
     assert not sums.are_wanted
-    assert sums.told(ROOM) is not None  # good enough meanwhile
+    assert sums.told(ROOM) is not None  # still usable until then
     assert sums.are_wanted
 
 
-def test_a_doubt_about_a_range_ends_all_that_is_known_of_it() -> None:
+def test_forgetting_a_range_discards_its_digests() -> None:
     for start, end, is_gone in ((b"", ROOM[:8], False), (ROOM[:8], None, True)):
         sums = grown(RECORDS)
         sums.forget(start, end)
@@ -88,8 +88,8 @@ def test_a_doubt_about_a_range_ends_all_that_is_known_of_it() -> None:
     assert not growing.are_wanted
 
 
-def test_no_more_than_some_are_kept() -> None:
-    """Those that were asked for last."""
+def test_number_of_collections_with_digests_is_bounded() -> None:
+    """The most recently requested ones are kept."""
     rooms = [encode_key("default", b"%d" % number) for number in range(SUMMED_MAX + 1)]
     sums = ChunkDigests()
     for room in rooms:

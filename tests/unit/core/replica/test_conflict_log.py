@@ -1,4 +1,4 @@
-"""The conflict log: entries show what was lost to what; counts are kept as they change."""
+"""Tests for the format of conflict log entries, and for the log's counts and size limit."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def sizes(pairs: list[tuple[bytes, bytes]]) -> int:
     return sum(len(name) + len(value) for name, value in pairs)
 
 
-def test_an_entry_holds_the_loser_whole_with_its_votes_and_what_it_lost_to() -> None:
+def test_entry_holds_the_whole_loser_with_its_votes_and_names_the_winner() -> None:
     kept = entry()
     check(kept.loser)
     assert kept.loser.versions == (LOST,)
@@ -55,19 +55,19 @@ def test_decoding_inverts_encoding(loser: object) -> None:
     assert decode_entry(*encode_entry(entry(state))) == entry(state)
 
 
-def test_entries_are_in_the_order_of_their_times() -> None:
+def test_entry_keys_sort_by_time() -> None:
     older, newer = encode_entry(entry(ms=-1))[0], encode_entry(entry(ms=0))[0]
     assert older < end_before(WALL_MS) <= newer
 
 
-def test_two_losers_of_one_conflict_have_two_names() -> None:
+def test_two_losers_of_one_conflict_have_different_entry_keys() -> None:
     state = record(LOST, version("b1", ms=2), version("c1", ms=1))
     assert encode_entry(entry(state, "a1"))[0] != encode_entry(entry(state, "c1"))[0]
 
 
-def test_every_flipped_byte_of_the_loser_every_cut_and_every_other_format_is_refused() -> None:
+def test_corrupt_truncated_or_unknown_format_entry_is_refused() -> None:
     name, value = encode_entry(entry())
-    start = value.index(b"1") + 1  # the end of the rule, which is for people alone
+    start = value.index(b"1") + 1  # the end of the rule, which is only for display
     for at in [0, *range(start, len(value))]:
         broken = value[:at] + bytes([value[at] ^ 1]) + value[at + 1 :]
         with pytest.raises(DamagedEntry):
@@ -87,7 +87,7 @@ def test_an_entry_under_another_key_is_refused() -> None:
         decode_entry(name.replace(KEY, other), value)
 
 
-def test_the_counts_are_those_of_a_fresh_count() -> None:
+def test_counts_match_a_recount() -> None:
     log, batch = ConflictLog(bytes_max=1 << 20), WriteBatch()
     assert log.add(batch, [entry(), entry(ms=1)])
     log.note_open(1)
@@ -99,21 +99,21 @@ def test_the_counts_are_those_of_a_fresh_count() -> None:
     assert (log.open, log.entries, log.bytes) == (1, 2, sizes(pairs))
 
 
-def test_an_entry_that_is_logged_again_is_no_second_one() -> None:
+def test_entry_logged_twice_is_stored_once() -> None:
     log, batch = ConflictLog(bytes_max=1 << 20), WriteBatch()
     assert log.add(batch, [entry(), entry()])
     assert log.add(batch, [entry()])
     assert log.entries == len(batch) == 1
 
 
-def test_an_entry_that_a_later_life_logs_again_is_no_second_one() -> None:
+def test_entry_logged_again_after_a_restart_is_stored_once() -> None:
     log, batch = ConflictLog(bytes_max=1 << 20), WriteBatch()
     log.load(0, [encode_entry(entry())])
     assert log.add(batch, [entry()])
     assert (log.entries, len(batch)) == (1, 0)
 
 
-def test_of_logged_entries_a_bounded_number_is_remembered() -> None:
+def test_cache_of_recent_entries_is_bounded() -> None:
     log = ConflictLog(bytes_max=1 << 30)
     for ms in range(LOGGED_NAMES_MAX + 5):
         log.add(WriteBatch(), [entry(ms=ms)])
@@ -129,7 +129,7 @@ def test_a_full_log_takes_all_losers_of_a_conflict_or_none() -> None:
     assert not log.add(batch, [entry(ms=1)])
 
 
-def test_what_is_purged_makes_room() -> None:
+def test_purging_frees_space_in_the_log() -> None:
     log, batch = ConflictLog(bytes_max=sizes([encode_entry(entry())])), WriteBatch()
     assert log.add(batch, [entry()])
     assert log.purge(batch, [encode_entry(entry())], end=end_before(WALL_MS + 1)) == 1
@@ -138,7 +138,7 @@ def test_what_is_purged_makes_room() -> None:
     assert log.add(batch, [entry(ms=1)])
 
 
-def test_what_is_not_too_old_goes_only_while_there_is_little_room_the_oldest_first() -> None:
+def test_unexpired_entries_are_purged_oldest_first_only_while_space_is_short() -> None:
     entries = [entry(ms=ms) for ms in range(8)]
     pairs = [encode_entry(each) for each in entries]
     log, batch = ConflictLog(bytes_max=sizes(pairs)), WriteBatch()

@@ -1,4 +1,4 @@
-"""The dots of one life: contiguous, and spent only once a write is stored."""
+"""Tests that an incarnation's dots are contiguous, and used up only by stored writes."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def test_a_write_that_is_not_stored_leaves_no_gap() -> None:
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 2)
 
 
-def test_partitions_count_apart() -> None:
+def test_each_partition_has_its_own_counter() -> None:
     issuer = DotIssuer(7)
     issuer.spend(HERE, Dot(7, 1))
     assert issuer.seal_next(put(), THERE, memory=b"").dot == Dot(7, 1)
 
 
-def test_others_dots_and_older_ones_move_no_counter() -> None:
+def test_older_dots_and_dots_of_other_actors_do_not_change_the_counter() -> None:
     issuer = DotIssuer(7)
     issuer.spend(HERE, Dot(7, 5))
     issuer.spend(HERE, Dot(8, 9))
@@ -32,7 +32,7 @@ def test_others_dots_and_older_ones_move_no_counter() -> None:
     assert issuer.seal_next(put(), HERE, memory=b"").dot == Dot(7, 6)
 
 
-def test_the_actor_of_a_later_life_is_greater_and_no_two_are_the_same() -> None:
+def test_actor_ids_are_distinct_and_increase_across_incarnations() -> None:
     first, second = new_actor(WALL_MS, (1 << 64) - 1), new_actor(WALL_MS + 60_000, 0)
     assert 0 < first < second < 1 << 63
     assert new_actor(WALL_MS, 2) != new_actor(WALL_MS, 4)

@@ -1,4 +1,4 @@
-"""Reading with care: sound, absent, damaged and unreadable are four things."""
+"""Tests that reads distinguish valid, absent, damaged and unreadable records."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def held(data: bytes | None, *, is_readable: bool = True) -> Fetched:
     return one
 
 
-def test_what_is_sound_is_read_and_what_is_absent_is_empty() -> None:
+def test_valid_record_is_returned_and_absent_record_is_empty() -> None:
     one = held(SOUND)
     assert one._load(KEY) == record(version("a1"))
     assert one._read(KEY) == SOUND
@@ -40,7 +40,7 @@ def test_a_damaged_record_raises_and_is_noted_once(read: object) -> None:
 
 
 @pytest.mark.parametrize("read", [Fetched._load, Fetched._read])
-def test_what_cannot_be_read_raises_and_is_no_damaged_record(read: object) -> None:
+def test_unreadable_record_raises_but_is_not_marked_damaged(read: object) -> None:
     one = held(None, is_readable=False)
     with pytest.raises(UnreadableRecord):
         read(one, KEY)  # type: ignore[operator]
@@ -49,7 +49,7 @@ def test_what_cannot_be_read_raises_and_is_no_damaged_record(read: object) -> No
     assert one.has_fetched(KEY)
 
 
-def test_a_new_turn_has_found_no_damage_yet() -> None:
+def test_new_turn_clears_the_damaged_keys() -> None:
     one = held(SPOILT)
     with pytest.raises(UnreadableRecord):
         one._read(KEY)

@@ -1,4 +1,4 @@
-"""Hash trees: what they tell apart, what they write, and what a restart finds."""
+"""Tests for what hash trees distinguish, what they store, and how they survive a restart."""
 
 from __future__ import annotations
 
@@ -82,19 +82,19 @@ def reloaded(disk: dict[bytes, bytes], n_of: dict[str, int] = ALIKE) -> HashTree
 
 
 def view(trees: HashTrees, least_n: int = 1) -> list[tuple[int, list[int]]]:
-    """Everything that trees tell of every partition."""
+    """Return the root and leaves of every partition."""
     ids = [Partition(number) for number in range(1 << BITS)]
     return [(trees.root(p, least_n), trees.leaves(p, least_n, 0, LEAVES)) for p in ids]
 
 
-# ---- what is told apart -------------------------------------------------------------------------
+# ---- fingerprints --------------------------------------------------------------------------------
 
 
 def test_equal_records_make_equal_trees_whatever_the_order() -> None:
     assert view(holding("x", "y", "z")) == view(holding("z", "x", "y"))
 
 
-def test_a_record_that_comes_and_goes_leaves_nothing() -> None:
+def test_adding_and_removing_a_record_leaves_the_tree_unchanged() -> None:
     trees = holding("x")
     trees.note(key_of("x"), state(key_of("x"), "a1"), None)
     assert view(trees) == view(holding())
@@ -113,7 +113,7 @@ def test_a_record_that_comes_and_goes_leaves_nothing() -> None:
     ],
     ids=["dot", "context", "single dot", "tombstone", "expiry", "payload", "sibling"],
 )
-def test_states_that_differ_have_other_fingerprints(left: Record, right: Record) -> None:
+def test_different_records_have_different_fingerprints(left: Record, right: Record) -> None:
     key = key_of("k")
     assert fingerprint(key, encode(key, left)) != fingerprint(key, encode(key, right))
 
@@ -164,7 +164,7 @@ def test_the_last_leaf_of_the_last_partition_has_no_end() -> None:
     assert trees.leaf_bounds(Partition(15), 0, LEAVES - 1)[0] == bytes.fromhex("f000000000000000")
 
 
-def test_a_view_shows_only_keyspaces_that_both_own() -> None:
+def test_tree_view_includes_only_keyspaces_that_both_nodes_replicate() -> None:
     trees = HashTrees(BITS, MIXED)
     lone, shared = key_of("x", "single"), key_of("x")
     trees.note(lone, None, state(lone, "a1"))
@@ -177,7 +177,7 @@ def test_a_view_shows_only_keyspaces_that_both_own() -> None:
 # ---- on disk ------------------------------------------------------------------------------------
 
 
-def test_a_turn_puts_one_entry_whatever_it_changed() -> None:
+def test_turn_writes_one_tree_entry_for_any_number_of_changes() -> None:
     trees = holding("x")
     saved(trees)
     for name in "pqrstu":
@@ -185,7 +185,7 @@ def test_a_turn_puts_one_entry_whatever_it_changed() -> None:
     assert len(saved(trees)) == 1
 
 
-def test_a_turn_that_changed_no_tree_puts_nothing() -> None:
+def test_turn_without_tree_changes_writes_nothing() -> None:
     trees = holding("x")
     saved(trees)
     key = key_of("x")
@@ -206,7 +206,7 @@ def test_a_restart_finds_the_same_trees() -> None:
     assert view(reloaded(disk, MIXED), 3) == view(trees, 3)
 
 
-def test_a_store_older_than_the_trees_is_told_from_a_new_one() -> None:
+def test_load_reports_whether_the_store_has_hash_trees() -> None:
     assert not HashTrees(BITS, ALIKE).load([])
     disk: dict[bytes, bytes] = {}
     keep(disk, saved(holding("x")))
@@ -214,7 +214,7 @@ def test_a_store_older_than_the_trees_is_told_from_a_new_one() -> None:
 
 
 def rounds(trees: HashTrees, disk: dict[bytes, bytes], turns: int) -> int:
-    """Have turns change one of 40 keys each; return the most snapshots that one turn wrote."""
+    """Run turns that each change one of 40 keys. Return the most snapshots written in a turn."""
     most = 0
     for turn in range(turns):
         key = key_of(str(turn % 40))
@@ -226,7 +226,7 @@ def rounds(trees: HashTrees, disk: dict[bytes, bytes], turns: int) -> int:
     return most
 
 
-def test_the_ring_goes_round_and_a_restart_still_finds_the_same_trees(
+def test_trees_survive_a_restart_after_the_delta_ring_wraps_around(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 64)
@@ -240,7 +240,9 @@ def test_the_ring_goes_round_and_a_restart_still_finds_the_same_trees(
 
 
 @pytest.mark.slow
-def test_a_restarted_ring_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delta_ring_continues_at_its_position_after_a_restart(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("kvnode.core.replica.hash_trees.TREE_RING", 64)
     disk: dict[bytes, bytes] = {}
     trees = HashTrees(BITS, ALIKE)
@@ -254,7 +256,7 @@ def test_a_restarted_ring_goes_on_where_it_was(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.slow
-def test_a_turn_with_many_changes_takes_more_of_the_ring() -> None:
+def test_turn_with_many_changes_uses_more_slots_of_the_delta_ring() -> None:
     trees, disk = holding(), dict[bytes, bytes]()
     keep(disk, saved(trees))
     for count in range(TREE_RING // 64):
@@ -278,10 +280,10 @@ def test_a_snapshot_is_small_while_few_leaves_are_in_use(monkeypatch: pytest.Mon
     assert max(sizes) < 200
 
 
-# ---- doubt --------------------------------------------------------------------------------------
+# ---- unknown trees -------------------------------------------------------------------------------
 
 
-def test_a_doubt_outlives_a_restart_and_takes_no_changes() -> None:
+def test_unknown_tree_stays_unknown_after_a_restart_and_ignores_changes() -> None:
     disk: dict[bytes, bytes] = {}
     trees = holding("x")
     place = partition(key_of("x"))
@@ -295,7 +297,7 @@ def test_a_doubt_outlives_a_restart_and_takes_no_changes() -> None:
     assert again.root(place, 1) == 0
 
 
-def test_what_was_rebuilt_is_known_also_after_a_restart() -> None:
+def test_rebuilt_tree_stays_known_after_a_restart() -> None:
     disk: dict[bytes, bytes] = {}
     trees = holding("x")
     key = key_of("x")
@@ -319,7 +321,7 @@ def test_a_broken_invariant_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, LEAVES // 2 - 1, LEAVES // 2, LEAVES])
-def test_trees_come_back_as_they_were_however_many_leaves_are_in_use(count: int) -> None:
+def test_trees_round_trip_for_any_number_of_used_leaves(count: int) -> None:
     disk: dict[bytes, bytes] = {}
     trees, batch, place = holding("x"), WriteBatch(), partition(key_of("x"))
     keep(disk, saved(trees))
@@ -330,7 +332,7 @@ def test_trees_come_back_as_they_were_however_many_leaves_are_in_use(count: int)
     assert trees.leaves(place, 3, 0, LEAVES).count(0) == LEAVES - count
 
 
-def test_keyspaces_come_and_go_and_what_is_held_of_them_stays_in_its_tree() -> None:
+def test_records_stay_in_their_tree_when_keyspaces_are_created_and_dropped() -> None:
     born = topology()
     made, dropped, again = lives_of_carts(n=1, r=1, w=1)
     trees = trees_of(born)
@@ -354,7 +356,7 @@ def test_keyspaces_come_and_go_and_what_is_held_of_them_stays_in_its_tree() -> N
 
 
 @pytest.mark.parametrize("n", [1, 3])
-def test_what_came_before_its_keyspace_was_heard_of_is_sorted_anew(n: int) -> None:
+def test_tree_is_rebuilt_if_a_record_arrived_before_its_keyspace_was_known(n: int) -> None:
     made, _, _ = lives_of_carts(n=n, r=1, w=1)
     key, trees = cart(made), trees_of(topology())
     trees.follow(topology())
@@ -365,13 +367,13 @@ def test_what_came_before_its_keyspace_was_heard_of_is_sorted_anew(n: int) -> No
     keep(disk, saved(trees))
     trees.follow(made)
     assert trees.unknown == (where,)
-    late = trees_of(made)  # the topology was durable, and what follows from it was not yet
+    late = trees_of(made)  # a crash after the topology was stored, but before the trees were
     late.load(sorted(disk.items()))
     late.follow(made)
     assert late.unknown == (where,)
 
 
-def test_a_tree_that_is_rebuilt_when_a_keyspace_comes_is_begun_anew() -> None:
+def test_tree_rebuild_restarts_when_a_keyspace_is_created() -> None:
     made, _, _ = lives_of_carts(n=1, r=1, w=1)
     key, trees = cart(made), trees_of(topology())
     where = trees.partition_of(key)
@@ -387,7 +389,7 @@ def test_a_tree_that_is_rebuilt_when_a_keyspace_comes_is_begun_anew() -> None:
     assert not trees.root(where, 2)
 
 
-def test_a_keyspace_with_another_n_has_its_trees_rebuilt_also_after_a_crash() -> None:
+def test_changing_n_rebuilds_the_trees_even_after_a_crash() -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
     (default, one) = topology.keyspaces
     more = replace(topology, keyspaces=(default, replace(one, n=2, since=5)))
@@ -401,7 +403,7 @@ def test_a_keyspace_with_another_n_has_its_trees_rebuilt_also_after_a_crash() ->
     where = trees.partition_of(key)
     trees.follow(more)
     assert trees.unknown == (where,)
-    # The topology was durable, and what follows from it was not yet.
+    # Simulate a crash after the topology was stored, but before the trees were.
     late = trees_of(more)
     late.load(sorted(disk.items()))
     late.follow(more)
@@ -417,7 +419,7 @@ def test_a_keyspace_with_another_n_has_its_trees_rebuilt_also_after_a_crash() ->
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])
-def test_so_has_one_that_got_another_n_and_was_dropped_before_a_node_heard_of_either(
+def test_trees_are_rebuilt_if_a_node_missed_both_a_change_of_n_and_the_drop(
     has_crashed: bool,
 ) -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
@@ -429,14 +431,14 @@ def test_so_has_one_that_got_another_n_and_was_dropped_before_a_node_heard_of_ei
     trees.note(key, None, state(key, "a1"))
     disk: dict[bytes, bytes] = {}
     keep(disk, saved(trees))
-    if has_crashed:  # once the topology was durable
+    if has_crashed:  # after the topology was stored
         trees = trees_of(later)
         trees.load(sorted(disk.items()))
     trees.follow(later)
     assert trees.unknown == (trees.partition_of(key),)
 
 
-def test_a_drop_alone_has_no_tree_rebuilt_nor_has_the_next_start() -> None:
+def test_dropping_a_keyspace_rebuilds_no_tree_even_after_a_restart() -> None:
     topology = three_owners(Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1))
     (default, one) = topology.keyspaces
     later = replace(topology, keyspaces=(default,), dropped=(DroppedKeyspace(one.stored, 1, 9),))

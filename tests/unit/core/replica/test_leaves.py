@@ -1,4 +1,4 @@
-"""Leaves of hash trees, there and back."""
+"""Tests for packing and unpacking the leaves of hash trees."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvnode.core.replica.leaves import LEAVES, no_leaves, pack, unpack
 
 
 @pytest.mark.parametrize("count", [0, 1, LEAVES // 2 - 1, LEAVES // 2, LEAVES])
-def test_leaves_are_what_they_were_and_few_take_little_room(count: int) -> None:
+def test_leaves_round_trip_and_sparse_leaves_pack_compactly(count: int) -> None:
     leaves = no_leaves()
     for at in range(count):
         leaves[LEAVES - 1 - at] = (1 << 64) - 1 - at

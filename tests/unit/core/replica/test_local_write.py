@@ -1,4 +1,4 @@
-"""A touch at an owner: kvnode.core.replica.local_write, against a real replica."""
+"""Tests for touch in kvnode.core.replica.local_write, against a real replica."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ TOUCH = put(ms=5, expires_ms=LATER_MS, is_touch=True)
 
 
 def owner(held: Record | None = None) -> Replica:
-    """Return node 1 in a turn that sees this of the key."""
+    """Return node 1 in a turn in which the key has the record `held`."""
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     data = None if held is None else encode(KEY, held)
     replica.begin({KEY: data}, frozenset(), WALL_MS, tombstones={KEY: None})
     return replica
 
 
-def test_others_are_asked_first() -> None:
+def test_touch_needs_the_state_of_the_other_replicas_first() -> None:
     with pytest.raises(NeedsRemoteState):
         owner(record(version("b1"))).coordinate(TOUCH, NOW)
 
 
-def test_what_others_hold_is_touched_and_kept_here_too() -> None:
+def test_value_found_on_other_replicas_is_touched_and_stored_locally() -> None:
     replica = owner()
     found = record(version("b1"), votes=((2, "b1"),))
     local = touch(replica, TOUCH._replace(found=found), NOW)
@@ -54,13 +54,13 @@ def test_what_others_hold_is_touched_and_kept_here_too() -> None:
     assert replica.last_own(replica.trees.partition_of(KEY)).counter == 1
 
 
-def test_what_this_owner_knows_to_be_superseded_is_asked_about_again() -> None:
+def test_touch_rereads_if_the_found_version_is_superseded_locally() -> None:
     replica = owner(record(tombstone("c1", ms=9), seen=context("b1", "c1")))
     with pytest.raises(NeedsRemoteState):
         replica.coordinate(TOUCH._replace(found=record(version("b1"))), NOW)
 
 
-def test_what_cannot_be_read_is_not_touched() -> None:
+def test_unreadable_record_cannot_be_touched() -> None:
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin({}, frozenset((KEY,)), WALL_MS, tombstones={KEY: None})
     with pytest.raises(UnreadableRecord):
@@ -77,8 +77,8 @@ def test_a_counter_can_be_touched() -> None:
     assert shown(local.record, LATER_MS).is_tombstone
 
 
-def test_a_touch_that_was_not_heard_of_outlives_the_value_that_expired_here() -> None:
-    """The owner has reaped it: others have the touch, and bring it."""
+def test_missed_touch_is_accepted_after_the_expired_value_was_reaped() -> None:
+    """This replica has reaped the value, and other replicas later send it the touch."""
     old = version("b1", ms=1, expires_ms=WALL_MS - 1)
     reaped = reaped_of(memory_of(record(old), 1))
     assert reaped is not None

@@ -1,4 +1,4 @@
-"""Floors: they rise by what comes next, remember what came early, and survive a restart."""
+"""Tests that node clocks advance without gaps, track out-of-order dots and survive a restart."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def reloaded(floors: NodeClock) -> NodeClock:
     return again
 
 
-def test_nothing_was_seen_at_first() -> None:
+def test_new_node_clock_is_empty() -> None:
     floors = NodeClock()
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (0, 0)
     assert not floors.has_seen(P, dot("a1"))
@@ -49,7 +49,7 @@ def test_a_floor_rises_by_the_next_dot() -> None:
     assert having_seen("a1", "a2", "a3").floor(P, 1) == 3
 
 
-def test_a_dot_that_came_early_is_seen_but_does_not_raise_the_floor() -> None:
+def test_out_of_order_dot_is_seen_but_does_not_raise_the_floor() -> None:
     floors = having_seen("a1", "a4")
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (1, 4)
     assert [floors.has_seen(P, each) for each in dots("a1", "a2", "a3", "a4", "a5")] == [
@@ -57,7 +57,7 @@ def test_a_dot_that_came_early_is_seen_but_does_not_raise_the_floor() -> None:
     ]  # fmt: skip
 
 
-def test_a_floor_rises_over_a_run_once_the_gap_is_closed() -> None:
+def test_floor_rises_over_an_interval_once_the_gap_is_closed() -> None:
     floors = having_seen("a1", "a3", "a4", "a7", "a2")
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (4, 7)
 
@@ -69,13 +69,13 @@ def test_the_order_of_arrival_makes_no_difference(order: tuple[str, ...]) -> Non
     assert saved(floors) == saved(having_seen("a1", "a2", "a4", "a5"))
 
 
-def test_a_dot_that_comes_again_changes_nothing() -> None:
+def test_repeated_dot_changes_nothing() -> None:
     floors = having_seen("a1", "a2", "a5", "a6", "a7")
     before = saved(floors)
     for name in ("a1", "a2", "a6"):
         floors.add(P, dot(name))
     floors.check()
-    # What is below the floor is not even saved again; a run is, with the bytes that it had.
+    # A dot below the floor is not saved again. An interval is saved again, with the same bytes.
     assert saved(floors).items() <= before.items()
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (2, 7)
 
@@ -95,7 +95,7 @@ def test_a_watermark_is_passed_once_every_floor_has_reached_it() -> None:
     assert not floors.has_passed(P, {9: 1})
 
 
-def test_runs_are_bounded_and_the_lowest_are_kept() -> None:
+def test_intervals_are_bounded_and_the_lowest_are_kept() -> None:
     floors = NodeClock()
     for counter in range(3, 3 + 2 * SEEN_INTERVALS_MAX + 20, 2):
         floors.add(P, Dot(1, counter))
@@ -107,7 +107,7 @@ def test_runs_are_bounded_and_the_lowest_are_kept() -> None:
 # ---- on disk ------------------------------------------------------------------------------------
 
 
-def test_only_what_changed_is_saved_and_once() -> None:
+def test_only_changed_entries_are_saved_and_only_once() -> None:
     floors = having_seen("a1", "b1")
     assert len(saved(floors)) == 2
     assert saved(floors) == {}
@@ -115,7 +115,7 @@ def test_only_what_changed_is_saved_and_once() -> None:
     assert len(saved(floors)) == 1
 
 
-def test_a_later_life_has_seen_what_was_saved() -> None:
+def test_node_clock_survives_a_restart() -> None:
     floors = reloaded(having_seen("a1", "a2", "a5", "a6", "a9", "b4", "c1"))
     assert (floors.floor(P, 1), floors.highest(P, 1)) == (2, 9)
     assert floors.has_seen(P, dot("a5"))
@@ -131,7 +131,7 @@ def test_entries_sort_by_partition() -> None:
     assert [int.from_bytes(key[:4], "big") for key in sorted(saved(floors))] == [2, 300, 70_000]
 
 
-def test_a_dropped_partition_is_forgotten_here_and_on_disk() -> None:
+def test_dropped_partition_is_removed_from_memory_and_disk() -> None:
     floors = having_seen("a1", "b3")
     floors.add(OTHER, dot("a1"))
     written = set(saved(floors))
@@ -153,7 +153,7 @@ def test_a_broken_invariant_is_noticed() -> None:
         floors.check()
 
 
-# ---- between owners -----------------------------------------------------------------------------
+# ---- reports between replicas --------------------------------------------------------------------
 
 NOBODY = Dot(99, 0)
 
@@ -162,19 +162,19 @@ def told(floors: NodeClock) -> ClockReport:
     return ClockReport.decode(floors.report(P))
 
 
-def test_a_report_tells_what_has_been_seen() -> None:
+def test_report_matches_the_dots_seen() -> None:
     floors = having_seen("a1", "a2", "a5", "b3")
     for name in ("a1", "a2", "a3", "a5", "b1", "b3", "c1"):
         assert told(floors).has_seen(dot(name)) is floors.has_seen(P, dot(name))
 
 
-def test_a_report_is_of_one_partition() -> None:
+def test_report_covers_only_one_partition() -> None:
     floors = having_seen("a1")
     floors.add(OTHER, dot("b1"))
     assert told(floors).floors == {1: 1}
 
 
-def test_a_report_is_made_anew_only_once_something_has_changed() -> None:
+def test_report_is_cached_until_the_node_clock_changes() -> None:
     floors = having_seen("a1")
     changes: list[Callable[[], None]] = [
         lambda: floors.add(P, dot("a2")),
@@ -192,7 +192,7 @@ def test_a_report_is_made_anew_only_once_something_has_changed() -> None:
         assert floors.report(P) != before
 
 
-def test_digests_are_equal_if_and_only_if_the_same_was_seen() -> None:
+def test_digests_are_equal_exactly_if_the_same_dots_were_seen() -> None:
     digests = [
         having_seen(*names).digest(P)
         for names in (("a1", "b1"), ("b1", "a1"), ("a1", "b2"), ("a1", "a2", "b1"), ("a1",), ())
@@ -201,14 +201,14 @@ def test_digests_are_equal_if_and_only_if_the_same_was_seen() -> None:
     assert len(set(digests)) == 5
 
 
-def test_a_floor_rises_to_a_peers_over_gaps_of_its_own() -> None:
+def test_merging_a_peers_report_closes_local_gaps() -> None:
     floors = having_seen("a1", "a5", "b1")
     floors.raise_to(P, told(having_seen("a1", "a2", "a3", "a4", "c1")), own=NOBODY)
     floors.check()
     assert (floors.floor(P, 1), floors.floor(P, 2), floors.floor(P, 3)) == (5, 1, 1)
 
 
-def test_runs_of_a_peer_fill_gaps_too() -> None:
+def test_intervals_in_a_peers_report_are_merged() -> None:
     floors = having_seen("a1", "a4")
     floors.raise_to(P, told(having_seen("a3", "a7")), own=NOBODY)
     floors.check()
@@ -216,7 +216,7 @@ def test_runs_of_a_peer_fill_gaps_too() -> None:
     assert [c for c in range(1, 9) if floors.has_seen(P, Dot(1, c))] == [1, 3, 4, 7]
 
 
-def test_two_that_took_over_each_others_have_seen_the_same() -> None:
+def test_node_clocks_are_equal_after_merging_each_others_reports() -> None:
     left, right = having_seen("a1", "a4", "b2"), having_seen("a2", "b1", "c5")
     before = told(left)
     left.raise_to(P, told(right), own=NOBODY)
@@ -224,13 +224,13 @@ def test_two_that_took_over_each_others_have_seen_the_same() -> None:
     assert left.digest(P) == right.digest(P) != having_seen("a1", "a4", "b2").digest(P)
 
 
-def test_nobody_has_seen_more_of_an_actor_than_itself() -> None:
+def test_merge_does_not_raise_the_local_actor_beyond_its_last_dot() -> None:
     floors = having_seen("a1", "b1")
     floors.raise_to(P, told(having_seen("a1", "a2", "a5", "b1", "b2")), own=dot("a1"))
     assert (floors.floor(P, 1), floors.highest(P, 1), floors.floor(P, 2)) == (1, 1, 2)
 
 
-def test_after_a_doubt_a_node_learns_from_others_what_it_has_issued_itself() -> None:
+def test_dropped_node_clock_relearns_its_own_dots_from_a_peer() -> None:
     floors = having_seen("a1", "a2")
     floors.drop(P)
     floors.add(P, dot("a3"))
@@ -238,7 +238,7 @@ def test_after_a_doubt_a_node_learns_from_others_what_it_has_issued_itself() -> 
     assert floors.floor(P, 1) == 3
 
 
-def test_what_was_taken_over_is_saved_once_and_only_if_it_is_new() -> None:
+def test_merged_entries_are_saved_once_and_only_if_new() -> None:
     floors = having_seen("a1", "b1")
     saved(floors)
     floors.raise_to(P, told(having_seen("a1", "b1", "b2")), own=NOBODY)
@@ -247,7 +247,7 @@ def test_what_was_taken_over_is_saved_once_and_only_if_it_is_new() -> None:
     assert saved(floors) == {}
 
 
-def test_a_context_is_covered_by_floors_never_by_runs() -> None:
+def test_context_is_covered_only_by_floors_not_by_intervals() -> None:
     floors = having_seen("a1", "a2", "a4")
     for wanted, lacks in (
         (context("a2"), []),
@@ -273,22 +273,22 @@ def test_a_report_that_is_cut_short_is_refused(cut: int) -> None:
 
 
 @pytest.mark.parametrize("runs", [[(2, 3)], [(5, 4)], [(5, 6), (7, 8)]])
-def test_runs_that_cannot_be_are_refused(runs: list[tuple[int, int]]) -> None:
+def test_report_with_invalid_intervals_is_refused(runs: list[tuple[int, int]]) -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = runs
     with pytest.raises(BadClockReport):
         ClockReport.decode(floors.report(P))
 
 
-def test_a_report_of_an_actor_that_cannot_be_is_refused() -> None:
-    """In its place stands since when a node has been an owner."""
+def test_report_with_the_reserved_actor_is_refused() -> None:
+    """That actor's entry stores the epoch since which the node has been a replica."""
     floors = NodeClock()
     floors.add(P, Dot(0, 1))
     with pytest.raises(BadClockReport, match="reserved actor"):
         ClockReport.decode(floors.report(P))
 
 
-def test_a_report_of_more_runs_than_are_kept_is_refused() -> None:
+def test_report_with_too_many_intervals_is_refused() -> None:
     floors = having_seen("a1")
     floors._above[(P, 1)] = [(each, each) for each in range(3, 6 + 2 * SEEN_INTERVALS_MAX, 2)]
     with pytest.raises(BadClockReport, match="node clock"):

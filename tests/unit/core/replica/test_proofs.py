@@ -1,4 +1,4 @@
-"""Which partitions are proven: what ends a doubt, and what does not."""
+"""Tests for which completed exchanges make an unproven partition proven."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def saved(each: UnprovenPartitions) -> dict[bytes, bytes | None]:
     return {key: value for _, key, value in batch.changes}
 
 
-def test_nothing_is_in_doubt_at_first() -> None:
+def test_all_partitions_are_proven_initially() -> None:
     each = proving()
     assert each.is_whole
     assert each.is_proven(P)
     assert saved(each) == {}
 
 
-def test_with_three_owners_and_w_of_two_both_others_are_needed() -> None:
+def test_with_n_of_three_and_w_of_two_both_peers_are_needed() -> None:
     each = in_doubt()
     assert not complete(each, B)
     assert not each.is_proven(P)
@@ -57,7 +57,7 @@ def test_with_three_owners_and_w_of_two_both_others_are_needed() -> None:
     assert not each.is_proven(Q)
 
 
-def test_one_partition_after_the_other_is_proven() -> None:
+def test_partitions_are_proven_one_at_a_time() -> None:
     each = in_doubt()
     for partition in (P, Q):
         for peer in (B, C):
@@ -65,36 +65,36 @@ def test_one_partition_after_the_other_is_proven() -> None:
     assert each.is_whole
 
 
-def test_with_w_of_three_one_proven_other_is_enough() -> None:
+def test_with_w_of_three_one_proven_peer_is_enough() -> None:
     assert complete(in_doubt(Keyspace(name="default", w=3)), B)
 
 
-def test_an_unproven_other_alone_is_not_enough() -> None:
+def test_one_unproven_peer_is_not_enough() -> None:
     each = in_doubt(Keyspace(name="default", w=3))
     assert not complete(each, B, is_peer_proven=False)
 
 
-def test_all_others_are_enough_even_if_none_is_proven() -> None:
-    """Else a cluster that lost power everywhere would never count again."""
+def test_exchanges_with_all_peers_are_enough_even_if_none_is_proven() -> None:
+    """Otherwise a cluster would never recover from a power loss on all nodes."""
     each = in_doubt()
     assert not complete(each, B, is_peer_proven=False)
     assert complete(each, C, is_peer_proven=False)
 
 
-def test_every_keyspace_that_this_node_owns_must_be_satisfied() -> None:
+def test_proof_must_satisfy_every_keyspace_that_the_node_replicates() -> None:
     strict, lax = Keyspace(name="default", w=3), Keyspace(name="lax", w=1, r=3)
     each = in_doubt(strict, lax)
     assert not complete(each, B)
     assert complete(each, C)
 
 
-def test_the_same_owner_twice_counts_once() -> None:
+def test_two_exchanges_with_the_same_peer_count_once() -> None:
     each = in_doubt()
     assert not complete(each, B)
     assert not complete(each, B)
 
 
-def test_an_exchange_from_before_the_doubt_proves_nothing() -> None:
+def test_exchange_started_before_the_partition_became_unproven_does_not_count() -> None:
     each = in_doubt()
     before = each.doubt_of(P)
     complete(each, B)
@@ -104,7 +104,7 @@ def test_an_exchange_from_before_the_doubt_proves_nothing() -> None:
     assert each.waits_for(P) == tuple(n for n in each._topology.owner_numbers[P] if n != ME)
 
 
-def test_a_new_doubt_forgets_whom_it_had_heard() -> None:
+def test_becoming_unproven_again_discards_completed_exchanges() -> None:
     each = in_doubt()
     complete(each, B)
     each.doubt([P])
@@ -112,11 +112,11 @@ def test_a_new_doubt_forgets_whom_it_had_heard() -> None:
     assert complete(each, B)
 
 
-def test_a_lone_node_has_nobody_to_ask() -> None:
+def test_single_node_is_always_proven() -> None:
     assert in_doubt(Keyspace(name="default", n=1, r=1, w=1), nodes=1).is_whole
 
 
-def test_it_says_whom_it_waits_for() -> None:
+def test_waits_for_lists_the_peers_that_are_still_needed() -> None:
     each = in_doubt()
     complete(each, B)
     assert each.waits_for(P) == (C,)
@@ -128,7 +128,7 @@ def test_it_says_whom_it_waits_for() -> None:
 
 
 @pytest.mark.parametrize("partitions", [[P], [Q], [P, Q]])
-def test_a_doubt_outlives_the_process(partitions: list[Partition]) -> None:
+def test_unproven_partitions_survive_a_restart(partitions: list[Partition]) -> None:
     each = proving()
     each.doubt(partitions)
     again = proving()
@@ -137,7 +137,7 @@ def test_a_doubt_outlives_the_process(partitions: list[Partition]) -> None:
     assert all(again.doubt_of(partition) for partition in partitions)
 
 
-def test_what_an_exchange_had_ended_stays_ended() -> None:
+def test_proven_partition_stays_proven_after_a_restart() -> None:
     each = in_doubt()
     saved(each)
     for peer in (B, C):
@@ -147,7 +147,7 @@ def test_what_an_exchange_had_ended_stays_ended() -> None:
     assert again.unproven == (Q,)
 
 
-def test_the_mark_goes_with_the_last_doubt_and_is_written_once() -> None:
+def test_unproven_marker_is_deleted_once_when_the_last_partition_is_proven() -> None:
     each = in_doubt()
     for partition in (P, Q):
         for peer in (B, C):
@@ -156,22 +156,22 @@ def test_the_mark_goes_with_the_last_doubt_and_is_written_once() -> None:
     assert saved(each) == {}
 
 
-def test_a_mark_without_bits_puts_everything_in_doubt() -> None:
+def test_empty_marker_makes_all_partitions_unproven() -> None:
     each = proving()
     each.load(b"")
     assert each.unproven == (P, Q)
 
 
-def test_without_a_mark_nothing_is_in_doubt() -> None:
+def test_all_partitions_are_proven_without_a_marker() -> None:
     each = proving()
     each.load(None)
     assert each.is_whole
 
 
-# ---- other owners -------------------------------------------------------------------------------
+# ---- replica changes -----------------------------------------------------------------------------
 
 
-def test_a_topology_without_an_owner_that_was_waited_for_is_enough() -> None:
+def test_only_partitions_shared_with_an_uncompared_peer_stay_unproven() -> None:
     topology = three_owners(nodes=4)
     each = UnprovenPartitions(ME, topology)
     owned = each.owned()
@@ -184,7 +184,7 @@ def test_a_topology_without_an_owner_that_was_waited_for_is_enough() -> None:
     assert each.unproven == tuple(lacking)
 
 
-def test_a_partition_that_is_owned_no_more_is_in_doubt_no_more() -> None:
+def test_partition_that_is_no_longer_replicated_is_no_longer_unproven() -> None:
     topology = three_owners(nodes=3)
     each = UnprovenPartitions(ME, topology)
     each.doubt([P, Q])
@@ -192,13 +192,13 @@ def test_a_partition_that_is_owned_no_more_is_in_doubt_no_more() -> None:
     assert each.is_whole
 
 
-# ---- copies that move ---------------------------------------------------------------------------
+# ---- moving partitions ---------------------------------------------------------------------------
 
 D, E = 4, 5
 
 
 def moving(stage: TransferStage, *, read: Row, other: Row, terms: dict[int, int]) -> Topology:
-    """Return the fifth epoch, in which a partition has reached a stage that the fourth began."""
+    """Return epoch 5, in which a partition's transfer has been in `stage` since epoch 4."""
     topology = three_owners(nodes=5)
     return replace(
         topology,
@@ -218,13 +218,13 @@ def newcomer(topology: Topology = FILLING) -> UnprovenPartitions:
     return each
 
 
-def test_a_newcomer_needs_enough_of_the_owners_that_are_read() -> None:
+def test_pending_replica_needs_exchanges_with_enough_current_replicas() -> None:
     each = newcomer()
     assert not complete(each, B)
     assert complete(each, ME), "whose place it takes"
 
 
-def test_a_newcomer_takes_nobodys_word_that_is_new_itself() -> None:
+def test_exchange_with_another_pending_replica_does_not_count() -> None:
     each = newcomer(
         moving(TransferStage.FILLING, read=(ME, B, C), other=(D, E, C), terms={D: 4, E: 4})
     )
@@ -233,14 +233,14 @@ def test_a_newcomer_takes_nobodys_word_that_is_new_itself() -> None:
     assert complete(each, C)
 
 
-def test_a_newcomer_is_believed_if_all_that_are_read_have_lost_something() -> None:
+def test_pending_replica_is_proven_by_all_current_replicas_even_if_all_are_unproven() -> None:
     each = newcomer()
     for peer in (ME, B):
         assert not complete(each, peer, is_peer_proven=False)
     assert complete(each, C, is_peer_proven=False)
 
 
-def test_while_it_is_handed_over_the_old_owners_are_asked_too() -> None:
+def test_old_replicas_are_also_needed_during_handover() -> None:
     each = newcomer(
         moving(TransferStage.HANDING_OVER, read=(D, B, C), other=(ME, B, C), terms={D: 2})
     )
@@ -249,7 +249,7 @@ def test_while_it_is_handed_over_the_old_owners_are_asked_too() -> None:
     assert complete(each, ME, is_peer_proven=False)
 
 
-def test_reads_miss_whom_they_ask_and_no_newcomer() -> None:
+def test_unproven_partition_affects_reads_only_on_a_current_replica() -> None:
     assert not newcomer().is_missed
     each = UnprovenPartitions(B, FILLING)
     assert not each.is_missed

@@ -1,4 +1,4 @@
-"""The count of records: exact, and believed only with the trees that it was kept with."""
+"""Tests that the record count is exact, and is trusted only together with its hash trees."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def state(at: int, key: bytes) -> bytes:
 
 
 def saved(trees: HashTrees) -> tuple[dict[bytes, bytes], bytes | None]:
-    """Return the trees' entries of a turn's batch, and the count in it."""
+    """Return the tree entries and the record count that a turn writes."""
     batch = WriteBatch()
     trees.save(batch)
     put = {(family, key): value for family, key, value in batch.changes if value is not None}
@@ -64,8 +64,8 @@ def test_the_count_outlives_a_restart() -> None:
     assert saved(again) == ({}, None)
 
 
-def test_a_count_is_not_believed_once_records_changed_without_it() -> None:
-    """As an older version of this program changes them."""
+def test_stored_count_is_discarded_if_records_changed_without_updating_it() -> None:
+    """An older version of kvnode changes records without updating the count."""
     trees = HashTrees(1, {"default": 3})
     trees.note(KEYS[0], None, state(1, KEYS[0]))
     entries, count = saved(trees)
@@ -82,7 +82,7 @@ def test_a_new_store_has_no_records() -> None:
     assert saved(trees) == ({}, None)
 
 
-def test_what_goes_as_a_whole_partition_leaves_an_estimate_which_says_so() -> None:
+def test_clearing_a_partition_turns_the_count_into_a_flagged_estimate() -> None:
     trees = HashTrees(1, {"default": 3})
     keys = [encode_key("default", b"%d" % each) for each in range(600)]
     for key in keys:
@@ -95,7 +95,7 @@ def test_what_goes_as_a_whole_partition_leaves_an_estimate_which_says_so() -> No
         assert each.census.records == pytest.approx(left, rel=0.1)
 
 
-def test_a_partition_without_records_goes_without_a_trace() -> None:
+def test_clearing_an_empty_partition_keeps_the_count_exact() -> None:
     trees = HashTrees(1, {"default": 3})
     trees.note(KEYS[0], None, state(1, KEYS[0]))
     empty = Partition(1 - trees.partition_of(KEYS[0]))
@@ -104,7 +104,7 @@ def test_a_partition_without_records_goes_without_a_trace() -> None:
     assert trees.is_known(empty)
 
 
-def test_of_a_partition_whose_leaves_are_all_filled_its_share_goes() -> None:
+def test_clearing_a_partition_with_all_leaves_used_subtracts_its_share() -> None:
     trees = HashTrees(1, {"default": 3})
     trees.census.records = 1_000_000
     for partition in map(Partition, range(2)):

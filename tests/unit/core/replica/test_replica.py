@@ -1,4 +1,4 @@
-"""One owner: what it takes, what it refuses, what it votes for, and what it says that it holds."""
+"""Tests for one replica: the writes it accepts, refuses and votes for, and its read responses."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ PARTITION = partition_of_key(KEY, topology().partition_bits)
 
 @dataclass
 class Owner:
-    """A replica with a store under it, one call a turn."""
+    """A replica with an in-memory store. Each call is one turn."""
 
     replica: Replica = field(
         default_factory=lambda: Replica(
@@ -114,7 +114,7 @@ class Owner:
         return [(key, value) for each, key, value in self.batch.changes if each is family]
 
 
-def test_a_key_can_be_written_in_any_number_of_lives() -> None:
+def test_key_can_be_written_across_any_number_of_incarnations() -> None:
     owner = Owner()
     for life in range(1, CONTEXT_ENTRIES_MAX + 20):
         replica = Replica(ME, life, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
@@ -128,7 +128,7 @@ def test_a_key_can_be_written_in_any_number_of_lives() -> None:
 # ---- coordinating -------------------------------------------------------------------------------
 
 
-def test_a_write_here_gets_the_next_dot_and_this_owners_vote() -> None:
+def test_coordinated_write_gets_the_next_dot_and_the_local_vote() -> None:
     owner = Owner()
     first = owner.coordinate("one")
     assert first.version.dot == dot("a1")
@@ -137,7 +137,7 @@ def test_a_write_here_gets_the_next_dot_and_this_owners_vote() -> None:
     assert names(owner.held()) == ["a2"]
 
 
-def test_a_write_here_carries_what_the_client_asked_for() -> None:
+def test_coordinated_write_carries_the_fields_of_the_request() -> None:
     local = Owner().coordinate(value=b"x", ms=4, expires_ms=77, is_explicit=True, is_delete=True)
     written = local.version
     assert (written.timestamp, written.expires_ms) == (stamp(4), 77)
@@ -145,20 +145,20 @@ def test_a_write_here_carries_what_the_client_asked_for() -> None:
     assert written.write_id == write_id("put")
 
 
-def test_a_plain_put_supersedes_what_is_stamped_further_ahead_than_a_write_may_be() -> None:
-    """Clocks were wrong when that came, and it would win until their time has come."""
+def test_plain_put_supersedes_a_version_beyond_the_allowed_clock_skew() -> None:
+    """That version came from a wrong clock, and would otherwise win until its time arrives."""
     owner = Owner().holding(record(version("b1", ms=60_001)))
     assert names(owner.coordinate().record) == ["a1"]
     owner = Owner().holding(record(version("b1", ms=60_000)))
     assert names(owner.coordinate().record) == ["a1", "b1"]
 
 
-def test_an_explicit_put_leaves_what_it_has_not_seen_whatever_its_stamp() -> None:
+def test_explicit_put_keeps_an_unseen_version_regardless_of_its_timestamp() -> None:
     owner = Owner().holding(record(version("b1", ms=60_001)))
     assert names(owner.coordinate(is_explicit=True).record) == ["a1", "b1"]
 
 
-def test_a_local_write_says_where_its_version_stands_in_the_record() -> None:
+def test_local_write_returns_the_index_of_its_version() -> None:
     owner = Owner().holding(record(version("b1", ms=9)))
     local = owner.coordinate()
     assert names(local.record) == ["a1", "b1"]
@@ -189,7 +189,7 @@ def test_no_vote_is_cast_at_or_after_the_deadline() -> None:
     assert owner.held().votes == ()
 
 
-def test_a_write_on_what_cannot_be_read_changes_nothing() -> None:
+def test_coordinated_write_to_an_unreadable_record_changes_nothing() -> None:
     owner = Owner()
     owner.unreadable.add(KEY)
     owner.begin()
@@ -198,7 +198,7 @@ def test_a_write_on_what_cannot_be_read_changes_nothing() -> None:
     assert not owner.replica.end()
 
 
-def test_a_damaged_record_is_not_written_through_and_raises_an_alarm() -> None:
+def test_coordinated_write_to_a_damaged_record_fails_with_an_alarm() -> None:
     owner = Owner()
     owner.store[KEY] = b"\x01garbage"
     owner.begin()
@@ -223,24 +223,24 @@ def test_one_sibling_too_many_is_refused_and_its_dot_is_not_spent() -> None:
     )
 
 
-# ---- what others send ---------------------------------------------------------------------------
+# ---- writes from other nodes ---------------------------------------------------------------------
 
 
-def test_a_write_from_its_coordinator_is_stored_voted_for_and_answered_without_bytes() -> None:
+def test_replicated_write_is_stored_voted_for_and_acknowledged_without_a_record() -> None:
     owner = Owner()
     reply = owner.write(record(version("b1"), votes=((2, "b1"),)), "b1")
     assert reply == ReplicaWriteReply(3, Status.DONE, Encoded(b""))
     assert owner.held().votes == (Vote(ME, dot("b1")), Vote(2, dot("b1")))
 
 
-def test_a_write_supersedes_what_is_older_here_and_the_answer_brings_that_back() -> None:
+def test_write_supersedes_an_older_local_version_and_the_reply_shows_it() -> None:
     owner = Owner().holding(record(version("c1", ms=1)))
     reply = owner.write(record(version("b1", ms=2)), "b1")
     assert names(owner.held()) == ["b1"]
     assert decode(KEY, reply.record).context == context("b1", "c1")
 
 
-def test_a_sibling_here_comes_back_with_the_answer() -> None:
+def test_local_sibling_is_returned_in_the_reply() -> None:
     owner = Owner().holding(record(version("c1", ms=9)))
     reply = owner.write(record(version("b1", ms=2)), "b1")
     assert names(decode(KEY, reply.record)) == ["b1", "c1"]
@@ -254,14 +254,14 @@ def test_a_repair_merges_and_casts_no_vote() -> None:
     assert decode(KEY, reply.record) == owner.held()
 
 
-def test_a_repair_held_back_never_buries_what_came_later() -> None:
+def test_delayed_repair_does_not_supersede_a_later_version() -> None:
     newer = record(version("b2", ms=5), seen=context("b2"))
     owner = Owner().holding(newer)
     assert owner.write(record(version("b1", ms=1))).status is Status.DONE
     assert owner.held() == newer
 
 
-def test_a_write_that_was_superseded_here_is_acknowledged_and_not_voted_for() -> None:
+def test_locally_superseded_write_is_acknowledged_without_a_vote() -> None:
     owner = Owner().holding(record(version("c1"), seen=context("b3", "c1")))
     reply = owner.write(record(version("b2", ms=9)), "b2")
     assert reply.status is Status.DONE
@@ -285,7 +285,7 @@ def test_a_late_frame_is_refused_unread(written: str | None) -> None:
     assert not owner.batch
 
 
-def test_a_write_on_what_cannot_be_read_is_an_abstention() -> None:
+def test_replica_abstains_from_a_write_to_an_unreadable_record() -> None:
     owner = Owner()
     owner.unreadable.add(KEY)
     assert owner.write(record(version("b1")), "b1").status is Status.ABSTAINED
@@ -293,7 +293,7 @@ def test_a_write_on_what_cannot_be_read_is_an_abstention() -> None:
 
 
 @pytest.mark.parametrize("written", ["b1", None], ids=["write", "repair"])
-def test_what_comes_for_a_damaged_record_never_replaces_it(written: str | None) -> None:
+def test_write_or_repair_never_overwrites_a_damaged_record(written: str | None) -> None:
     owner = Owner()
     owner.store[KEY] = encode(KEY, record(version("c1")))[:-1] + b"#"
     assert owner.write(record(version("b1")), written).status is Status.ABSTAINED
@@ -336,7 +336,7 @@ def test_one_dot_with_two_payloads_is_refused_with_an_alarm() -> None:
     assert owner.replica.alarms == ["Dot(actor=2, counter=1) has two different payloads"]
 
 
-def test_an_owner_that_is_overruled_takes_the_bytes_keeps_its_votes_and_raises_an_alarm() -> None:
+def test_overruled_replica_takes_the_payload_keeps_its_votes_and_raises_an_alarm() -> None:
     owner = Owner().holding(record(version("b1", b"x"), votes=((1, "b1"),)))
     overruling = record(version("b1", b"y"))
     assert owner.write(overruling, None, kind=WriteKind.OVERRULE).status is Status.DONE
@@ -351,7 +351,7 @@ def test_a_record_that_would_grow_too_large_is_refused_with_an_alarm() -> None:
     assert owner.replica.alarms[0].startswith("refused a record from another node: 129 siblings")
 
 
-def test_what_was_refused_does_not_count_as_seen() -> None:
+def test_refused_write_is_not_added_to_the_node_clock() -> None:
     owner = Owner().holding(crowd())
     refused = record(version("c1", ms=200, is_explicit=True))
     owner.write(refused, "c1")
@@ -361,7 +361,7 @@ def test_what_was_refused_does_not_count_as_seen() -> None:
     assert names(owner.held()) == ["c1"]
 
 
-# ---- the common cases take a short way to the same state ----------------------------------------
+# ---- the fast path matches the general path ------------------------------------------------------
 
 STATES = [
     EMPTY,
@@ -378,7 +378,7 @@ STATES = [
 
 
 @pytest.mark.parametrize("theirs", [state for state in STATES if state.versions], ids=names)
-def test_taking_a_write_is_accepting_it_and_voting_whatever_is_held(theirs: Record) -> None:
+def test_replicated_write_equals_accept_plus_vote_for_any_stored_state(theirs: Record) -> None:
     for mine, written in itertools.product(STATES, names(theirs)):
         owner = Owner().holding(mine) if mine != EMPTY else Owner()
         reply = owner.write(theirs, written)
@@ -393,7 +393,7 @@ def test_taking_a_write_is_accepting_it_and_voting_whatever_is_held(theirs: Reco
 
 
 @pytest.mark.parametrize("mine", STATES, ids=names)
-def test_a_write_here_is_a_put_with_a_vote_whatever_is_held(mine: Record) -> None:
+def test_coordinated_write_equals_put_plus_vote_for_any_stored_state(mine: Record) -> None:
     wishes = itertools.product((0, 5, 9), (context(), context("b1"), context("c9")), (True, False))
     for ms, seen, is_explicit in wishes:
         owner = Owner().holding(mine) if mine != EMPTY else Owner()
@@ -409,7 +409,7 @@ def test_a_write_here_is_a_put_with_a_vote_whatever_is_held(mine: Record) -> Non
 
 
 @pytest.mark.parametrize("beside", [(), (version("c1"),)], ids=["alone", "among siblings"])
-def test_a_clients_write_stamped_too_far_ahead_is_refused_by_every_owner(
+def test_replica_refuses_a_client_write_with_a_timestamp_too_far_ahead(
     beside: tuple[Version, ...],
 ) -> None:
     owner = Owner()
@@ -418,13 +418,13 @@ def test_a_clients_write_stamped_too_far_ahead_is_refused_by_every_owner(
     assert not owner.batch
 
 
-def test_what_others_hold_is_merged_whatever_its_stamp_and_drags_no_clock_along() -> None:
+def test_repair_with_a_far_future_timestamp_is_merged_without_advancing_the_clock() -> None:
     owner = Owner()
     assert owner.write(record(version("b1", ms=10_000_000))).status is Status.DONE
     assert owner.replica.clock.last < stamp(1)
 
 
-def test_the_clock_follows_what_is_written() -> None:
+def test_hybrid_clock_advances_to_written_timestamps() -> None:
     owner = Owner()
     owner.write(record(version("b1", ms=50)), "b1")
     assert owner.replica.clock.last == stamp(50)
@@ -433,14 +433,14 @@ def test_the_clock_follows_what_is_written() -> None:
 
 
 @pytest.mark.parametrize("written", ["b1", None], ids=["write", "repair"])
-def test_writes_are_refused_for_want_of_space(written: str | None) -> None:
+def test_writes_are_refused_when_the_disk_is_full(written: str | None) -> None:
     owner = Owner()
     owner.replica.refuses = Status.REFUSED_FULL
     assert owner.write(record(version("b1")), written).status is Status.REFUSED_FULL
     assert not owner.batch
 
 
-def test_deletes_pass_a_full_disk() -> None:
+def test_deletes_are_accepted_when_the_disk_is_full() -> None:
     owner = Owner().holding(record(version("b1", ms=1)))
     owner.replica.refuses = Status.REFUSED_FULL
     assert owner.write(record(tombstone("c1", ms=2)), "c1").status is Status.DONE
@@ -457,10 +457,10 @@ def test_deletes_pass_a_full_disk() -> None:
     ],
     ids=["a delete", "a reaped delete", "a delete beside a value"],
 )
-def test_deletes_that_were_missed_pass_a_full_disk_too(
+def test_repaired_and_hinted_deletes_are_accepted_when_the_disk_is_full(
     kind: WriteKind, state: Record, is_taken: bool
 ) -> None:
-    """Else the values stay that fill it."""
+    """Otherwise the deleted values would keep filling the disk."""
     owner = Owner().holding(record(version("b1", ms=1)))
     owner.replica.refuses = Status.REFUSED_FULL
     status = owner.write(state, kind=kind).status
@@ -468,23 +468,23 @@ def test_deletes_that_were_missed_pass_a_full_disk_too(
     assert (names(owner.held()) == ["b1"]) is not is_taken
 
 
-def test_without_a_reserve_deletes_do_not_pass_either() -> None:
+def test_deletes_are_refused_when_the_disk_reserve_is_exhausted() -> None:
     owner = Owner()
     owner.replica.refuses, owner.replica.has_reserve = Status.REFUSED_FULL, False
     assert owner.write(record(tombstone("c1")), "c1").status is Status.REFUSED_FULL
     assert not owner.batch
 
 
-def test_deletes_pass_no_other_refusal() -> None:
+def test_deletes_are_refused_under_overload() -> None:
     owner = Owner()
     owner.replica.refuses = Status.REFUSED_LOAD
     assert owner.write(record(tombstone("c1")), "c1").status is Status.REFUSED_LOAD
 
 
-# ---- floors -------------------------------------------------------------------------------------
+# ---- node clock ----------------------------------------------------------------------------------
 
 
-def test_every_dot_that_is_stored_is_seen_and_saved_in_the_same_batch() -> None:
+def test_stored_dots_are_saved_to_the_node_clock_in_the_same_batch() -> None:
     owner = Owner()
     owner.write(record(version("b1"), version("c4", ms=9)), "b1")
     floors = owner.replica.floors
@@ -495,7 +495,9 @@ def test_every_dot_that_is_stored_is_seen_and_saved_in_the_same_batch() -> None:
 
 
 @pytest.mark.parametrize("written", ["b1", None], ids=["write", "repair"])
-def test_a_dot_that_was_here_and_is_here_no_more_was_superseded(written: str | None) -> None:
+def test_dot_that_was_seen_but_is_no_longer_stored_is_treated_as_superseded(
+    written: str | None,
+) -> None:
     owner = Owner()
     owner.replica.floors.add(PARTITION, dot("b1"))
     reply = owner.write(record(version("b1")), written)
@@ -504,7 +506,7 @@ def test_a_dot_that_was_here_and_is_here_no_more_was_superseded(written: str | N
     assert owner.held() == EMPTY
 
 
-def test_an_own_dot_that_comes_home_is_never_issued_again() -> None:
+def test_own_dot_received_from_a_peer_is_never_issued_again() -> None:
     owner = Owner()
     owner.write(record(version("a7")))
     assert owner.coordinate("put", ms=1).version.dot == dot("a8")
@@ -519,7 +521,7 @@ def test_a_read_gives_the_bytes_as_they_are_stored() -> None:
     assert (reply.id, reply.status, reply.record) == (5, Status.DONE, owner.store[KEY])
 
 
-def test_absence_is_an_answer_without_bytes() -> None:
+def test_read_of_an_absent_key_returns_an_empty_record() -> None:
     assert Owner().read() == (5, Status.DONE, b"", False)
 
 
@@ -531,7 +533,7 @@ def test_a_read_sees_what_the_turn_has_written() -> None:
     assert reply.record == local.encoded
 
 
-def test_the_core_of_a_record_is_sent_alone_if_that_will_do() -> None:
+def test_read_returns_only_metadata_if_the_request_allows_it() -> None:
     state = record(version("b1"), version("c1"))
     owner = Owner().holding(state)
     owner.begin()
@@ -540,7 +542,7 @@ def test_the_core_of_a_record_is_sent_alone_if_that_will_do() -> None:
 
 
 @pytest.mark.parametrize("damage", ["unreadable", "flipped", "cut"])
-def test_a_read_of_what_cannot_be_read_is_an_abstention_not_an_absence(damage: str) -> None:
+def test_read_of_an_unreadable_record_abstains_instead_of_returning_absent(damage: str) -> None:
     owner = Owner().holding(record(version("b1")))
     if damage == "unreadable":
         owner.unreadable.add(KEY)
@@ -554,7 +556,7 @@ def test_a_late_read_is_refused() -> None:
     assert Owner().read(now=at(SECOND_US + 1)).status is Status.REFUSED_LATE
 
 
-def test_an_unproven_owner_says_so_and_shows_what_it_holds() -> None:
+def test_unproven_replica_returns_its_record_with_unproven_status() -> None:
     owner = Owner().holding(record(version("b1")))
     owner.replica.doubt(owner.replica.proving.owned())
     reply = owner.read()
@@ -562,7 +564,7 @@ def test_an_unproven_owner_says_so_and_shows_what_it_holds() -> None:
 
 
 @pytest.mark.parametrize(("counter", "covers"), [(1, True), (2, False)])
-def test_an_owner_covers_a_watermark_that_its_floors_have_passed(
+def test_replica_covers_a_watermark_that_its_node_clock_has_passed(
     counter: int, covers: bool
 ) -> None:
     owner = Owner()
@@ -570,8 +572,8 @@ def test_an_owner_covers_a_watermark_that_its_floors_have_passed(
     assert owner.read(watermark=struct.pack("<QQ", 2, counter)).covers is covers
 
 
-def test_writes_that_were_superseded_before_they_came_raise_the_floor_too() -> None:
-    # Else, once every floor that knew them was dropped, none would ever pass them.
+def test_dots_superseded_before_they_arrived_also_raise_the_floor() -> None:
+    # Otherwise no floor could ever pass them once all node clocks that had them were dropped.
     owner = Owner()
     owner.write(record(version("b1")), "b1")
     seen = context("b1", single=("b2", "b3"))
@@ -579,14 +581,14 @@ def test_writes_that_were_superseded_before_they_came_raise_the_floor_too() -> N
     assert owner.read(watermark=struct.pack("<QQ", 2, 4)).covers
 
 
-def test_no_watermark_is_covered_by_nobody() -> None:
+def test_read_without_a_watermark_does_not_report_it_as_covered() -> None:
     assert Owner().read().covers is False
 
 
 # ---- durability ---------------------------------------------------------------------------------
 
 
-def test_what_is_written_is_dirty_until_its_turn_is_synced() -> None:
+def test_written_key_is_dirty_until_its_turn_is_synced() -> None:
     owner = Owner()
     owner.coordinate("one")
     assert owner.replica.is_dirty(KEY)
@@ -606,13 +608,13 @@ def test_a_later_write_keeps_a_key_dirty_past_an_earlier_sync() -> None:
     assert not owner.replica.is_dirty(KEY)
 
 
-def test_nothing_of_a_periodic_keyspace_waits_for_the_log() -> None:
+def test_write_to_a_periodic_keyspace_does_not_wait_for_the_wal_sync() -> None:
     owner = Owner()
     owner.coordinate(key=LAZY_KEY)
     assert not owner.replica.is_dirty(LAZY_KEY)
 
 
-def test_a_keyspace_that_is_not_known_here_is_taken_to_want_durability() -> None:
+def test_write_to_an_unknown_keyspace_waits_for_the_wal_sync() -> None:
     owner, strange = Owner(), encode_key("unheard-of", b"k")
     owner.replica.begin({strange: None}, set(), WALL_MS)
     state = encode(strange, record(version("b1", key=strange)))
@@ -635,7 +637,7 @@ def test_a_key_enters_and_leaves_the_index_of_conflicts_with_its_siblings() -> N
     assert owner.changed(Family.CONFLICTS) == []
 
 
-def test_a_turn_says_what_it_has_fetched() -> None:
+def test_has_fetched_reports_which_keys_the_turn_loaded() -> None:
     owner = Owner()
     owner.unreadable.add(LAZY_KEY)
     owner.begin()
@@ -645,17 +647,17 @@ def test_a_turn_says_what_it_has_fetched() -> None:
     ]  # fmt: skip
 
 
-def test_a_join_at_the_owner_is_the_join_of_the_states() -> None:
+def test_repair_stores_the_merge_of_both_records() -> None:
     mine, theirs = record(version("b1"), votes=((2, "b1"),)), record(version("c1"))
     owner = Owner().holding(mine)
     owner.write(theirs)
     assert owner.held() == sync(mine, theirs)
 
 
-# ---- keyspaces that are no more -----------------------------------------------------------------
+# ---- dropped keyspaces ---------------------------------------------------------------------------
 
 
-def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
+def test_write_to_a_dropped_keyspace_is_acknowledged_but_not_stored() -> None:
     made, dropped, _ = lives_of_carts()
     key = cart(made)
     state = record(version("b1", key=key), version("c1", key=key))
@@ -673,13 +675,14 @@ def test_what_comes_of_a_dropped_keyspace_is_done_and_not_stored() -> None:
     assert not [each for each in owner.batch.changes if each[0] is not Family.FLOORS]
     assert not owner.batch.ranges
     partition = owner.replica.trees.partition_of(key)
-    assert owner.replica.floors.has_seen(partition, dot("c1"))  # else it is a gap for good
-    assert owner.replica.is_dirty(key)  # who brings it forgets it then
+    # Otherwise the dot would be a permanent gap.
+    assert owner.replica.floors.has_seen(partition, dot("c1"))
+    assert owner.replica.is_dirty(key)  # The sender discards its copy on acknowledgement.
     assert owner.read(key).record == b""
     assert owner.read(key).status is Status.DONE
 
 
-def test_what_a_later_life_holds_is_not_what_an_earlier_one_held() -> None:
+def test_recreated_keyspace_does_not_see_the_data_of_its_earlier_generation() -> None:
     made, _, again = lives_of_carts()
     owner = Owner(Replica(ME, ACTOR_A, made, HybridClock(max_skew_ms=60_000), NodeClock()))
     owner.keys = cart(made), cart(again)

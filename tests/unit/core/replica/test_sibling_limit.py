@@ -1,4 +1,4 @@
-"""Siblings that are too many: which go as a write comes, who logs them, and who keeps all."""
+"""Tests for evicting excess siblings on a write and moving them to the conflict log."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.core.replica.test_replica import Owner
 
 
 def crowd(count: int = SIBLINGS_KEPT) -> Record:
-    """Return so many siblings, b1 the oldest."""
+    """Return a record with `count` siblings, of which b1 is the oldest."""
     return record(*(version(f"b{n}", ms=n, is_explicit=True) for n in range(1, count + 1)))
 
 
@@ -45,21 +45,21 @@ def roomy(held: Record) -> Owner:
     return owner
 
 
-def test_what_a_counter_has_come_to_is_never_too_much() -> None:
+def test_counter_versions_are_never_evicted() -> None:
     counted = tuple(one._replace(type_tag=1) for one in crowd(SIBLINGS_KEPT + 2).versions)
     assert crowded_out(record(*counted), *dots("b10")) == ()
 
 
-def test_as_many_as_are_kept_stay_and_past_that_the_oldest_go() -> None:
+def test_oldest_siblings_beyond_the_limit_are_evicted() -> None:
     assert crowded_out(crowd(), *dots("b8")) == ()
     assert crowded_out(crowd(SIBLINGS_KEPT + 2), *dots("b10")) == dots("b1", "b2")
 
 
-def test_neither_the_write_nor_the_newest_goes_however_old_the_write_is() -> None:
+def test_incoming_write_is_not_evicted_even_if_it_is_the_oldest() -> None:
     assert crowded_out(crowd(SIBLINGS_KEPT + 1), *dots("b1")) == dots("b2")
 
 
-def test_large_values_go_sooner_but_never_the_write_and_the_newest(
+def test_byte_limit_evicts_siblings_but_never_the_write_or_the_newest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sibling_limit, "SIBLINGS_KEPT_BYTES", 5)
@@ -67,18 +67,18 @@ def test_large_values_go_sooner_but_never_the_write_and_the_newest(
     assert crowded_out(crowd(2), *dots("b1")) == ()
 
 
-def test_what_goes_for_a_clients_write_is_logged_in_the_same_batch_and_stays_covered() -> None:
+def test_evicted_sibling_is_logged_in_the_same_batch_and_stays_covered() -> None:
     owner = roomy(crowd())
     local = owner.coordinate(ms=99, is_explicit=True)
     assert logged(owner) == ["b1"]
     held = owner.held()
     assert names(held) == ["a1", *(f"b{n}" for n in range(2, SIBLINGS_KEPT + 1))]
     assert covers(held.context, *dots("b1"))
-    # The other owners are sent it all the same: each logs it for itself.
+    # The other replicas are still sent the evicted sibling, because each logs it itself.
     assert names(decode(KEY, local.encoded)) == ["a1", *names(crowd())]
 
 
-def test_an_owner_that_is_sent_too_many_logs_them_and_has_nothing_to_tell() -> None:
+def test_replica_sent_too_many_siblings_logs_the_excess_and_returns_no_record() -> None:
     theirs = sync(crowd(), record(version("c1", ms=99, is_explicit=True)))
     owner = roomy(crowd(3))
     reply = owner.write(theirs, "c1")
@@ -88,14 +88,14 @@ def test_an_owner_that_is_sent_too_many_logs_them_and_has_nothing_to_tell() -> N
     assert len(owner.held().versions) == SIBLINGS_KEPT
 
 
-def test_a_repair_lets_nothing_go() -> None:
+def test_repair_evicts_no_siblings() -> None:
     owner = roomy(crowd(3))
     owner.write(crowd(SIBLINGS_KEPT + 3))
     assert len(owner.held().versions) == SIBLINGS_KEPT + 3
     assert logged(owner) == []
 
 
-def test_a_write_that_was_superseded_before_it_came_lets_nothing_go() -> None:
+def test_already_superseded_write_evicts_no_siblings() -> None:
     owner = roomy(record(version("c2", ms=99, is_explicit=True)))
     theirs = sync(crowd(SIBLINGS_KEPT + 1), record(version("c1", is_explicit=True)))
     owner.write(theirs, "c1")
@@ -103,7 +103,7 @@ def test_a_write_that_was_superseded_before_it_came_lets_nothing_go() -> None:
     assert logged(owner) == []
 
 
-def test_what_another_owner_has_let_go_is_logged_here_too_but_not_what_was_replaced() -> None:
+def test_sibling_evicted_by_another_replica_is_logged_but_an_overwritten_one_is_not() -> None:
     replaced = version("a1", ms=5, is_explicit=True)
     memory = remember(WriteIdentity(write_id("b9"), is_explicit=True), [named(replaced)], ())
     heir = version("b9", ms=9, is_explicit=True, extension=memory)
@@ -114,20 +114,20 @@ def test_what_another_owner_has_let_go_is_logged_here_too_but_not_what_was_repla
     assert logged(owner) == ["b1"]
 
 
-def test_all_stay_where_the_log_takes_none() -> None:
+def test_no_sibling_is_evicted_if_the_conflict_log_is_full() -> None:
     owner = Owner().holding(crowd())
     owner.coordinate(ms=99, is_explicit=True)
     assert len(owner.held().versions) == SIBLINGS_KEPT + 1
 
 
-def test_siblings_that_clients_merge_all_stay() -> None:
+def test_no_sibling_is_evicted_in_a_keyspace_that_keeps_siblings() -> None:
     owner = roomy(crowd())
     owner.replica.follow(topology(keyspaces=[replace(SIBLINGS, name="default")]))
     owner.coordinate(ms=99, is_explicit=True)
     assert len(owner.held().versions) == SIBLINGS_KEPT + 1
 
 
-def test_owners_that_take_writes_in_different_orders_are_left_with_the_newest() -> None:
+def test_newest_sibling_survives_when_replicas_apply_writes_in_different_orders() -> None:
     writes = [
         record(version(f"{actor}1", ms=n, is_explicit=True))
         for n, actor in enumerate("cdefghijklm")

@@ -1,4 +1,4 @@
-"""Whole records from another owner: what is stored is what merging would leave."""
+"""Tests that storing a streamed record has the same result as merging it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ def copy(owner: Owner, data: Encoded) -> bool:
 @pytest.mark.parametrize("held", [EMPTY, LONE, SIBLINGS, record(version("a1"))], ids=names)
 @pytest.mark.parametrize("sent", [LONE, SIBLINGS, DELETED], ids=names)
 @pytest.mark.parametrize("seen", ["", "b1"])
-def test_a_copy_leaves_what_a_repair_would(held: Record, sent: Record, seen: str) -> None:
+def test_streamed_record_has_the_same_effect_as_a_repair(
+    held: Record, sent: Record, seen: str
+) -> None:
     copied, repaired = Owner(), Owner()
     for owner in (copied, repaired):
         if held.versions:
@@ -40,13 +42,13 @@ def test_a_copy_leaves_what_a_repair_would(held: Record, sent: Record, seen: str
     assert roots[0] == roots[1]
 
 
-def test_a_damaged_record_is_left_to_the_comparison() -> None:
+def test_damaged_streamed_record_is_skipped() -> None:
     owner, data = Owner(), encode(KEY, LONE)
     assert copy(owner, Encoded(data[:-1] + bytes((data[-1] ^ 1,))))
     assert owner.held() == EMPTY
 
 
-def test_where_there_is_no_room_only_deletes_are_taken() -> None:
+def test_only_streamed_deletes_are_accepted_when_the_disk_is_full() -> None:
     owner = Owner()
     owner.replica.refuses = Status.REFUSED_FULL
     for state in (LONE, SIBLINGS):

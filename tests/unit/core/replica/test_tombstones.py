@@ -1,4 +1,4 @@
-"""The index of tombstones, and what is remembered of those that were reaped."""
+"""Tests for the tombstone index, and for what is remembered of reaped records."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def test_a_reaped_record_is_remembered_by_its_newest_plain_write() -> None:
     assert reaped[:2] == (stamp(2), ASKED)
 
 
-def test_an_explicit_delete_outranks_only_duplicates_of_what_it_covers() -> None:
-    """An attempt that stood at a stand-in has a dot of its own, which no floor covers."""
+def test_reaped_explicit_delete_outranks_only_duplicates_of_the_writes_it_covers() -> None:
+    """An attempt stored on a fallback has its own dot, which no node clock covers."""
     new, old = (
         WriteIdentity(write_id("a1"), is_explicit=True),
         WriteIdentity(write_id("b5"), is_explicit=False),
@@ -54,11 +54,11 @@ def test_an_explicit_delete_outranks_only_duplicates_of_what_it_covers() -> None
 
 
 @pytest.mark.parametrize(("ms", "is_outranked"), [(1, True), (2, False), (3, False)])
-def test_what_is_older_is_outranked(ms: int, is_outranked: bool) -> None:
+def test_reaped_record_outranks_only_older_versions(ms: int, is_outranked: bool) -> None:
     assert ReapedRecord(stamp(2), ASKED).outranks(version("c1", ms=ms)) is is_outranked
 
 
-def test_a_grave_is_not_taken_for_a_reaped_one_nor_the_other_way_round() -> None:
+def test_queued_tombstone_and_reaped_record_entries_are_distinguishable() -> None:
     batch = WriteBatch()
     note_tombstone(START, KEY, encode(KEY, record(version("a1", expires_ms=LATER_MS))), batch)
     [(family, name, value)] = batch.changes
@@ -70,12 +70,12 @@ def test_a_grave_is_not_taken_for_a_reaped_one_nor_the_other_way_round() -> None
     assert reaped_of(None) is None
 
 
-def test_a_queue_is_in_order_of_time_before_all_keys_of_its_partition() -> None:
+def test_reap_queue_sorts_by_time_before_all_keys_of_its_partition() -> None:
     early, late = queued(START, 5, b"\xff"), queued(START, 1 << 40, b"")
     assert START < early < late < START + b"a keyspace"
 
 
-def test_a_record_has_one_place_in_its_queue_and_none_once_it_lives() -> None:
+def test_record_has_one_reap_queue_entry_and_none_once_it_is_live() -> None:
     tombstones = Tombstones(8)
     tombstones.first.clear()
     states = [
@@ -95,7 +95,7 @@ def test_a_record_has_one_place_in_its_queue_and_none_once_it_lives() -> None:
     }
 
 
-def test_damaged_bytes_are_no_grave() -> None:
+def test_damaged_record_is_not_added_to_the_tombstone_index() -> None:
     batch = WriteBatch()
     note_tombstone(START, KEY, b"\x01\x01damaged", batch)
     assert not batch

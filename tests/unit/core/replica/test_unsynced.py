@@ -1,4 +1,4 @@
-"""Keys that could still be lost: in from their write to the sync of their last write."""
+"""Tests that a key counts as unsynced from its write until its last write is durable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def having(*writes: tuple[StorageKey, int]) -> UnsyncedKeys:
     return unsynced
 
 
-def test_a_key_is_held_until_its_turn_is_durable() -> None:
+def test_key_is_unsynced_until_its_turn_is_durable() -> None:
     unsynced = having((A, 3), (B, 4))
     unsynced.on_synced(2)
     assert [key in unsynced for key in (A, B)] == [True, True]

@@ -1,4 +1,4 @@
-"""The common writes of a frame, and the answers to them."""
+"""Tests for applying a frame's fast-path writes and acknowledging them in ranges."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def write(number: int, **changes: Any) -> ReplicaWrite:
 
 
 def heard(*writes: ReplicaWrite, in_runs: bool = True) -> tuple[list[ReplicaWrite], list[Any]]:
-    """Return what is left to the general way, and what is answered."""
+    """Return the writes that are left for the general path, and the acknowledgements."""
     replica = Replica(1, 1, topology(), HybridClock(max_skew_ms=60_000), NodeClock())
     replica.begin(dict.fromkeys(KEYS), frozenset(), WALL_MS)
     out = Outbox()
@@ -36,22 +36,22 @@ def done(number: int, more: int = 0) -> ReplicaWriteReply:
     return ReplicaWriteReply(number, Status.DONE, Encoded(b""), more)
 
 
-def test_ids_that_follow_are_answered_as_one() -> None:
+def test_consecutive_ids_are_acknowledged_as_one_range() -> None:
     assert heard(*map(write, range(4))) == ([], [done(10, 3)])
     assert heard(write(0), write(1), write(3)) == ([], [done(10, 1), done(13)])
 
 
-def test_who_does_not_know_of_that_is_answered_one_by_one() -> None:
+def test_peer_without_ack_range_support_gets_individual_acknowledgements() -> None:
     assert heard(write(0), write(1), in_runs=False) == ([], [done(10), done(11)])
 
 
-def test_what_is_no_common_write_is_left_and_parts_the_answers() -> None:
+def test_general_path_write_is_left_over_and_splits_the_ack_range() -> None:
     late, stood_in_for = write(1, deadline_us=at(-1)), write(3, stand_in_for=3)
     left, answers = heard(write(0), late, write(2), stood_in_for)
     assert left == [late, stood_in_for]
     assert answers == [done(10), done(12)]
 
 
-def test_what_is_written_unasked_is_not_answered() -> None:
+def test_write_with_id_zero_is_not_acknowledged() -> None:
     assert heard(write(0, id=0)) == ([], [])
     assert heard(write(0, id=0), write(1, id=1)) == ([], [done(1)])

@@ -1,4 +1,4 @@
-"""The common writes at an owner: what goes along with the record, and what is no common one."""
+"""Tests for the side effects of a fast-path write, and for when the fast path declines."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def owner(data: bytes | None = None, *, unreadable: bool = False) -> FastPath:
     return replica
 
 
-def test_a_write_is_seen_by_all_that_must_agree_with_it() -> None:
+def test_fast_write_updates_the_node_clock_hash_tree_and_unsynced_keys() -> None:
     replica = owner()
     partition = replica.trees.partition_of(KEY)
     assert replica.take(WRITE)
@@ -39,20 +39,20 @@ def test_a_write_is_seen_by_all_that_must_agree_with_it() -> None:
     assert replica.trees.root(partition, 3) != 0
     assert replica.is_dirty(KEY)
     assert replica.peek(KEY).versions == (version("b1", ms=5),)
-    assert not replica.take(WRITE)  # it was here
+    assert not replica.take(WRITE)  # already stored
 
 
-def test_what_must_be_looked_at_first_is_left_to_the_general_way() -> None:
+def test_unreadable_record_late_write_and_full_disk_take_the_general_path() -> None:
     assert not owner(unreadable=True).take(WRITE)
     assert not owner(encode(KEY, record(version("b1")))[:-1]).take(WRITE)
-    assert owner().renew(put(), at(5 * SECOND_US)) is None  # it is late, and has no vote
+    assert owner().renew(put(), at(5 * SECOND_US)) is None  # A late write gets no vote.
     full = owner()
     full.refuses = Status.REFUSED_FULL
     assert full.renew(put(), NOW) is None
     assert not full.take(WRITE)
 
 
-def test_each_write_here_has_the_next_dot() -> None:
+def test_each_coordinated_fast_write_gets_the_next_dot() -> None:
     replica = owner()
     dots = [replica.renew(put(str(ms), ms=ms), NOW) for ms in (1, 2)]
     assert [each and each.dot for each in dots] == [Dot(1, 1), Dot(1, 2)]

@@ -1,4 +1,4 @@
-"""Records of one version, from bytes to bytes: what is of another kind is left out."""
+"""Tests for editing encoded single-version records, and for declining all other records."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OTHERS = [
 
 
 @pytest.mark.parametrize("state", LONE)
-def test_a_lone_version_is_read_as_decode_would(state: Record) -> None:
+def test_single_version_record_is_read_the_same_as_by_decode(state: Record) -> None:
     [held] = state.versions
     lone = read(KEY, encode(KEY, state))
     assert lone is not None
@@ -36,7 +36,7 @@ def test_a_lone_version_is_read_as_decode_would(state: Record) -> None:
 
 
 @pytest.mark.parametrize("state", OTHERS)
-def test_any_other_record_is_left_to_the_general_way(state: Record) -> None:
+def test_records_that_are_not_plain_single_versions_take_the_general_path(state: Record) -> None:
     data = encode(KEY, state)
     assert read(KEY, data) is None
     assert apply_at_replica(KEY, None, data, 1) is None
@@ -44,7 +44,7 @@ def test_any_other_record_is_left_to_the_general_way(state: Record) -> None:
 
 
 @pytest.mark.parametrize("state", LONE)
-def test_any_flipped_bit_and_any_cut_is_noticed(state: Record) -> None:
+def test_any_flipped_bit_or_truncation_is_detected(state: Record) -> None:
     data = encode(KEY, state)
     flipped = [
         data[:place] + bytes((data[place] ^ 1 << bit,)) + data[place + 1 :]
@@ -57,13 +57,13 @@ def test_any_flipped_bit_and_any_cut_is_noticed(state: Record) -> None:
 
 @pytest.mark.parametrize("state", LONE)
 @pytest.mark.parametrize("owner", [0, 1, 2, 9, 0xFFFF_FFFF])
-def test_a_vote_cast_on_the_bytes_is_a_vote_cast_on_the_record(state: Record, owner: int) -> None:
+def test_vote_added_to_encoded_bytes_matches_the_general_path(state: Record, owner: int) -> None:
     kept = apply_at_replica(KEY, None, encode(KEY, state), owner)
     assert kept is not None
     assert kept.record == encode(KEY, with_vote(state, Vote(owner, state.versions[0].dot)))
 
 
-def test_what_has_not_seen_all_that_is_held_is_left_to_the_general_way() -> None:
+def test_write_whose_context_does_not_cover_the_stored_one_takes_the_general_path() -> None:
     held = encode(KEY, record(version("a1"), seen=context("a1", "b2")))
     for seen in (context("a2"), context("a2", "b1"), context("a2", "c9")):
         assert apply_at_replica(KEY, held, encode(KEY, record(version("a2"), seen=seen)), 1) is None
@@ -71,7 +71,7 @@ def test_what_has_not_seen_all_that_is_held_is_left_to_the_general_way() -> None
     assert apply_at_replica(KEY, held, newer, 1) is not None
 
 
-def test_a_put_replaces_what_is_older_or_was_seen() -> None:
+def test_fast_put_replaces_only_an_older_or_covered_version() -> None:
     held = encode(KEY, record(version("b1", ms=5)))
     for one in (put(ms=5), put(ms=9, is_explicit=True), put("b1", ms=9)):
         assert apply_at_coordinator(one, held, Dot(1, 1), 1) is None
