@@ -1,4 +1,4 @@
-"""A cluster is founded by all its nodes, or by most of them where nobody can have been added."""
+"""Tests that bootstrap needs all nodes, or a majority if no node can have been added later."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ def founding(meant: tuple[str, ...] = FIVE, *, count: int = 5, heard: str = "") 
     return made
 
 
-def test_a_lone_node_waits_for_nobody() -> None:
+def test_single_node_bootstraps_immediately() -> None:
     assert founding(count=1).is_due
 
 
-def test_all_found_it_at_once() -> None:
+def test_bootstrap_is_immediate_once_all_nodes_have_responded() -> None:
     assert not founding(heard="n2 n3 n4").is_due
     assert founding(heard="n2 n3 n4 n5").is_due
     assert founding((), heard="n5 n4 n3 n2").is_due
 
 
-def test_most_found_it_once_the_others_have_had_their_moment() -> None:
+def test_majority_bootstraps_after_waiting_for_the_others() -> None:
     some, most = founding(heard="n2"), founding(heard="n2 n4")
     assert not most.is_due
     some.has_waited = most.has_waited = True
@@ -34,19 +34,19 @@ def test_most_found_it_once_the_others_have_had_their_moment() -> None:
     assert most.waits_for == ("n3", "n5")
 
 
-def test_half_is_not_most() -> None:
+def test_half_of_the_nodes_cannot_bootstrap() -> None:
     half = founding(FIVE[:4], count=4, heard="n2")
     half.has_waited = True
     assert not half.is_due
 
 
-def test_nodes_that_were_added_to_the_file_need_all_others() -> None:
-    """Those that are silent may be a cluster that lives."""
+def test_bootstrap_needs_all_nodes_if_the_configured_members_were_edited() -> None:
+    """The nodes that do not respond may already be a running cluster."""
     for meant in (("n4", "n5"), (), (*FIVE, "n6")):
         added = founding(meant, heard="n2 n3 n4")
         added.has_waited = True
         assert not added.is_due
 
 
-def test_who_is_heard_twice_or_is_nobody_changes_nothing() -> None:
+def test_duplicate_and_unknown_peers_are_ignored() -> None:
     assert founding(heard="n2 n2 n9").waits_for == ("n3", "n4", "n5")

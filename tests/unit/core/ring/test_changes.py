@@ -1,4 +1,4 @@
-"""What may become of a topology, and in which words it is refused."""
+"""Tests for keyspace and voter changes to a topology, and for their error messages."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def made(topology: Topology, change: Change, change_id: bytes) -> Topology:
     return changed(topology, [change], change_id)
 
 
-def test_a_new_keyspace_has_the_usual_settings_and_moves_nobody() -> None:
+def test_new_keyspace_has_default_settings_and_moves_no_partitions() -> None:
     before = born()
     after = made(before, CreateKeyspace("carts", {"resolve": Resolve.SIBLINGS}), b"id")
     carts = after.keyspace("carts")
@@ -46,14 +46,14 @@ def test_a_new_keyspace_has_the_usual_settings_and_moves_nobody() -> None:
     assert (after.owner_numbers, after.members) == (before.owner_numbers, before.members)
 
 
-def test_in_a_small_cluster_it_has_as_many_copies_as_there_are_nodes() -> None:
+def test_default_n_is_capped_at_the_number_of_nodes() -> None:
     two = born(2, Keyspace(name="default", n=2))
     carts = made(two, CreateKeyspace("carts", {}), b"").keyspace("carts")
     assert carts is not None
     assert (carts.n, carts.r, carts.w) == (2, 2, 2)
 
 
-def test_more_copies_than_any_keyspace_has_widen_the_rows_behind_their_owners() -> None:
+def test_keyspace_with_a_higher_n_appends_replicas_to_the_preference_lists() -> None:
     before = born()
     after = made(before, CreateKeyspace("carts", {"n": 4}), b"")
     rows = list(zip(before.owner_numbers, after.owner_numbers, strict=True))
@@ -64,7 +64,7 @@ def test_more_copies_than_any_keyspace_has_widen_the_rows_behind_their_owners() 
     assert narrow.owner_numbers == before.owner_numbers
 
 
-def test_a_keyspace_that_is_made_again_is_another_one() -> None:
+def test_recreated_keyspace_has_a_new_generation() -> None:
     first = made(born(), CreateKeyspace("carts", {}), b"")
     second = made(made(first, DropKeyspace("carts"), b""), CreateKeyspace("carts", {}), b"")
     names = []
@@ -80,7 +80,7 @@ def test_a_keyspace_that_is_made_again_is_another_one() -> None:
     assert [each.stored for each in second.dropped] == names[:1]
 
 
-def test_settings_are_altered_and_what_is_not_named_stays() -> None:
+def test_alter_keyspace_keeps_the_settings_that_are_not_given() -> None:
     before = made(born(), CreateKeyspace("carts", {"ttl_s": 60}), b"")
     carts = made(before, AlterKeyspace("carts", {"sloppy": False}), b"").keyspace("carts")
     assert carts is not None
@@ -109,24 +109,26 @@ def test_settings_are_altered_and_what_is_not_named_stays() -> None:
         (DropKeyspace("default"), "keyspace default cannot be dropped"),
     ],
 )
-def test_what_cannot_be_is_refused_in_words(change: CreateKeyspace, words: str) -> None:
+def test_invalid_keyspace_change_is_refused_with_a_reason(
+    change: CreateKeyspace, words: str
+) -> None:
     with pytest.raises(InvalidChange, match=re.escape(words)):
         made(born(), change, b"")
 
 
-def test_a_name_that_is_not_there_is_told_apart() -> None:
+def test_changing_an_unknown_keyspace_raises_unknown_name() -> None:
     for change in (AlterKeyspace("carts", {}), DropKeyspace("carts")):
         with pytest.raises(UnknownName, match="keyspace 'carts' does not exist"):
             made(born(), change, b"")
 
 
-def test_a_store_that_began_anew_votes_once_it_is_named() -> None:
+def test_name_voter_records_the_members_new_store_id() -> None:
     member = made(born(), NameVoter(2, 77), b"").by_number(2)
     assert member is not None
     assert member.voter == 77
 
 
-def test_the_latest_changes_are_known_and_no_more() -> None:
+def test_topology_remembers_only_the_latest_change_ids() -> None:
     topology = born()
     for number in range(70):
         topology = made(topology, AlterKeyspace("default", {}), b"%d" % number)

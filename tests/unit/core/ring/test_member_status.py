@@ -1,4 +1,4 @@
-"""What follows for one partition from what members have told."""
+"""Tests for what the members' status reports imply for one partition."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def view(*standings: MemberStatus | None) -> ClusterView:
 PROVEN = MemberStatus(8, frozenset({0}))
 
 
-def test_a_partition_waits_for_each_newcomer_that_is_away_or_unproven() -> None:
+def test_partition_waits_for_each_pending_replica_that_is_down_or_unproven() -> None:
     filling = moving(TransferStage.FILLING)
     assert filling.newcomers(0) == (5, 4)
     assert view(None, None, None, PROVEN, PROVEN).unproven(filling, 0) == ()
@@ -40,12 +40,12 @@ def test_a_partition_waits_for_each_newcomer_that_is_away_or_unproven() -> None:
     assert ClusterView({4: PROVEN, 5: PROVEN}, [4]).unproven(filling, 0) == (5,)
 
 
-def test_what_was_proven_in_an_earlier_term_does_not_count() -> None:
+def test_proof_from_an_earlier_term_does_not_count() -> None:
     before = MemberStatus(6, frozenset({0}))
     assert view(None, None, None, before, PROVEN).unproven(moving(TransferStage.FILLING), 0) == (4,)
 
 
-def test_the_old_row_is_done_once_no_read_of_any_keyspace_can_succeed_by_it() -> None:
+def test_handover_is_done_once_no_keyspace_can_be_read_from_the_old_replicas() -> None:
     here, behind = MemberStatus(7), MemberStatus(6)
     handed = moving(TransferStage.HANDING_OVER)
     assert view(here, here, None).late(handed, 0) == ()
@@ -55,7 +55,7 @@ def test_the_old_row_is_done_once_no_read_of_any_keyspace_can_succeed_by_it() ->
     assert view(here, here, here).late(reads_one, 0) == ()
 
 
-def test_a_copy_takes_what_members_have_on_their_disks_by_the_copies_there() -> None:
+def test_partition_size_is_estimated_from_disk_usage_per_replica() -> None:
     still = born(4, partitions=4)
     assert (
         view(MemberStatus(1, bytes=3_000), MemberStatus(1, bytes=6_000)).copy_bytes(still) == 1_500
@@ -63,12 +63,12 @@ def test_a_copy_takes_what_members_have_on_their_disks_by_the_copies_there() -> 
     assert view().copy_bytes(still) == 0
 
 
-def test_a_member_tells_of_the_partitions_that_wait_for_it() -> None:
+def test_member_reports_only_on_partitions_for_which_it_is_pending() -> None:
     filling = moving(TransferStage.FILLING)
     assert [to_prove(filling, number) for number in (1, 4, 5)] == [(), (0,), (0,)]
 
 
-def test_who_leaves_may_go_once_it_says_in_this_epoch_that_it_keeps_nothing() -> None:
+def test_leaving_member_may_go_once_it_reports_no_data_in_the_current_epoch() -> None:
     still = replace(born(7, partitions=1), epoch=9, owner_numbers=((4, 6, 7),))
     told = view(MemberStatus(9), MemberStatus(9, keeps=True), MemberStatus(8), MemberStatus(9))
     assert [number for number in range(1, 6) if told.is_empty_handed(still, number)] == [1]

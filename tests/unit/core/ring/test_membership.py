@@ -1,4 +1,4 @@
-"""Members that come and go: their states, their numbers, and the words of refusals."""
+"""Tests for adding and removing members: their states, their numbers and the error messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def states(topology: Topology) -> dict[str, str]:
     return {member.id: member.state.value for member in topology.members}
 
 
-def test_a_newcomer_has_the_next_number_and_no_vote_until_it_has_its_partitions() -> None:
+def test_new_member_gets_the_next_number_and_votes_only_once_it_has_joined() -> None:
     joining = after(born(5), SIX)
     six = joining.member("n6")
     assert six is not None
@@ -44,7 +44,7 @@ def test_a_newcomer_has_the_next_number_and_no_vote_until_it_has_its_partitions(
     assert len(settled(joining).voters) == 6
 
 
-def test_members_are_changed_one_after_another_and_the_topology_is_not() -> None:
+def test_membership_editor_applies_changes_without_modifying_the_topology() -> None:
     before = born(5)
     membership = MembershipEditor(before)
     membership.make(SIX)
@@ -55,13 +55,13 @@ def test_members_are_changed_one_after_another_and_the_topology_is_not() -> None
     assert len(before.members) == 5
 
 
-def test_joining_twice_is_joining_once() -> None:
+def test_adding_the_same_node_twice_is_idempotent() -> None:
     joining = after(born(5), SIX)
     again = after(joining, SIX)
     assert (again.members, again.goals) == (joining.members, joining.goals)
 
 
-def test_the_number_of_who_left_is_never_given_out_again() -> None:
+def test_number_of_a_removed_member_is_never_reused() -> None:
     shrunk = settled(born(5), RemoveNode("n5"))
     assert list(states(shrunk)) == ["n1", "n2", "n3", "n4"]
     back = after(shrunk, AddNode("n5", "a:5")).member("n5")
@@ -69,7 +69,7 @@ def test_the_number_of_who_left_is_never_given_out_again() -> None:
     assert back.number == 6
 
 
-def test_who_leaves_votes_until_it_has_left_and_who_never_joined_does_not() -> None:
+def test_leaving_member_votes_but_a_withdrawing_one_does_not() -> None:
     leaving = after(born(5), RemoveNode("n5"))
     assert states(leaving)["n5"] == "leaving"
     assert len(leaving.voters) == 5
@@ -79,7 +79,7 @@ def test_who_leaves_votes_until_it_has_left_and_who_never_joined_does_not() -> N
     assert "n6" not in states(settled(withdrawing))
 
 
-def test_a_lost_one_goes_though_fewer_are_left_than_keyspaces_ask_for() -> None:
+def test_lost_node_can_be_removed_even_if_fewer_than_n_remain() -> None:
     without = after(born(3), RemoveNode("n3", lost=True))
     assert [member.id for member in without.members] == ["n1", "n2"]
     two = settled(settled(without), AlterKeyspace("default", {"n": 2}))
@@ -88,13 +88,13 @@ def test_a_lost_one_goes_though_fewer_are_left_than_keyspaces_ask_for() -> None:
         after(born(1, Keyspace(name="default", n=1, r=1, w=1)), RemoveNode("n1", lost=True))
 
 
-def test_whoever_is_lost_is_no_member_from_the_next_epoch_on() -> None:
+def test_lost_node_is_removed_in_the_next_epoch() -> None:
     without = after(born(5), RemoveNode("n5", lost=True))
     assert "n5" not in states(without)
     assert all(5 not in without.holders(partition, 3) for partition in range(256))
 
 
-def test_what_is_cancelled_leaves_everybody_where_it_was() -> None:
+def test_cancel_restores_the_original_members_and_assignment() -> None:
     two = after(born(5), SIX, RemoveNode("n2"))
     cancelled = after(two, CANCEL)
     assert states(cancelled) == {**states(born(5)), "n6": "withdrawing"}
@@ -102,19 +102,19 @@ def test_what_is_cancelled_leaves_everybody_where_it_was() -> None:
     assert "n6" not in states(settled(cancelled))
 
 
-def test_a_newcomer_stays_where_cancelling_would_leave_too_few() -> None:
+def test_joining_node_stays_if_cancelling_would_leave_too_few_nodes() -> None:
     drained = after(born(3), SIX, SetNode("n1", weight=0))
     assert states(after(drained, CANCEL))["n6"] == "joining"
 
 
-def test_a_drain_that_was_cancelled_is_begun_again_by_the_same_words() -> None:
+def test_cancelled_drain_is_restarted_by_the_same_change() -> None:
     drain = SetNode("n1", weight=0)
     cancelled = settled(after(after(born(5), drain), CANCEL))
     assert cancelled.partitions_of(1)
     assert not settled(after(cancelled, drain)).partitions_of(1)
 
 
-def test_the_weight_that_a_node_has_moves_nothing_where_shares_are_met() -> None:
+def test_setting_the_same_weight_moves_nothing_in_a_balanced_cluster() -> None:
     same = after(born(5), SetNode("n1", weight=1.0))
     assert not same.goals
     assert not same.transfers
@@ -127,7 +127,7 @@ def test_an_address_changes_and_nothing_moves() -> None:
     assert (member.address, moved.goals) == ("b:2", ())
 
 
-def test_changes_made_together_are_judged_together() -> None:
+def test_changes_submitted_together_are_validated_together() -> None:
     both = after(born(3), RemoveNode("n2"), SIX)
     assert states(both) == {"n1": "joined", "n2": "leaving", "n3": "joined", "n6": "joining"}
 
@@ -151,7 +151,9 @@ def test_changes_made_together_are_judged_together() -> None:
         ([SIX, RemoveNode("n1"), AddNode("n1", "a:1")], "n1 is leaving the cluster"),
     ],
 )
-def test_what_cannot_be_is_refused_in_words(changes: list[Change], words: str) -> None:
+def test_invalid_membership_change_is_refused_with_a_reason(
+    changes: list[Change], words: str
+) -> None:
     with pytest.raises(InvalidChange, match=words):
         after(born(3), *changes)
 
@@ -159,17 +161,17 @@ def test_what_cannot_be_is_refused_in_words(changes: list[Change], words: str) -
 @pytest.mark.parametrize(
     "change", [RemoveNode("n9"), SetNode("n9"), ReplaceNode("n9", "n6", "a:6"), Recover(("n9",))]
 )
-def test_who_is_not_there_is_told_apart(change: Change) -> None:
+def test_changing_an_unknown_member_raises_unknown_name(change: Change) -> None:
     with pytest.raises(UnknownName, match="n9 is not a member; the members are n1, n2, n3"):
         after(born(3), change)
 
 
-def test_a_keyspace_has_no_more_copies_than_there_are_nodes_that_own_something() -> None:
+def test_n_cannot_exceed_the_number_of_nodes_with_nonzero_weight() -> None:
     with pytest.raises(InvalidChange, match=r"the number of nodes \(3\), not 4"):
         after(after(born(4), SetNode("n1", weight=0)), CreateKeyspace("carts", {"n": 4}))
 
 
-def test_after_a_recovery_whoever_is_left_decides() -> None:
+def test_recovery_makes_a_surviving_joining_node_a_full_member() -> None:
     joining = after(born(3), SIX)
     alone = changed(joining, [Recover(("n1", "n2", "n3"))], b"", epoch=1 << 32)
     assert (alone.epoch, states(alone)) == (1 << 32, {"n6": "joined"})

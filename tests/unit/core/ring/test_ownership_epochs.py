@@ -1,4 +1,4 @@
-"""Since when a partition has its owners: an epoch that changes others does not count."""
+"""Tests for tracking the epoch in which each partition's replicas last changed."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def with_row(topology: Topology, row: tuple[int, ...]) -> Topology:
     ],
     ids=["row", "stage", "term"],
 )
-def test_whatever_says_who_owns_it_and_since_when_makes_it_another_one(now: Topology) -> None:
+def test_change_of_replicas_stage_or_term_marks_the_partition_changed(now: Topology) -> None:
     assert changed_partitions(BEFORE, now) == changed_partitions(now, BEFORE) == [P]
 
 
-def test_an_epoch_that_changes_nothing_of_it_is_not_its_own() -> None:
+def test_epoch_that_does_not_affect_a_partition_keeps_its_ownership_epoch() -> None:
     epochs = OwnershipEpochs(BEFORE)
     later = replace(BEFORE, epoch=5, next_number=9)
     epochs.follow(later)
@@ -43,6 +43,6 @@ def test_an_epoch_that_changes_nothing_of_it_is_not_its_own() -> None:
     assert epochs.epoch == 7
 
 
-def test_another_number_of_copies_makes_all_of_them_others() -> None:
+def test_replication_change_marks_all_partitions_changed() -> None:
     now = replace(BEFORE, keyspaces=(replace(BEFORE.keyspaces[0], since=7),))
     assert changed_partitions(BEFORE, now) == [*range(BEFORE.partitions)]

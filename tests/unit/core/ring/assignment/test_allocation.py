@@ -1,4 +1,4 @@
-"""The table that deals copies evenly: its sums, what it keeps, and the way out when it is stuck."""
+"""Tests for the table that assigns replicas evenly: its sums, stability and exchange chains."""
 
 from __future__ import annotations
 
@@ -20,27 +20,27 @@ def filled(
     return {row: set(held) for row, held in table.rows.items()}
 
 
-def test_both_sums_are_met() -> None:
+def test_row_and_column_sums_are_met() -> None:
     rows = filled(dict.fromkeys(range(8), 3), {1: 8, 2: 6, 3: 6, 4: 4})
     assert all(len(held) == 3 for held in rows.values())
     assert Counter(c for held in rows.values() for c in held) == {1: 8, 2: 6, 3: 6, 4: 4}
 
 
-def test_what_the_sums_allow_stays_where_it_was() -> None:
+def test_existing_assignments_are_kept_where_the_sums_allow() -> None:
     old = {0: [1, 2], 1: [1, 2], 2: [1, 2], 3: [1, 2]}
     rows = filled(dict.fromkeys(range(4), 2), {1: 3, 2: 3, 3: 2}, old)
     assert sum(len(rows[row] - set(old[row])) for row in rows) == 2
 
 
-def test_gaps_for_one_newcomer_are_opened_in_different_rows() -> None:
+def test_gaps_for_one_new_column_are_opened_in_different_rows() -> None:
     old = {row: [1, 2, 3] for row in range(6)}
     rows = filled(dict.fromkeys(range(6), 3), {1: 4, 2: 4, 3: 4, 4: 6}, old)
     assert all(4 in held for held in rows.values())
 
 
-def test_a_stuck_deal_makes_room_by_an_exchange() -> None:
-    # Rows 0 and 1 hold column 1 and have a gap each; columns 1 and 3 have room for one each. Who
-    # comes second finds only column 1 and must take another's cell.
+def test_stuck_assignment_is_resolved_by_an_exchange() -> None:
+    # Rows 0 and 1 hold column 1 and have one gap each. Columns 1 and 3 each have capacity for one
+    # more. The row that comes second finds only column 1 and must take another row's cell.
     old = {0: [1], 1: [1, 2], 2: [2, 3]}
     rows = filled({0: 2, 1: 2, 2: 2}, {1: 3, 2: 1, 3: 2}, old)
     assert all(len(held) == 2 for held in rows.values())
@@ -48,8 +48,8 @@ def test_a_stuck_deal_makes_room_by_an_exchange() -> None:
 
 
 def test_a_longer_chain_of_exchanges_is_found() -> None:
-    # Only column 3 has room, row 0 may not hold it: 0 takes 1 from row 1, which takes 2 from
-    # row 2, which takes 3.
+    # Only column 3 has capacity, and row 0 may not hold it. So row 0 takes column 1 from row 1,
+    # which takes column 2 from row 2, which takes column 3.
     options = {0: [1], 1: [1, 2], 2: [2, 3]}
     table = AllocationTable({0: 1, 1: 1, 2: 1}, {1: 1, 2: 1, 3: 1}, options=options)
     table.fill({0: [], 1: [1], 2: [2]})
@@ -62,7 +62,7 @@ def test_a_demand_that_cannot_be_met_stays_open_and_breaks_no_sum() -> None:
     assert sorted(len(held) for held in table.rows.values()) == [0, 1]
 
 
-def test_a_row_that_shrinks_gives_up_what_is_over() -> None:
+def test_row_with_reduced_demand_releases_its_excess() -> None:
     rows = filled({0: 1, 1: 2}, {1: 2, 2: 1}, {0: [1, 2], 1: [1, 2]})
     assert rows == {0: {1}, 1: {1, 2}}
 
@@ -93,7 +93,7 @@ def test_every_table_with_nearly_equal_rows_can_be_filled(data: st.DataObject) -
     assert {column: counts[column] for column in quota} == quota
 
 
-def test_a_wider_table_keeps_what_it_holds_and_goes_on() -> None:
+def test_widened_table_keeps_its_assignments_and_fills_the_rest() -> None:
     options = {row: [1, 2] for row in range(4)}
     table = AllocationTable(dict.fromkeys(range(4), 1), {1: 1, 2: 1}, options=options)
     before = {0: [1], 1: [1], 2: [1], 3: [1]}

@@ -1,4 +1,4 @@
-"""What a node compares before a keyspace has other numbers: with whom, and since when."""
+"""Tests for the exchanges that a node must complete before a keyspace's n, r or w changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ONE = Keyspace(name="one", n=1, r=1, w=1)
 
 
 def filling(now: ReplicationSettings, *, since: int = 5, one: Keyspace = DEFAULT) -> Topology:
-    """Return three owners of each partition, one of whose keyspaces is to have these numbers."""
+    """Return a topology with three replicas per partition, in which `one` is changing to `now`."""
     before = three_owners(*dict.fromkeys((DEFAULT, one)))
     changing = replace(one, other=now, stage=TransferStage.FILLING, since=since)
     keyspaces = tuple(changing if each == one else each for each in before.keyspaces)
@@ -34,13 +34,13 @@ def heard(each: Comparisons, *peers: int, since: int = 5, is_peer_proven: bool =
     return each.is_done(P)
 
 
-def test_there_is_nothing_to_compare_where_no_numbers_change() -> None:
+def test_no_exchange_is_required_without_a_replication_change() -> None:
     each = Comparisons(1, three_owners())
     assert (each.left, each.since, each.is_done(P)) == ((), 0, True)
 
 
 @pytest.mark.parametrize("at", [0, 1, 2])
-def test_each_owner_hears_as_many_as_hold_every_write(at: int) -> None:
+def test_each_replica_must_compare_with_enough_peers_to_cover_every_write(at: int) -> None:
     topology = filling(ReplicationSettings(3, 1, 3))
     me, *others = (place(topology, (at + step) % 3) for step in range(3))
     each = Comparisons(me, topology)
@@ -48,7 +48,7 @@ def test_each_owner_hears_as_many_as_hold_every_write(at: int) -> None:
     assert heard(each, others[1])
 
 
-def test_who_is_new_to_a_keyspace_hears_those_who_have_it() -> None:
+def test_new_replica_of_a_keyspace_must_compare_with_its_existing_replicas() -> None:
     topology = filling(ReplicationSettings(2, 2, 2), one=ONE)
     first, second, third = topology.owner_numbers[P]
     each = Comparisons(second, topology)
@@ -60,14 +60,14 @@ def test_who_is_new_to_a_keyspace_hears_those_who_have_it() -> None:
     assert Comparisons(third, topology).is_done(P), "it gets nothing of it"
 
 
-def test_what_began_before_the_stage_does_not_count() -> None:
+def test_exchange_started_before_the_change_does_not_count() -> None:
     topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
     assert not heard(each, place(topology, 1), place(topology, 2), since=0)
     assert heard(each, place(topology, 1), place(topology, 2))
 
 
-def test_another_change_has_all_compared_anew_and_a_settled_one_nothing() -> None:
+def test_new_change_restarts_the_comparisons_and_a_finished_one_needs_none() -> None:
     topology = filling(ReplicationSettings(3, 1, 3))
     each = Comparisons(place(topology, 0), topology)
     assert heard(each, place(topology, 1), place(topology, 2))

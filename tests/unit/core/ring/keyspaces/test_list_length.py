@@ -1,4 +1,6 @@
-"""Rows as long as the keyspaces ask for: who had a place keeps it."""
+"""Tests that preference lists are resized to the largest n, and existing replicas keep their
+place.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ def fitted(topology: Topology, n: int) -> Topology:
     return with_keyspaces(topology, [replace(DEFAULT, n=n)])
 
 
-def test_rows_become_longer_and_shorter_and_places_stay() -> None:
+def test_preference_lists_grow_and_shrink_without_moving_replicas() -> None:
     before = born()
     longer = fitted(before, 5)
     assert {len(row) for row in longer.owner_numbers} == {5}
@@ -25,7 +27,7 @@ def test_rows_become_longer_and_shorter_and_places_stay() -> None:
     assert with_keyspaces(before, before.keyspaces) == before
 
 
-def test_rows_that_are_to_come_are_as_long() -> None:
+def test_target_preference_lists_are_resized_too() -> None:
     moving = changed(born(), [AddNode("n6", "a:6")], b"")
     assert moving.goals
     longer = fitted(moving, 4)
@@ -34,7 +36,7 @@ def test_rows_that_are_to_come_are_as_long() -> None:
     assert fitted(longer, 3).goals == moving.goals
 
 
-def test_open_places_are_closed_where_nobody_gets_to_own_more_by_that() -> None:
+def test_gaps_are_closed_only_if_no_node_gains_a_keyspace() -> None:
     two = born(5, DEFAULT, partitions=2)
     holes = replace(two, owner_numbers=((1, 0, 3), (4, 5, 0)))
     assert closed_up(holes).owner_numbers == ((1, 3, 0), (4, 5, 0))

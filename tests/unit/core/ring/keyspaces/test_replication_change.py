@@ -1,4 +1,4 @@
-"""Keyspaces that get another n, r or w: stage by stage, and what holds up each."""
+"""Tests for the stages of changing a keyspace's n, r or w, and for what blocks each."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EVERYWHERE = frozenset(range(256))
 def view(
     topology: Topology, *, lacks: Collection[int] = (), away: Collection[int] = ()
 ) -> ClusterView:
-    """Return how things stand: all have compared all, but for some, and who is away."""
+    """Return a view in which all nodes have finished comparing, except `lacks` and `away`."""
     here = [member.number for member in topology.members if member.number not in away]
     told = {
         number: MemberStatus(topology.epoch, frozenset() if number in lacks else EVERYWHERE)
@@ -56,7 +56,7 @@ def keyspace(topology: Topology, name: str = "default") -> Keyspace:
     return found
 
 
-def test_n_rises_in_three_epochs_and_reads_go_by_the_old_one_until_all_is_there() -> None:
+def test_raising_n_takes_three_epochs_and_reads_use_the_old_n_until_data_is_copied() -> None:
     filling = alter(born(), n=5)
     one = keyspace(filling)
     assert (one.numbers, one.other, one.stage) == ((3, 2, 2), (5, 3, 3), TransferStage.FILLING)
@@ -73,7 +73,7 @@ def test_n_rises_in_three_epochs_and_reads_go_by_the_old_one_until_all_is_there(
     assert not is_moving(settled)
 
 
-def test_n_falls_and_rows_are_shorter_only_once_all_who_stay_have_everything() -> None:
+def test_lowering_n_shortens_preference_lists_only_once_remaining_replicas_are_complete() -> None:
     before = born()
     filling = alter(before, n=1)
     assert keyspace(filling).other == (1, 1, 1)
@@ -87,7 +87,7 @@ def test_n_falls_and_rows_are_shorter_only_once_all_who_stay_have_everything() -
     assert goes not in settled.owner_numbers[0]
 
 
-def test_the_old_numbers_are_forgotten_once_no_read_by_them_can_succeed() -> None:
+def test_old_settings_are_dropped_once_no_read_can_succeed_with_them() -> None:
     handed = step(alter(born(), n=5))
     behind = view(handed).standings | {1: MemberStatus(handed.epoch - 1, EVERYWHERE)}
     assert due(handed, ClusterView(behind, range(1, 6))) is not None, "one of three is no r = 2"
@@ -100,17 +100,17 @@ def test_the_old_numbers_are_forgotten_once_no_read_by_them_can_succeed() -> Non
 @pytest.mark.parametrize(
     ("before", "after", "is_staged"),
     [
-        ((3, 2, 2), (3, 2, 3), True),  # a doubt would end after too few comparisons
+        ((3, 2, 2), (3, 2, 3), True),  # otherwise too few exchanges would prove a replica
         ((3, 2, 3), (3, 2, 2), False),
-        ((3, 1, 3), (3, 2, 2), True),  # who has not heard of it reads one
+        ((3, 1, 3), (3, 2, 2), True),  # an outdated node would read only one replica
         ((3, 2, 2), (3, 3, 1), True),
         ((3, 2, 2), (3, 1, 3), True),
         ((3, 2, 2), (3, 3, 2), False),
-        ((3, 1, 1), (3, 2, 1), False),  # neither promises that reads see writes
+        ((3, 1, 1), (3, 2, 1), False),  # neither setting guarantees that reads see writes
         ((3, 2, 2), (3, 1, 1), True),
     ],
 )
-def test_numbers_change_at_once_where_all_reads_see_all_writes_by_either(
+def test_r_and_w_change_immediately_only_if_mixing_old_and_new_is_safe(
     before: ReplicationSettings, after: ReplicationSettings, is_staged: bool
 ) -> None:
     n, r, w = before
@@ -120,7 +120,7 @@ def test_numbers_change_at_once_where_all_reads_see_all_writes_by_either(
     assert (now.other or now.numbers) == after
 
 
-def test_owners_that_stay_are_waited_for_only_where_they_may_lack_too_much() -> None:
+def test_existing_replicas_are_awaited_only_if_they_may_lack_required_writes() -> None:
     more = alter(born(6), n=5)
     row = more.owner_numbers[0]
     assert row[0] not in {
@@ -130,7 +130,7 @@ def test_owners_that_stay_are_waited_for_only_where_they_may_lack_too_much() -> 
     assert due(stricter, view(stricter, lacks=[1])) is None
 
 
-def test_a_cancelled_change_leaves_all_as_it_was() -> None:
+def test_cancelled_replication_change_restores_the_old_settings() -> None:
     before = born()
     back = changed(alter(before, n=5), [SteerTransfers(TransferAction.CANCEL)], b"")
     assert back.owner_numbers == before.owner_numbers
@@ -141,7 +141,7 @@ def test_a_cancelled_change_leaves_all_as_it_was() -> None:
     assert keyspace(on).other is not None, "reads go by the new numbers already"
 
 
-def test_a_paused_change_waits_with_the_old_numbers() -> None:
+def test_paused_replication_change_keeps_the_old_settings() -> None:
     paused = changed(alter(born(), n=5), [SteerTransfers(TransferAction.PAUSE)], b"")
     assert due(paused, view(paused)) is None
     assert waiting(paused, view(paused))[0].startswith("paused: keyspace default keeps its n")
@@ -150,7 +150,7 @@ def test_a_paused_change_waits_with_the_old_numbers() -> None:
     assert not resumed.goals
 
 
-def test_one_kind_of_change_at_a_time() -> None:
+def test_replication_change_and_rebalancing_exclude_each_other() -> None:
     filling = alter(born(), n=5)
     told = r"default is being altered \(n = 3 becomes 5, r = 2 becomes 3 and w = 2 becomes 3\)"
     for change in (AddNode("n6", "a:6"), RemoveNode("n1"), AlterKeyspace("default", {"n": 4})):
@@ -165,14 +165,14 @@ def test_one_kind_of_change_at_a_time() -> None:
         alter(growing, n=5)
 
 
-def test_other_settings_change_meanwhile_and_other_keyspaces_come_and_go() -> None:
+def test_other_settings_and_keyspaces_can_change_during_a_replication_change() -> None:
     filling = changed(alter(born(), n=5), [AlterKeyspace("default", {"ttl_s": 60})], b"")
     assert (keyspace(filling).ttl_s, keyspace(filling).stage) == (60, TransferStage.FILLING)
     more = changed(filling, [CreateKeyspace("carts", {})], b"")
     assert keyspace(step(more)).n == 5
 
 
-def test_who_is_lost_is_not_waited_for() -> None:
+def test_replication_change_does_not_wait_for_a_lost_node() -> None:
     lost = RemoveNode("n5", lost=True)
     filling = alter(born(6), n=4)
     back = changed(filling, [lost], b"")
@@ -184,7 +184,7 @@ def test_who_is_lost_is_not_waited_for() -> None:
     assert keyspace(ended).other is None
 
 
-def test_a_majority_stays_one_and_what_would_miss_writes_is_to_be_named() -> None:
+def test_majority_quorums_scale_with_n_but_unsafe_r_and_w_must_be_given_explicitly() -> None:
     assert keyspace(alter(born(), n=5)).other == (5, 3, 3)
     all_written = born(5, Keyspace(name="default", r=1, w=3))
     with pytest.raises(
@@ -194,7 +194,7 @@ def test_a_majority_stays_one_and_what_would_miss_writes_is_to_be_named() -> Non
     assert keyspace(alter(all_written, n=4, r=1, w=4)).other == (4, 1, 4)
 
 
-def test_who_owns_a_keyspace_beside_others_is_new_to_it_alone() -> None:
+def test_replica_of_other_keyspaces_is_pending_only_for_the_altered_one() -> None:
     one = Keyspace(name="one", n=1, r=1, w=1)
     filling = alter(born(5, Keyspace(name="default"), one), "one", n=2)
     second = filling.owner_numbers[7][1]
@@ -204,7 +204,7 @@ def test_who_owns_a_keyspace_beside_others_is_new_to_it_alone() -> None:
     assert [*replication_change.new_to(step(filling), second)] == []
 
 
-def test_a_keyspace_that_is_dropped_meanwhile_is_gone() -> None:
+def test_dropping_a_keyspace_ends_its_replication_change() -> None:
     filling = alter(
         born(5, Keyspace(name="default"), Keyspace(name="one", n=1, r=1, w=1)), "one", n=5
     )
