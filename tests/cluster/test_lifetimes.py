@@ -21,7 +21,7 @@ def test_explicit_expiries_override_the_default_ttl(survivors):
         db.create_keyspace("explicit", ttl=600, n=1, r=1, w=1)
         space = db.keyspace("explicit")
         space.put_many([("a", b"v", math.inf), ("b", b"v", kvclient.ExpiresAt(LATER_MS))])
-        with survivors.channel("n1") as channel:  # most of these are forwarded to their owner
+        with survivors.channel("n1") as channel:  # Most of these are forwarded to their replica.
             for number in range(12):
                 put = kv_pb2.PutRequest(keyspace="explicit", key=b"%d" % number, ttl_ms=NEVER)
                 kv_pb2_grpc.KVStub(channel).Put(put, timeout=10)
@@ -60,7 +60,7 @@ def test_a_touched_large_value_outlives_the_default_ttl(survivors, tmp_path):
 
 
 def test_a_counter_starts_again_in_a_recreated_keyspace(survivors):
-    # The small session also keeps some of what it has seen as watermarks.
+    # The session is so small that it tracks some of its keys only as watermarks.
     bounds = kvclient.Bounds(session_keys=4)
     with (
         survivors.client() as admin,
@@ -71,7 +71,7 @@ def test_a_counter_starts_again_in_a_recreated_keyspace(survivors):
             admin.create_keyspace("counts")
             wait_for_epoch(survivors, admin)
             if is_informed:
-                assert counts.get("a") is None  # the answer brings the topology
+                assert counts.get("a") is None  # The response carries the new topology.
             assert [counts.incr("a"), counts.incr("a", 50), counts.incr("a")] == [1, 51, 52]
             assert counts.get_many(keys) == [None] * 20
             counts.put_many(dict.fromkeys(keys, b"v"))

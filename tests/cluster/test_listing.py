@@ -1,4 +1,4 @@
-"""Listings of real clusters, by gRPC and by the client."""
+"""Scans of real clusters, through gRPC, the client and the CLI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 def pages(nodes: Nodes, name: str, **asked: object) -> Iterator[kv_pb2.ListResponse]:
-    """Yield the pages of a listing, as any language gets them."""
+    """Yield the pages of a scan, fetched with plain gRPC calls."""
     request = kv_pb2.ListRequest(**asked)  # type: ignore[arg-type]
     with nodes.channel(name) as channel:
         ask = channel.unary_unary(
@@ -29,7 +29,7 @@ def pages(nodes: Nodes, name: str, **asked: object) -> Iterator[kv_pb2.ListRespo
             request.cursor = page.next
 
 
-def test_each_key_is_told_once_page_by_page_by_any_node(cluster: Callable[..., Nodes]) -> None:
+def test_paged_scan_through_any_node_returns_each_key_once(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(settings=PATIENT)
     with nodes.client() as db:
         db.put_many((f"key:{number}", str(number).encode()) for number in range(3_000))
@@ -45,7 +45,7 @@ def test_each_key_is_told_once_page_by_page_by_any_node(cluster: Callable[..., N
     assert sum(counts) == 1_111
 
 
-def test_the_command_lists_and_counts(cluster: Callable[..., Nodes]) -> None:
+def test_cli_lists_and_counts_keys_by_prefix(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with nodes.client() as db:
         db.put_many((f"told:{number}", b"") for number in range(30))

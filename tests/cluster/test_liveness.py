@@ -1,7 +1,6 @@
-"""What real nodes think of one another when one dies, hangs, stops, or is cut off one way.
+"""Failure detection on real nodes, when a peer is killed, paused, stopped or cut off one way.
 
-The numbers in comments are rows of the list of what goes wrong in stores of this kind. Instants are
-those that nodes log, by the clock that this process has too.
+Times are taken from the nodes' logs, which use the same clock as the test process.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ WITHIN_S = 60.0
 
 
 class Change(NamedTuple):
-    """A line of a node's log: it thinks otherwise of a peer."""
+    """A change of a peer's state, parsed from a node's log."""
 
     after_s: float
-    """Since a fault began."""
+    """Seconds since the fault began."""
     what: str
     peer: str
     why: str
@@ -42,7 +41,7 @@ class Change(NamedTuple):
 
 @contextmanager
 def kit_of(settings: str = "", nodes: int = 3) -> Iterator[Cluster]:
-    """Give a cluster of the kit whose nodes import what we do."""
+    """Run a kvclient.testing cluster whose nodes have this process's import path."""
     with Cluster(nodes, settings=settings, environment=environment()) as kit:
         yield kit
 
@@ -55,7 +54,7 @@ def shared() -> Iterator[Cluster]:
 
 @pytest.fixture
 def kit(shared: Cluster) -> Iterator[Cluster]:
-    """Give the shared cluster, and put it right again afterwards."""
+    """Provide the shared cluster, and undo all injected faults afterwards."""
     yield shared
     shared.resume()
     shared.heal()
@@ -65,13 +64,13 @@ def kit(shared: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def patient() -> Iterator[Cluster]:
-    """Give a cluster of its own where silence takes nobody down."""
+    """Provide a separate cluster that never marks an unresponsive node as down."""
     with kit_of(NEVER_SILENT) as kit:
         yield kit
 
 
 def changes(kit: Cluster, node: str, since: float) -> list[Change]:
-    """Return what a node has logged of its peers since an instant."""
+    """Return the peer state changes that a node has logged since the given time."""
     found = [
         Change(datetime.fromisoformat(at).astimezone(UTC).timestamp() - since, what, peer, why)
         for at, what, peer, why in _CHANGE.findall(kit.log(node))
@@ -82,7 +81,7 @@ def changes(kit: Cluster, node: str, since: float) -> list[Change]:
 def awaited(
     kit: Cluster, node: str, since: float, wanted: Callable[[Change], bool]
 ) -> list[Change]:
-    """Wait for a change; return all up to it."""
+    """Wait for a matching state change, and return all changes so far."""
     until(lambda: any(map(wanted, changes(kit, node, since))), within_s=WITHIN_S, what="a change")
     return changes(kit, node, since)
 
@@ -92,20 +91,20 @@ def is_down(peer: str) -> Callable[[Change], bool]:
 
 
 def peers(db: kvclient.Client, node: str) -> dict[str, str]:
-    """Return the states of a node's peers, as it says itself."""
+    """Return the peer states that a node reports."""
     status = db.status(timeout=5.0)[node]
     return {} if status is None else dict(status.peers)
 
 
 class Asker:
-    """Writes and reads, one after the other."""
+    """Sends puts and gets sequentially, and records their latency."""
 
     def __init__(self, db: kvclient.Client) -> None:
         self._db = db
         self.took_s: list[float] = []
 
     def ask(self, times: int = 40) -> None:
-        """Put and get so many times; none may fail."""
+        """Put and get a key `times` times. No request may fail."""
         for _ in range(times):
             key, begun = f"k{len(self.took_s) % 20}", time.monotonic()
             self._db.put(key, b"v")
@@ -115,7 +114,7 @@ class Asker:
 
 @contextmanager
 def asking(kit: Cluster, *names: str) -> Iterator[Asker]:
-    """Ask these nodes before the block and after it; what it took is told from the block on."""
+    """Send requests through these nodes before and after the block, and time the later ones."""
     seeds = ",".join(kit.node(name).address for name in names)
     with kvclient.Client(seeds, timeout=20.0) as db:
         asker = Asker(db)
@@ -125,7 +124,7 @@ def asking(kit: Cluster, *names: str) -> Iterator[Asker]:
         asker.ask()
 
 
-def test_a_killed_node_is_noticed_by_the_break_and_not_by_silence(patient: Cluster) -> None:
+def test_killed_node_is_detected_by_the_lost_connection_not_by_timeout(patient: Cluster) -> None:
     killed = time.time()
     patient.kill("n2")
     for name in ("n1", "n3"):
@@ -136,8 +135,7 @@ def test_a_killed_node_is_noticed_by_the_break_and_not_by_silence(patient: Clust
         assert peers(db, "n1") == {"n2": "down", "n3": "up"}
 
 
-def test_a_halted_node_is_down_for_all_within_two_seconds_and_accuses_nobody(kit: Cluster) -> None:
-    # Row 25.
+def test_paused_node_is_marked_down_and_suspects_no_peer_when_resumed(kit: Cluster) -> None:
     halted = time.time()
     kit.pause("n3")
     for name in ("n1", "n2"):
@@ -151,7 +149,7 @@ def test_a_halted_node_is_down_for_all_within_two_seconds_and_accuses_nobody(kit
     assert all(change.why not in ("silent", "owes answers") for change in own), own
 
 
-def test_what_a_halted_node_owes_is_asked_of_others_long_before_it_is_down(
+def test_requests_bypass_a_paused_node_long_before_it_is_marked_down(
     patient: Cluster,
 ) -> None:
     with asking(patient, "n1", "n2") as asker:
@@ -167,8 +165,8 @@ def test_what_a_halted_node_owes_is_asked_of_others_long_before_it_is_down(
         until(lambda: peers(db, "n1") == {"n2": "up", "n3": "up"}, what="its return")
 
 
-def test_a_node_that_is_cut_off_one_way_changes_minds_at_most_three_times(kit: Cluster) -> None:
-    # Row 20: bytes stall, healing resets the connection.
+def test_one_way_cut_changes_a_peers_state_at_most_three_times(kit: Cluster) -> None:
+    # The cut stalls the bytes in one direction, and healing resets the connection.
     cut = time.time()
     kit.cut("n1", "n2")
     with asking(kit, "n1", "n2", "n3") as asker:
@@ -188,7 +186,7 @@ def test_a_node_that_is_cut_off_one_way_changes_minds_at_most_three_times(kit: C
         soak_bound(f"changes of state ({told})", len(told), at_most=3)
 
 
-def test_a_stopping_node_is_gone_around_before_it_goes() -> None:
+def test_peers_route_around_a_stopping_node_before_it_exits() -> None:
     # With the default timeouts, a busy machine adds suspicions of its own to the log.
     with kit_of(PATIENT) as kit:
         with asking(kit, "n1", "n2"):
@@ -203,7 +201,7 @@ def test_a_stopping_node_is_gone_around_before_it_goes() -> None:
 
 
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
-def test_status_tells_who_hangs_and_whom_nobody_hears(
+def test_status_shows_a_paused_or_isolated_node_as_suspect(
     kit: Cluster, capfd: pytest.CaptureFixture[str], fault: str
 ) -> None:
     getattr(kit, fault)("n3")

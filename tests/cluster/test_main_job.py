@@ -1,7 +1,7 @@
-"""The main job, on real input: a standard library into five nodes that die one after another.
+"""End-to-end test: loads Python's standard library into five nodes that are killed in turn.
 
-Each death comes while the work is under way; never are two nodes dead at once. `load` must end
-with 0 failed and `verify` must find every byte.
+Each kill happens while a command is running, and at most one node is dead at a time. `load` must
+report 0 failures, and `verify` must find every byte.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from tests.support.scale import is_soak
 pytestmark = pytest.mark.slow
 
 _BEGUN = 200
-"""Operations after which a load or a verify is surely under way, of some thousands."""
+"""After this many of its thousands of operations, a load or verify is certainly running."""
 
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Give a copy of the running Python's standard library: the original may change any time.
+    """Provide a copy of Python's standard library, because the original could change.
 
-    Installed packages and caches are no part of it. Its own tests and a static library in one file,
-    which may be two thirds of it, are only in a soak.
+    Installed packages and caches are excluded. Its tests and its static library, which can make up
+    two thirds of the size, are included only in a soak.
     """
     copy = tmp_path_factory.mktemp("main-job") / "library"
     skipped = ["site-packages", "dist-packages", "__pycache__"]
@@ -42,7 +42,7 @@ def operations(nodes: Nodes) -> float:
 
 
 def killing(nodes: Nodes, victim: str, *words: str) -> str:
-    """Run a command, kill a node once it is under way, and return what the command printed."""
+    """Run a command, kill a node while it is running, and return the command's output."""
     before = operations(nodes)
     with finished(nodes.command(*words, "--seeds", nodes.seeds)) as command:
         until(lambda: operations(nodes) > before + _BEGUN or command.poll() is not None)
@@ -52,7 +52,7 @@ def killing(nodes: Nodes, victim: str, *words: str) -> str:
 
 
 def counted(said: str, verb: str) -> int:
-    """Return how many files a command says that it did."""
+    """Return the number of files that a command reports as processed."""
     found = re.search(rf"^{verb} ([\d,]+) files", said, re.MULTILINE)
     assert found is not None, said
     return int(found[1].replace(",", ""))
@@ -63,7 +63,7 @@ def test_a_library_loads_and_verifies_while_nodes_die_in_turn(
 ) -> None:
     nodes = cluster(5)
     files = sum(1 for path in library.rglob("*") if path.is_file() and not path.is_symlink())
-    assert files > 500  # whatever Python's own library comes to here
+    assert files > 500  # The exact number depends on the Python installation.
 
     said = killing(nodes, "n2", "load", str(library))
     assert ": 0 failed" in said

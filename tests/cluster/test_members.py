@@ -1,4 +1,4 @@
-"""Nodes come and go while their cluster serves, by the client and by the command."""
+"""Adds, removes and replaces nodes in a running cluster, through the client and the CLI."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEYS = [f"k{number}" for number in range(500)]
 
 @contextmanager
 def grown(nodes: Nodes) -> Iterator[LocalCluster]:
-    """Give the cluster as its folder is now; end what a command has started there."""
+    """Yield the local cluster. On exit, stop all nodes, including those that commands added."""
     try:
         yield LocalCluster.open(nodes.local.directory)
     finally:
@@ -35,7 +35,7 @@ def members(nodes: Nodes) -> dict[str, str]:
     return {node["id"]: node["state"] for node in shown["nodes"]}
 
 
-def test_a_cluster_grows_and_shrinks_by_one_line_each(cluster: Callable[..., Nodes]) -> None:
+def test_add_and_remove_commands_grow_and_shrink_a_cluster(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with grown(nodes), nodes.client() as db:
         db.put_many({key: key.encode() for key in KEYS})
@@ -56,7 +56,7 @@ def test_a_cluster_grows_and_shrinks_by_one_line_each(cluster: Callable[..., Nod
         nodes.client("n1", timeout=0.5)
 
 
-def test_a_node_that_died_for_good_is_replaced(cluster: Callable[..., Nodes]) -> None:
+def test_permanently_lost_node_is_replaced(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(4)
     with grown(nodes), nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))
@@ -71,7 +71,9 @@ def test_a_node_that_died_for_good_is_replaced(cluster: Callable[..., Nodes]) ->
         assert db.transfers().is_over
 
 
-def test_a_node_of_another_machine_joins(cluster: Callable[..., Nodes], tmp_path: Path) -> None:
+def test_node_started_with_join_replaces_a_member(
+    cluster: Callable[..., Nodes], tmp_path: Path
+) -> None:
     nodes, place = cluster(), f"127.0.0.1:{free_base(1)}"
     shutil.copy(nodes.local.directory / "cluster.key", tmp_path)
     words = ("serve", "--node", "far", "--join", nodes.seeds, "--address", place)
@@ -88,7 +90,7 @@ def test_a_node_of_another_machine_joins(cluster: Callable[..., Nodes], tmp_path
         assert [member.id for member in db.topology.members] == ["n1", "n2", "far"]
 
 
-def test_two_who_add_nodes_at_once_get_two(cluster: Callable[..., Nodes]) -> None:
+def test_two_concurrent_add_commands_add_two_nodes(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster()
     with grown(nodes), nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 1000))
@@ -101,7 +103,9 @@ def test_two_who_add_nodes_at_once_get_two(cluster: Callable[..., Nodes]) -> Non
         assert db.get_many(KEYS) == [b"v" * 1_000] * len(KEYS)
 
 
-def test_who_stops_watching_leaves_it_to_the_nodes(cluster: Callable[..., Nodes]) -> None:
+def test_rebalancing_continues_after_the_watching_command_is_interrupted(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = cluster(4)
     with nodes.client() as db:
         db.put_many(dict.fromkeys(KEYS, b"v" * 2000))

@@ -36,7 +36,7 @@ def exported(tmp_path_factory):
         for name, value in collector.variables.items():
             patch.setenv(name, value)
         patch.setenv("OTEL_RESOURCE_ATTRIBUTES", "service.name=shop-store")
-        patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")  # nothing is sent before the shutdown
+        patch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")  # Export only at shutdown.
         nodes = Nodes(tmp_path_factory.mktemp("traced") / "cluster", 2, settings=PATIENT)
         try:
             nodes.start()

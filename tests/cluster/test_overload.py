@@ -1,7 +1,7 @@
-"""More than nodes can take: typed refusals, no collapse, nothing small held up by what is large.
+"""Under overload, nodes reject requests with typed errors and do not collapse.
 
-Counts and outcomes here; with the full figures (`python -m tests.soak "overload"`) also rates and
-tails, on a machine that does nothing else.
+Hot keys and large values must not delay other requests. CI checks counts and outcomes. `python -m
+tests.soak "overload"` also checks throughput and tail latency, on an idle machine.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ _MIB = 1 << 20
 
 
 def clear_of_others(nodes: Nodes) -> None:
-    """In a soak: nodes on one processor, the load on the other."""
+    """In a soak, pin the nodes to one CPU and the load generator to another."""
     if is_soak() and len(os.sched_getaffinity(0)) > 1:
         first, second, *_ = sorted(os.sched_getaffinity(0))
         pin((nodes.pid(name) for name in nodes.ids), first)
         pin([os.getpid()], second)
 
 
-# ---- 26: three times the load, one node stopped -------------------------------------------------
+# ---- three times the normal load, with one node paused -------------------------------------------
 
 
-def test_a_burst_beyond_all_bounds_is_answered_or_refused_and_then_it_is_over(
+def test_burst_over_the_limits_is_served_or_rejected_and_the_cluster_recovers(
     cluster: Cluster,
 ) -> None:
     nodes = cluster(3, settings=_FEW)
@@ -74,10 +74,10 @@ def test_a_burst_beyond_all_bounds_is_answered_or_refused_and_then_it_is_over(
     nodes.local.signal("n3", signal.SIGCONT)
 
 
-def test_three_times_the_load_for_long_leaves_nothing_behind(
+def test_cluster_recovers_fully_from_sustained_threefold_overload(
     cluster: Cluster, record_testsuite_property: Callable[[str, object], None]
 ) -> None:
-    """A client that keeps the rules, beside two floods that do not."""
+    """A client that backs off runs concurrently with two raw floods that do not."""
     nodes = cluster(3, settings="" if is_soak() else _FEW)
     clear_of_others(nodes)
     before = {name: resident_mib(nodes.pid(name)) for name in ("n1", "n2")}
@@ -95,7 +95,8 @@ def test_three_times_the_load_for_long_leaves_nothing_behind(
             floods = [Flood(nodes.node(name).address) for name in before]
             floods_end = asyncio.gather(*(flood.run(per_s, seconds) for flood in floods))
             load = await pressure.closed(callers, seconds)
-            # The reserve, and as much again that puts in doubt may take in advance.
+            # Subtract the retry budget's reserve, and the equal amount that uncertain puts may
+            # borrow.
             retries = client.metrics.retries - begun[1] - 200
             share = retries / (client.metrics.operations - begun[0])
             await floods_end
@@ -120,7 +121,7 @@ def test_three_times_the_load_for_long_leaves_nothing_behind(
     print(told)
     record_testsuite_property("three_times_the_load", told)
     typed = {"ok", "Overloaded"}
-    if is_soak():  # for half a minute, on one processor: some begin, and end too late
+    if is_soak():  # With 30 s on one CPU, some admitted requests miss their deadline.
         typed |= {"Timeout", "Uncertain", "Unavailable"}
     assert load.outcomes.keys() <= typed, load.outcomes
     for flood in floods:
@@ -134,10 +135,10 @@ def test_three_times_the_load_for_long_leaves_nothing_behind(
     soak_bound("goodput within a minute of the overload", goodput[2], at_least=0.9 * goodput[0])
 
 
-# ---- 27: one hot key, large values beside small ones --------------------------------------------
+# ---- a hot key, and large values concurrent with small ones --------------------------------------
 
 
-def test_one_hot_key_holds_up_no_other(survivors: Nodes) -> None:
+def test_hot_key_does_not_block_writes_to_other_keys(survivors: Nodes) -> None:
     nodes = survivors
     order: list[str] = []
 
@@ -162,7 +163,7 @@ def test_one_hot_key_holds_up_no_other(survivors: Nodes) -> None:
         assert len({client.get("hot", r=3) for _ in range(3)}) == 1
 
 
-def test_other_keys_take_no_longer_beside_a_hot_one(survivors: Nodes) -> None:
+def test_hot_key_at_most_doubles_the_p99_latency_of_other_keys(survivors: Nodes) -> None:
     nodes = survivors
     count = scaled(1_000, soak=50_000)
 
@@ -178,8 +179,10 @@ def test_other_keys_take_no_longer_beside_a_hot_one(survivors: Nodes) -> None:
 
 
 async def put_others(client: kvclient.AsyncClient, count: int, *, hot: int) -> list[float]:
-    """Put `count` times, 32 at a time, `hot` of ten to one key; return the seconds that each of
-    the others took."""
+    """Send `count` puts, 32 at a time, of which `hot` in ten go to one key.
+
+    Return the latencies of the other puts, in seconds.
+    """
     took_s: list[float] = []
     numbers = iter(range(count))
 
@@ -196,7 +199,7 @@ async def put_others(client: kvclient.AsyncClient, count: int, *, hot: int) -> l
     return took_s
 
 
-def test_small_operations_pass_large_ones_and_heartbeats_are_not_late(
+def test_large_puts_block_neither_small_gets_nor_heartbeats(
     cluster: Cluster, record_testsuite_property: Callable[[str, object], None]
 ) -> None:
     nodes = cluster(3)
@@ -242,7 +245,7 @@ async def put_large(client: kvclient.AsyncClient, count: int) -> None:
 async def get_small(
     client: kvclient.AsyncClient, took_s: list[float], is_over: Callable[[], bool]
 ) -> None:
-    """Get small values, four at a time, until it is over; tell the seconds that each took."""
+    """Get small values, four at a time, until `is_over`. Append each latency to `took_s`."""
 
     async def work() -> None:
         while not is_over():
@@ -253,17 +256,17 @@ async def get_small(
     await asyncio.gather(*(work() for _ in range(4)))
 
 
-# ---- 33: writes stuck in a coordinator that is stopped ------------------------------------------
+# ---- writes that are stuck in a paused coordinator -----------------------------------------------
 
 
 def coordinator_of(nodes: Nodes, act: Callable[[], object]) -> str:
-    """Return which node coordinates the most of what is done."""
+    """Run `act`, and return the node that coordinated most of its operations."""
     before = {name: nodes.metric(name, "operations") for name in nodes.ids}
     act()
     return max(nodes.ids, key=lambda name: nodes.metric(name, "operations") - before[name])
 
 
-def test_writes_stuck_in_a_stopped_node_are_made_elsewhere_and_never_bury_newer_ones(
+def test_writes_stuck_in_a_paused_node_are_rerouted_and_never_overwrite_newer_ones(
     survivors: Nodes,
 ) -> None:
     nodes = survivors

@@ -1,4 +1,4 @@
-"""All nodes are put back to a backup under a running program."""
+"""All nodes are restored from file-level backups while a client stays connected."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 KEYS = [f"key{number}" for number in range(200)]
 
 
-def test_a_running_program_reads_what_its_cluster_was_put_back_to(
+def test_running_client_reads_the_older_data_after_all_nodes_are_restored(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster()
@@ -34,13 +34,15 @@ def test_a_running_program_reads_what_its_cluster_was_put_back_to(
         nodes.start()
         db.change("transfers --pause")
         db.change("keyspace alter default --n 2")
-        either = kvclient.Unavailable, kvclient.Timeout  # whether or not an attempt is under way
+        # The error depends on whether an attempt is in flight at the deadline.
+        either = kvclient.Unavailable, kvclient.Timeout
         with pytest.raises(either, match="this session has seen"):
-            db.get(KEYS[0], timeout=3)  # while copies move, reads do not ask for all of them
+            db.get(KEYS[0], timeout=3)  # During rebalancing, a read does not query all replicas.
         assert db.session.lost == 0
         db.change("transfers --resume")
         until(lambda: db.transfers().is_over, within_s=60)
-        # Nothing is given up before former owners have let their copies go, which takes seconds.
+        # The session gives up its lost writes only after the former replicas have dropped their
+        # data, which takes seconds.
         found = db.get_many(KEYS, timeout=60)
         assert found == [b"old"] * 100 + [None] * 100
         assert db.session.lost == len(KEYS)

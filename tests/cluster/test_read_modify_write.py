@@ -1,5 +1,7 @@
-"""Programs that read, change and put back, against real nodes: each change that was acknowledged is
-read, or was replaced by who had read it, or is found among the conflicts."""
+"""Read-modify-write against real nodes loses no acknowledged write.
+
+Each one can be read, was replaced by a client that had read it, or is listed among the conflicts.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +22,12 @@ _WITHIN_S = 60.0
 
 
 def lost(db: kvclient.Client, state: str | None = None) -> set[bytes | None]:
-    """Return the values that the cluster tells of as losers of conflicts."""
+    """Return the values that the cluster lists as losers of conflicts."""
     found = db.conflicts(state=state)  # type: ignore[arg-type]
     return {one.value for each in found for one in each.siblings if not one.has_won}
 
 
-def test_what_a_reader_was_not_shown_is_in_the_conflict_log_after_its_put(
+def test_sibling_hidden_from_a_reader_is_in_the_conflict_log_after_its_put(
     cluster: Cluster,
 ) -> None:
     nodes = cluster(settings=_BRISK)
@@ -46,7 +48,7 @@ def test_what_a_reader_was_not_shown_is_in_the_conflict_log_after_its_put(
         assert [db.get("basket") for db in (ada, bob, eve)] == [b"bread"] * 3
 
 
-def test_who_has_merged_all_siblings_leaves_no_conflict(cluster: Cluster) -> None:
+def test_put_with_the_merged_context_leaves_no_conflict(cluster: Cluster) -> None:
     nodes = cluster()
     with nodes.client() as db:
         base = db.put("basket", b"eggs").context
@@ -60,7 +62,9 @@ def test_who_has_merged_all_siblings_leaves_no_conflict(cluster: Cluster) -> Non
         assert db.conflicts() == []
 
 
-def test_a_key_that_many_programs_change_at_a_time_refuses_none_of_them(cluster: Cluster) -> None:
+def test_concurrent_read_modify_writes_of_one_key_all_succeed_and_none_is_lost(
+    cluster: Cluster,
+) -> None:
     nodes = cluster()
     acknowledged: set[bytes] = set()
     replaced: set[bytes | None] = set()

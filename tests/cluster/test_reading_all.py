@@ -1,9 +1,9 @@
-"""All keys of a cluster, listed, exported and backed up while a node dies and another one halts.
+"""Scans, exports and backs up all keys while one node is killed and another is paused.
 
-`python -m tests.soak listing` has a million of them, and takes a quarter of an hour on a machine
-with nothing else to do. What clients wait is compared within the run: meanwhile, and before and
-after, once nodes have nothing left to tidy up. Disks hesitate for seconds at a time, whatever is
-asked of them: so it is the median of five seconds' p99 that counts; all of it is told.
+`python -m tests.soak listing` uses a million keys, and takes a quarter of an hour on an idle
+machine. Client latency during the command is compared with that before and after it, once the
+nodes' background work is done. Disks can stall for seconds regardless of load, so the test asserts
+on the median of the p99 of five-second windows. It also reports the overall p99.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _WITHIN_S = 600.0
 _MEMORY, _ROOM = Path("/dev/shm"), 2 << 30
 _STRETCH_S = 5
 _IDLE_S = 0.2
-"""Of processors in a second: what five nodes take with nothing to do."""
+"""The CPU seconds per second that five idle nodes use."""
 
 
 def listed(out: Path) -> Iterator[bytes]:
@@ -67,12 +67,12 @@ COMMANDS: dict[str, tuple[list[str], Callable[[Path], Iterator[bytes]]]] = {
     "export": (["export", PREFIX.decode()], exported),
     "backup": (["backup"], backed_up),
 }
-"""Of each the words, and what reads the keys out of what it wrote."""
+"""For each command, its arguments and the function that extracts the keys from its output."""
 
 
 @pytest.fixture(scope="module")
 def filled() -> Iterator[tuple[Cluster, int]]:
-    count = lasting(5_000, soak_s=1_000_000)  # as with time, a share of it may do
+    count = lasting(5_000, soak_s=1_000_000)  # The soak's share also scales the number of keys.
     with Cluster(5, links=False) as cluster:
         with cluster.client(timeout=60.0, session=False) as db:
             db.put_many((PREFIX + b"%07d" % number, b"v" * 100) for number in range(count))
@@ -83,8 +83,9 @@ def filled() -> Iterator[tuple[Cluster, int]]:
 
 @pytest.fixture
 def out(tmp_path: Path) -> Iterator[Path]:
-    """Where commands write: not to the disk of the nodes, if there is room in memory, since that
-    would hold up their clients."""
+    """Provide an output path, in memory if possible, so that the output does not slow the nodes'
+    disk.
+    """
     has_room = _MEMORY.is_dir() and disk_usage(_MEMORY).free > _ROOM
     with TemporaryDirectory(dir=_MEMORY if has_room else tmp_path) as folder:
         yield Path(folder) / "out"
@@ -92,7 +93,7 @@ def out(tmp_path: Path) -> Iterator[Path]:
 
 @pytest.mark.timeout(3_000)
 @pytest.mark.parametrize("what", COMMANDS)
-def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
+def test_every_key_is_returned_once_with_one_node_killed_and_one_paused(
     filled: tuple[Cluster, int], out: Path, what: str
 ) -> None:
     cluster, count = filled
@@ -136,8 +137,11 @@ def test_with_a_node_killed_and_one_paused_no_key_is_missing_nor_told_twice(
 
 
 def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[bytes]:
-    """Start what reads all keys into a file or a folder, as another user's program: Linux shares
-    processors among sessions, and those who measure must not have theirs taken by this one."""
+    """Start a command that writes all keys to a file or a directory.
+
+    It runs in its own session. Linux shares CPU time between sessions, so the command then does not
+    starve the clients that measure latency.
+    """
     where = ["--seeds", cluster.seeds, "--timeout", "60"]
     into = [str(out)] if words == ["backup"] else []
     with (out.with_name("log") if into else out).open("wb") as told:
@@ -151,10 +155,10 @@ def command(cluster: Cluster, words: list[str], out: Path) -> subprocess.Popen[b
 
 
 def finish(process: subprocess.Popen[bytes]) -> int:
-    """Wait for a command that has to succeed; return the most memory that it had, in MiB."""
+    """Wait for a command that must succeed, and return its peak memory in MiB."""
     most = 0
     while process.poll() is None:
-        # What the system tells at its end counts this process, too, which it began as.
+        # Sample, because the peak reported at exit includes this process, from which it forked.
         most = max(most, peak_mib(process.pid))
         with suppress(subprocess.TimeoutExpired):
             process.wait(0.1)
@@ -163,7 +167,7 @@ def finish(process: subprocess.Popen[bytes]) -> int:
 
 
 def fail(cluster: Cluster, out: Path, done: Future[int]) -> threading.Timer:
-    """Once something was read, kill a node, and pause another one until the timer ends."""
+    """Once output has begun, kill one node and pause another. Return the timer that resumes it."""
     until(lambda: done.done() or has_begun(out), within_s=_WITHIN_S, what="the first keys")
     cluster.kill("n5")
     cluster.pause("n4")
@@ -179,12 +183,12 @@ def has_begun(out: Path) -> bool:
 
 
 def await_calm(cluster: Cluster) -> None:
-    """Wait until nodes have merged and compared what was written, and do next to nothing."""
+    """Wait until compaction and anti-entropy are done, and the nodes are nearly idle."""
 
     def is_calm() -> bool:
         pids = [cluster.pid(name) for name in cluster.running]
         before = worked_s(pids)
-        time.sleep(1)  # what is measured is how much they do in that time
+        time.sleep(1)  # Measure their CPU time over one second.
         return worked_s(pids) - before < _IDLE_S
 
     until(is_calm, within_s=_WITHIN_S, what="nodes with nothing to do")
@@ -193,8 +197,10 @@ def await_calm(cluster: Cluster) -> None:
 async def load_on(
     cluster: Cluster, seconds: float = 0, until_done: Future[int] | None = None
 ) -> list[Tally]:
-    """Put a light load on a cluster, for so long or until something is done, by clients who wait
-    for their answers twice a second; return what came of each stretch."""
+    """Apply a light load for `seconds` or until `until_done`, and return a tally per window.
+
+    Twice a second, the load waits for its outstanding requests.
+    """
     tallies: list[Tally] = []
     steps = scaled(2, soak=2 * _STRETCH_S)
     async with cluster.async_client(timeout=20.0) as client:
@@ -208,7 +214,7 @@ async def load_on(
 
 
 def joined(tallies: list[Tally]) -> Tally:
-    """Return all of it as one."""
+    """Return the tallies merged into one."""
     total = Tally()
     for tally in tallies:
         total.outcomes.update(tally.outcomes)
@@ -217,11 +223,11 @@ def joined(tallies: list[Tally]) -> Tally:
 
 
 def typical_p99(tallies: list[Tally]) -> float:
-    """Return the median of the stretches' p99, in seconds."""
+    """Return the median of the windows' p99 latencies, in seconds."""
     return median(tally.percentile("ok", 0.99) for tally in tallies)
 
 
 def peak_mib(pid: int) -> int:
-    """Return the most memory that a process has had; 0 of one that has ended."""
+    """Return a process's peak resident memory in MiB, or 0 if it has exited."""
     text = Path(f"/proc/{pid}/status").read_text()
     return int((re.findall(r"VmHWM:\s+(\d+)", text) or [0])[0]) // 1024

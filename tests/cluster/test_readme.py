@@ -142,7 +142,7 @@ class Terminal:
 
     def run(self, line: str) -> str:
         """Run a command, and return its output and that of its background jobs."""
-        self.type(f"{line}\nwait; echo; echo '{_END}'")  # a value in a pipe ends without a newline
+        self.type(f"{line}\nwait; echo; echo '{_END}'")  # A piped value has no final newline.
         return self.until(_END)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Three nodes of five are lost for good, or half of all disks are, and those who are left go on."""
+"""`kvnode recover` after three of five nodes, or half of all disks, are permanently lost."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 KEYS = [f"k{number}" for number in range(300)]
 
 
-def test_two_of_five_go_on(cluster: Callable[..., Nodes]) -> None:
+def test_recover_lets_two_surviving_nodes_of_five_continue(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(5)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"before"))
@@ -38,7 +38,7 @@ def test_two_of_five_go_on(cluster: Callable[..., Nodes]) -> None:
         assert db.get_many(KEYS) == [b"after"] * len(KEYS)
 
 
-def test_nodes_whose_disks_were_lost_vote_again(cluster: Callable[..., Nodes]) -> None:
+def test_recover_lets_nodes_that_lost_their_disks_vote_again(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(4)
     with nodes.client("n1") as db:
         db.put_many(dict.fromkeys(KEYS, b"v"))

@@ -1,4 +1,4 @@
-"""What operators ask of real nodes after failures: repairs, and why a marker is kept."""
+"""The `repair` and `why-not-reaped` commands on real nodes, after a node failure."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Run = Callable[..., tuple[int, list[str], list[str]]]
 
 @pytest.fixture
 def run(capfd: pytest.CaptureFixture[str]) -> Run:
-    """Give a function that runs a command on a cluster, here and at once: status, what it said."""
+    """Provide a function that runs a command in-process. It returns status, stdout and stderr."""
 
     def command(nodes: Nodes, *words: str) -> tuple[int, list[str], list[str]]:
         capfd.readouterr()
@@ -35,7 +35,7 @@ def run(capfd: pytest.CaptureFixture[str]) -> Run:
     return command
 
 
-def test_a_repair_finds_and_mends_what_an_owner_missed_and_no_hint_kept(
+def test_repair_command_delivers_missed_writes_for_which_no_hint_exists(
     cluster: Cluster, run: Run
 ) -> None:
     nodes = cluster(3, settings=_NO_HINTS)
@@ -44,16 +44,16 @@ def test_a_repair_finds_and_mends_what_an_owner_missed_and_no_hint_kept(
         nodes.kill("n2")
         db.put_many(writes)
         nodes.start("n2")
-        # For two seconds after its return no exchange begins by itself.
+        # No exchange starts automatically in the first two seconds after the restart.
         status, told, _ = run(nodes, "repair")
     assert status == 0
     partitions = {partition_of_key(encode_key("default", key), 8) for key in writes}
-    # 256 partitions, 3 pairs
+    # There are 256 partitions, each with 3 pairs of replicas.
     assert told[-1].startswith("compared 768 of 768 replica pairs in ")
     rows = [line.split("\t") for line in told if "\tdone\t" in line]
     assert {int(row[0]) for row in rows} == partitions
     assert all(row[1] in {"n1, n2", "n2, n3"} for row in rows)
-    assert {row[3] for row in rows if row[3] != row[4]} == set()  # all that differed was mended
+    assert {row[3] for row in rows if row[3] != row[4]} == set()  # Every difference was repaired.
 
     _, again, _ = run(nodes, "repair")
     assert again[-1].startswith("compared 768 of 768 replica pairs in ")
@@ -62,7 +62,7 @@ def test_a_repair_finds_and_mends_what_an_owner_missed_and_no_hint_kept(
     assert missing_on(nodes.store("n2"), writes) == []
 
 
-def test_a_marker_is_kept_for_an_owner_that_is_away_and_goes_when_it_is_back(
+def test_tombstone_is_kept_while_a_replica_is_down_and_reaped_once_it_returns(
     cluster: Cluster, run: Run
 ) -> None:
     nodes = cluster(3, settings=_BRISK)
@@ -89,5 +89,5 @@ def test_a_marker_is_kept_for_an_owner_that_is_away_and_goes_when_it_is_back(
             what="reaping",
         )
         assert db.get("k") is None
-        # Who reaps first tells the others in an exchange, if they have not done so themselves.
+        # The first replica to reap passes that on in an exchange, unless the others have reaped.
         assert 1 <= sum(nodes.metric(name, "reaped") for name in nodes.ids) <= 3

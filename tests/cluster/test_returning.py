@@ -1,4 +1,4 @@
-"""A node that returns after a while: what was kept for it arrives, and its owners agree again."""
+"""A node that returns after an outage receives its hints, and its replicas converge."""
 
 from __future__ import annotations
 
@@ -32,28 +32,28 @@ pytestmark = pytest.mark.slow
 _TIMEOUT_S = 20.0
 _BATCH = 500
 _RATE = 100
-"""Hints a second of a busy node, in the short form; an idle one delivers four times as many."""
+"""The hints per second that a busy node delivers in CI. An idle node is four times as fast."""
 _AHEAD = 4 * _RATE / 20 + 128
-"""What a node may send at once, and what may be unanswered."""
+"""The allowance above the rate: one burst, plus the hints that may be unacknowledged."""
 _SAMPLE_S = 0.02
 
 Sample = tuple[float, float, float]
-"""A figure, between which two instants it was read."""
+"""A metric's value, and the times just before and after it was read."""
 
 
-# ---- 14: many hints ----------------------------------------------------------------------------
+# ---- many hints ----------------------------------------------------------------------------------
 
 
 @pytest.mark.timeout(1_200)
-def test_hints_all_arrive_under_a_load_and_no_faster_than_their_rate() -> None:
+def test_all_hints_are_delivered_under_load_within_the_rate_limit() -> None:
     settings = "" if is_soak() else f"\n[limits]\nhint_rate = {_RATE}\n"
     with Cluster(5, settings=settings, links=False) as cluster:
         before = asyncio.run(load_on(cluster, scaled(1, soak=30)))
         cluster.kill("n5")
         writes = fill(cluster, scaled(1_000, soak=50_000))
-        # A third acknowledgement, which no put waited for, may still be on its way.
+        # The third write, which no put waited for, may still be in flight.
         pending = until(lambda: at_least(hints(cluster, "pending"), len(writes)), what="hints")
-        # Asking nodes for their figures all the while is a load of its own, which a soak would see.
+        # Polling metrics is a load of its own, which would distort a soak's latencies.
         others = [] if is_soak() else cluster.ids[:-1]
         with ThreadPoolExecutor(len(others) + 1) as pool:
             began = time.monotonic()
@@ -84,7 +84,7 @@ def test_hints_all_arrive_under_a_load_and_no_faster_than_their_rate() -> None:
 
 
 def fill(cluster: Cluster, count: int) -> dict[bytes, bytes]:
-    """Put new keys until so many have an owner that is dead; return those."""
+    """Write new keys until `count` of them have the dead n5 as a replica, and return those."""
     keys = (b"h%d" % number for number in itertools.count())
     topology = asyncio.run(topology_of(cluster))
     found: dict[bytes, bytes] = {}
@@ -98,21 +98,21 @@ def fill(cluster: Cluster, count: int) -> dict[bytes, bytes]:
 
 
 async def topology_of(cluster: Cluster) -> Topology:
-    """Return who owns what."""
+    """Return the cluster's topology."""
     async with cluster.async_client() as client:
         await client.status()
         return client.topology
 
 
 def is_owned(topology: Topology, key: bytes) -> bool:
-    """Tell whether n5 is an owner of a key."""
+    """Return whether n5 is a replica of a key."""
     partition = partition_of(token("default", key), topology.partition_bits)
     owners = topology.walks[partition][: topology.keyspaces["default"].n]
     return "n5" in {member.id for member in topology.members if member.number in owners}
 
 
 def all_know_of_death(db: kvclient.Client) -> bool:
-    """Tell whether every living node knows that n5 is down."""
+    """Return whether every running node has marked n5 as down."""
     told = db.status(timeout=2.0)
     return all(one is None or one.peers.get("n5") == "down" for one in told.values())
 
@@ -138,18 +138,18 @@ async def load_until_delivered(cluster: Cluster) -> Tally:
 
 
 def hints(cluster: Cluster, figure: str) -> int:
-    """Return a figure of the hints for n5, of all nodes that run together."""
+    """Return the sum of a hint metric over all running nodes except n5."""
     names = [name for name in cluster.running if name != "n5"]
     return sum(int(cluster.metric(name, f"hints_{figure}")) for name in names)
 
 
 def at_least(figure: int, least: int) -> int:
-    """Return a figure, or 0 while it is too small."""
+    """Return `figure` if it is at least `least`, and otherwise 0."""
     return figure if figure >= least else 0
 
 
 def watch(cluster: Cluster, name: str) -> list[Sample]:
-    """Read how many hints a node has delivered, over and over, until none is left."""
+    """Sample a node's count of delivered hints until it has none pending."""
     found: list[Sample] = []
     while cluster.metric(name, "hints_pending"):
         asked = time.monotonic()
@@ -159,7 +159,7 @@ def watch(cluster: Cluster, name: str) -> list[Sample]:
 
 
 def excess(samples: Sequence[Sample]) -> float:
-    """Return how many more were delivered between any two samples than the rate allows."""
+    """Return the largest excess of deliveries over the rate limit between any two samples."""
     return max(
         (
             (later - earlier) - 4 * _RATE * (ended - began) - _AHEAD
@@ -169,12 +169,12 @@ def excess(samples: Sequence[Sample]) -> float:
     )
 
 
-# ---- how long it takes ---------------------------------------------------------------------------
+# ---- time to converge ----------------------------------------------------------------------------
 
 
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("has_hints", [True, False], ids=["with hints", "without hints"])
-def test_after_an_absence_all_owners_are_equal_again(has_hints: bool) -> None:
+def test_replicas_converge_after_an_outage_with_and_without_hints(has_hints: bool) -> None:
     settings = KEYSPACES + ("" if has_hints else "\n[limits]\nhint_bytes = 0\n")
     seconds = lasting(4, soak_s=300)
     load = Load(
@@ -194,10 +194,10 @@ def test_after_an_absence_all_owners_are_equal_again(has_hints: bool) -> None:
     assert kept == 0
 
 
-# ---- 6: a coordinator without its disk ----------------------------------------------------------
+# ---- a coordinator that has lost its disk --------------------------------------------------------
 
 
-def test_a_wiped_coordinator_names_no_write_as_it_named_an_earlier_one() -> None:
+def test_wiped_coordinator_never_reuses_a_dot() -> None:
     named: dict[str, bytes] = {}
     with Cluster(3, links=False) as cluster, cluster.client(session=False) as db:
         for number in range(6):
@@ -217,7 +217,7 @@ def test_a_wiped_coordinator_names_no_write_as_it_named_an_earlier_one() -> None
 
 
 def holds_alone(db: kvclient.Client, value: bytes) -> bool:
-    """Tell whether all owners hold one version, and it is this."""
+    """Return whether all replicas hold the same single version, with this value."""
     record = db.get_record("k", r=3, explain=True)
     assert record is not None
     assert record.explain is not None
@@ -226,7 +226,7 @@ def holds_alone(db: kvclient.Client, value: bytes) -> bool:
 
 
 def dot_of(db: kvclient.Client) -> str:
-    """Return the name of the version that all hold."""
+    """Return the dot of the version that all replicas hold."""
     record = db.get_record("k", r=3, explain=True)
     assert record is not None
     assert record.explain is not None

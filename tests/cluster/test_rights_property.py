@@ -304,7 +304,8 @@ class Requests:
         if request.what == pb.LIST_COLLECTIONS:
             request.with_entries = rng.random() < 0.5
         if item.keyspace == "default" and rng.random() < 0.3:
-            request.cursor = b"\x01" + bytes(8) + rng.randbytes(8) + b"other\0\1"  # forged
+            # This cursor is forged.
+            request.cursor = b"\x01" + bytes(8) + rng.randbytes(8) + b"other\0\1"
         needed = b"" if request.what == pb.LIST_RECORDS else request.prefix
         return Call(request, self._model.may("read", item.keyspace, needed))
 

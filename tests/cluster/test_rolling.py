@@ -1,8 +1,9 @@
-"""One fault after another under a load: no operation fails, nothing acknowledged is lost.
+"""A series of faults under load fails no operation and loses no acknowledged write.
 
-Clients read, put and delete shared keys, and each worker rewrites keys of its own with a counter
-and reads them: never below what it was acknowledged. Short here; for ten minutes, at the full
-rate and with a bound on the worst operation in `python -m tests.soak "rolling kill"` and the like.
+Clients read, put and delete shared keys. Each worker also writes increasing numbers to its own
+keys, and must never read less than its last acknowledged write. CI runs a short version. Soak jobs
+such as `python -m tests.soak "rolling kill"` run for ten minutes at the full rate, with a bound on
+the worst latency.
 """
 
 from __future__ import annotations
@@ -20,19 +21,18 @@ from tests.support.trials import suffer
 pytestmark = pytest.mark.slow
 
 _WORST_MS = 1_000
-"""Of a soak, on a machine that does nothing else."""
+"""This bound applies only in a soak, on an idle machine."""
 
 
 KINDS = ["kill", "pause"]
-"""In CI; partitions and one-way cuts have tests of their own there (test_cut_off.py)."""
+"""The faults that CI runs. There, test_cut_off.py covers network partitions and one-way cuts."""
 if is_soak():
     KINDS += ["cut", "isolate", "halves", "bridge", "ring"]
 
 
-# 31 (kill), 25 (pause), 32 (the partitions), 20 (cut)
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("kind", KINDS)
-def test_faults_in_turn_cost_no_operation_and_no_data(kind: str) -> None:
+def test_rolling_faults_fail_no_operation_and_lose_no_data(kind: str) -> None:
     seed = derive(run_seed(), f"rolling {kind}")
     seconds = lasting(6, soak_s=600)
     has_links = kind not in ("kill", "pause")
@@ -40,9 +40,9 @@ def test_faults_in_turn_cost_no_operation_and_no_data(kind: str) -> None:
         workloads=("mixed", "register"),
         seconds=seconds,
         rate=scaled(300, soak=2_100),
-        # So many, over one connection, that 2,000 a second are reached on two slow processors: the
-        # more go together, the less each costs. What waits together while nodes are cut off waits
-        # longer, so fewer there.
+        # Enough workers on one connection to reach 2,000 operations a second on two slow CPUs,
+        # because larger batches cost less per operation. With network faults a larger queue waits
+        # longer, so those runs use fewer workers.
         workers=scaled(24, soak=192 if has_links else 384),
         clients=1,
         seed=seed,

@@ -1,4 +1,6 @@
-"""Row 39: a disk that is filled and emptied has as much room each time, and nobody has to help."""
+"""A disk that is repeatedly filled and emptied regains its free space without an operator's
+help.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ Cluster = Callable[..., Nodes]
 
 _DISK_MIB = 64
 _ROUNDS = 3
-_VALUE = random.Random(1).randbytes(800_000)  # so that it takes what it is long
+_VALUE = random.Random(1).randbytes(800_000)  # Random bytes do not compress.
 _SETTINGS = """
 [limits]
 max_skew_ms = 1000
@@ -26,7 +28,7 @@ exchange_interval_ms = 500
 
 
 def fill(client: kvclient.Client, number: int) -> list[str]:
-    """Put values until there is no room for more; return the keys. One owner may hold the last."""
+    """Write until the disk is full, and return the keys. The last may be on only one replica."""
     keys: list[str] = []
     with pytest.raises((kvclient.StorageFull, kvclient.Uncertain), match="no space"):
         while True:
@@ -36,7 +38,7 @@ def fill(client: kvclient.Client, number: int) -> list[str]:
 
 
 @pytest.mark.root
-def test_a_disk_that_is_emptied_has_as_much_room_as_before(cluster: Cluster) -> None:
+def test_deleting_all_keys_frees_a_full_disk(cluster: Cluster) -> None:
     nodes = cluster(3, start=False, settings=_SETTINGS)
     with on_small_disks(nodes, _DISK_MIB):
         nodes.start()
@@ -48,7 +50,7 @@ def test_a_disk_that_is_emptied_has_as_much_room_as_before(cluster: Cluster) -> 
                 fitted.append(len(keys))
                 for key in keys:
                     client.delete(key)
-                # Nothing is written from here on.
+                # The space must be freed without any further writes.
                 until(lambda: is_empty(nodes), within_s=60, what="giving back the room")
         assert min(fitted) > 0.8 * max(fitted), fitted
 

@@ -1,5 +1,4 @@
-"""A cluster that speaks TLS: nobody comes in by any port who is not known, and all works for those
-who are."""
+"""A cluster with TLS rejects unknown callers on every port, and fully serves known ones."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ PATIENT_S = 20.0
 
 @pytest.fixture(scope="module")
 def secured() -> Iterator[Cluster]:
-    """Give three nodes that speak TLS."""
+    """Provide three nodes with TLS enabled."""
     with Cluster(3, links=False, is_secured=True) as cluster:
         yield cluster
 
@@ -41,12 +40,12 @@ def certs(cluster: Cluster) -> Path:
     return cluster.directory / "certs"
 
 
-def test_clients_and_the_command_need_only_know_where_the_certificates_are(secured):
+def test_client_and_cli_need_only_the_certificate_directory(secured):
     with secured.client() as db:
         db.put("k", b"v")
         assert db.get("k") == b"v"
         db.put("listed:1", b"v")
-        assert list(db.keys("listed:")) == [b"listed:1"]  # other tests leave keys here too
+        assert list(db.keys("listed:")) == [b"listed:1"]  # Other tests leave keys here too.
         assert all(db.status().values())
         db.create_keyspace("carts")
     with kvclient.Client(secured.seeds, tls=certs(secured)) as db:
@@ -57,7 +56,7 @@ def test_clients_and_the_command_need_only_know_where_the_certificates_are(secur
 
 
 def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None) -> dict[str, str]:
-    """Return what each method of a node's port answers to an empty message."""
+    """Call every gRPC method with an empty message, and return the status code of each."""
     address = cluster.node("n1").address
     channel = (
         grpc.insecure_channel(address)
@@ -68,7 +67,7 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
     with channel:
         for path in METHODS:
             try:
-                # The first answer is enough: that of a watch has no end.
+                # Read only the first response, because a health watch never ends.
                 next(channel.unary_stream(path)(b"", timeout=PATIENT_S), None)
                 answers[path] = "OK"
             except grpc.RpcError as error:
@@ -76,11 +75,11 @@ def methods_called(cluster: Cluster, credentials: grpc.ChannelCredentials | None
     return answers
 
 
-def test_without_a_certificate_only_probes_are_answered_by_any_method(secured):
+def test_without_a_certificate_only_public_grpc_methods_respond(secured):
     ca = (certs(secured) / "ca.crt").read_bytes()
     for path, answer in methods_called(secured, grpc.ssl_channel_credentials(ca)).items():
         assert (answer != "UNAUTHENTICATED") is (METHODS[path] is Requirement.ANYONE), path
-    # Each call ends its connection: the next one may be on its way there already.
+    # Each plaintext call closes its connection, which the next call may already be using.
     assert set(methods_called(secured, None).values()) <= {"UNAUTHENTICATED", "UNAVAILABLE"}
 
 
@@ -94,7 +93,7 @@ def page(cluster: Cluster, path: str, context: ssl.SSLContext) -> int:
         connection.close()
 
 
-def test_without_a_certificate_only_probes_are_answered_by_any_page(secured):
+def test_without_a_certificate_only_public_http_routes_respond(secured):
     unknown, known = TLS(certs(secured) / "ca.crt"), TLS.of(certs(secured))
     for path, need in HTTP_ROUTES.items():
         expected = 200 if need is Requirement.ANYONE else 401
@@ -104,7 +103,7 @@ def test_without_a_certificate_only_probes_are_answered_by_any_page(secured):
     assert page(secured, "/none", known.context()) == 404
 
 
-def test_a_foreign_certificate_is_nobodys_and_costs_nobody_else(secured, tmp_path):
+def test_certificate_from_another_authority_is_rejected(secured, tmp_path):
     stranger = Authority(tmp_path)
     files = (certs(secured) / "ca.crt", *stranger.user("admin"))
     with (
@@ -119,8 +118,8 @@ def test_a_foreign_certificate_is_nobodys_and_costs_nobody_else(secured, tmp_pat
     assert secured.metric("n1", "connections_refused") > 0
 
 
-def test_a_user_is_no_node(secured):
-    """With a certificate for people nobody takes part in what nodes say to one another."""
+def test_user_certificate_cannot_call_peer_methods(secured):
+    """Not even the administrator's certificate gives access to the protocol between nodes."""
     files = [certs(secured) / name for name in ("ca.crt", "admin.key", "admin.crt")]
     shown = grpc.ssl_channel_credentials(*(file.read_bytes() for file in files))
     answers = methods_called(secured, shown)
@@ -128,7 +127,7 @@ def test_a_user_is_no_node(secured):
     assert denied == {path for path, need in METHODS.items() if need is Requirement.NODE}
 
 
-def test_half_open_connections_hold_up_nobody(secured):
+def test_unfinished_tls_handshakes_do_not_block_other_clients(secured):
     node = secured.node("n1")
     idle = [socket.create_connection(("127.0.0.1", node.port)) for _ in range(300)]
     idle += [socket.create_connection(("127.0.0.1", node.port + 1_000)) for _ in range(30)]
@@ -144,7 +143,7 @@ def test_half_open_connections_hold_up_nobody(secured):
 
 
 @pytest.mark.slow
-def test_the_benchmark_and_its_processes_are_let_in(secured, tmp_path):
+def test_bench_and_its_worker_processes_can_use_a_secured_cluster(secured, tmp_path):
     words = ("bench", "--seconds", "1", "--keys", "100", "--seeds", secured.seeds, "--json")
     command = [*secured._command, *words, str(tmp_path / "told")]
     said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -153,7 +152,7 @@ def test_the_benchmark_and_its_processes_are_let_in(secured, tmp_path):
 
 
 @pytest.mark.slow
-def test_faults_are_judged_on_a_secured_cluster():
+def test_chaos_run_passes_on_a_secured_cluster():
     with Cluster(3, is_secured=True) as cluster:
         outcome = asyncio.run(
             run(
@@ -169,7 +168,7 @@ def test_faults_are_judged_on_a_secured_cluster():
     assert outcome.is_sound, outcome.verdict
 
 
-def test_topologies_that_clients_are_told_are_whole(secured):
+def test_topology_fetched_with_a_node_certificate_lists_all_members(secured):
     ca = [certs(secured) / name for name in ("ca.crt", "n2.key", "n2.crt")]
     shown = grpc.ssl_channel_credentials(*(file.read_bytes() for file in ca))
     with grpc.secure_channel(secured.node("n1").address, shown) as channel:

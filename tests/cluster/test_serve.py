@@ -1,6 +1,6 @@
-"""`kvnode serve` refuses what it cannot do in one line, with exit status 1 and no traceback.
+"""`kvnode serve` reports each startup error in one line, with exit status 1 and no traceback.
 
-Each refusal is made by the real command in a process of its own, and nothing is left behind.
+Every test runs the real command in a separate process, and leaves no process behind.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ Cluster = Callable[..., Nodes]
 
 @pytest.fixture
 def alone(cluster: Cluster) -> Nodes:
-    """Give a cluster of one node, which is not started."""
+    """Provide a single-node cluster that is not started."""
     return cluster(1, start=False)
 
 
@@ -39,7 +39,7 @@ def serving(
     before: Sequence[str] = (),
     **streams: int,
 ) -> subprocess.Popen[str]:
-    """Start `kvnode serve` for a node; `before` it stand words that start it."""
+    """Start `kvnode serve` for a node. `before` is a wrapper command, such as `unshare`."""
     options: tuple[str | Path, ...] = (
         *("--node", node, "--config", nodes.local.directory / "cluster.toml"),
         *("--data", data or nodes.local.directory / "data", *words),
@@ -54,7 +54,7 @@ def serving(
 
 
 def refused(nodes: Nodes, *words: str | Path, node: str = "n1", data: Path | None = None) -> str:
-    """Return the one line that `kvnode serve` ends with."""
+    """Run `kvnode serve`, which must fail, and return its one-line error."""
     with finished(serving(nodes, *words, node=node, data=data)) as process:
         _, said = process.communicate(timeout=30)
     assert process.returncode == 1, said
@@ -63,10 +63,10 @@ def refused(nodes: Nodes, *words: str | Path, node: str = "n1", data: Path | Non
     return said
 
 
-# ---- what it says, and when it ends --------------------------------------------------------------
+# ---- logging and signals -------------------------------------------------------------------------
 
 
-def test_a_nodes_log_is_on_its_standard_output_from_the_first_to_the_last_line(
+def test_standard_output_carries_the_nodes_whole_log(
     alone: Nodes,
 ) -> None:
     with finished(serving(alone)) as process:
@@ -93,14 +93,14 @@ def test_a_nodes_log_is_on_its_standard_output_from_the_first_to_the_last_line(
     ids=["alone", "as a container's first process"],
 )
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_that_is_told_to_end_while_it_starts_does(
+def test_signal_during_startup_stops_the_node_cleanly(
     alone: Nodes, before: tuple[str, ...], number: int
 ) -> None:
     config = alone.local.directory / "cluster.toml"
     config.unlink()
     os.mkfifo(config)
     with finished(serving(alone, before=before)) as process:
-        # Once it reads, it is well into its start; nothing comes, and it goes no further.
+        # The node is well into startup when it opens the pipe, and then blocks reading it.
         pipe = until(lambda: opened(config), what="reading cluster.toml")
         os.kill(child_of(process.pid) if before else process.pid, number)
         assert process.wait(20) == 0
@@ -108,7 +108,7 @@ def test_a_node_that_is_told_to_end_while_it_starts_does(
 
 
 def opened(pipe: Path) -> int | None:
-    """Return a writer of a pipe, if somebody reads it."""
+    """Open a named pipe for writing, or return None if it has no reader."""
     with suppress(OSError):
         return os.open(pipe, os.O_WRONLY | os.O_NONBLOCK)
     return None
@@ -118,7 +118,7 @@ def child_of(pid: int) -> int:
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
 
-def test_a_hangup_has_a_node_open_its_log_anew(alone: Nodes) -> None:
+def test_sighup_reopens_the_log_file(alone: Nodes) -> None:
     log = alone.local.directory / "data" / "node.log"
     with finished(serving(alone)) as process:
         until(lambda: is_ready(log), what="being ready")
@@ -131,25 +131,25 @@ def test_a_hangup_has_a_node_open_its_log_anew(alone: Nodes) -> None:
     assert log.read_text().endswith("stopped clean=yes\n")
 
 
-# ---- where it listens --------------------------------------------------------------------------
+# ---- listen addresses ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "example.org"])
-def test_an_open_address_is_refused_with_the_reason(alone: Nodes, host: str) -> None:
+def test_non_loopback_address_without_tls_is_rejected_with_advice(alone: Nodes, host: str) -> None:
     said = refused(alone, "--listen", f"{host}:{free_base(1)}")
     assert f"{host}:" in said
     assert "kvnode certs" in said
     assert "--insecure" in said
 
 
-def test_a_port_that_leaves_none_for_metrics_is_refused_with_the_reason(alone: Nodes) -> None:
+def test_port_too_high_to_leave_an_http_port_is_rejected(alone: Nodes) -> None:
     said = refused(alone, "--listen", "127.0.0.1:65000")
     assert "--listen 127.0.0.1:65000: the port must be a whole number from 1 to 64535" in said
 
 
-def test_an_open_address_is_served_when_insisted_on_with_a_warning(alone: Nodes) -> None:
+def test_insecure_flag_allows_a_non_loopback_address_with_a_warning(alone: Nodes) -> None:
     data, port = alone.local.directory / "data", free_base(1)
-    for _ in range(2):  # at every start
+    for _ in range(2):  # The warning appears at every start.
         with finished(serving(alone, "--listen", f"0.0.0.0:{port}", "--insecure")) as process:
             assert process.stdout is not None
             assert "WARNING insecure 0.0.0.0" in process.stdout.readline()
@@ -161,7 +161,7 @@ def test_an_open_address_is_served_when_insisted_on_with_a_warning(alone: Nodes)
         (data / "node.log").write_text("")
 
 
-def test_standard_output_can_have_an_object_a_line(alone: Nodes) -> None:
+def test_log_json_prints_one_json_object_per_line(alone: Nodes) -> None:
     with finished(serving(alone, "--log", "json")) as process:
         assert process.stdout is not None
         said = map(json.loads, process.stdout)
@@ -172,7 +172,7 @@ def is_ready(log: Path) -> bool:
     return log.exists() and " ready " in log.read_text()
 
 
-def test_a_node_takes_all_the_files_that_it_may_have(alone: Nodes) -> None:
+def test_node_raises_its_open_file_limit_to_the_hard_limit(alone: Nodes) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, hard - 1), hard))
     try:
@@ -187,7 +187,7 @@ def test_a_node_takes_all_the_files_that_it_may_have(alone: Nodes) -> None:
         assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (hard, hard)
 
 
-def test_a_peer_is_dialled_where_the_command_says(cluster: Cluster) -> None:
+def test_peer_flag_overrides_a_peers_address(cluster: Cluster) -> None:
     nodes = cluster(2, start=False)
     port, folder = free_base(1), nodes.local.directory
     second = serving(nodes, "--listen", f"127.0.0.1:{port}", node="n2", data=folder / "second")
@@ -198,7 +198,7 @@ def test_a_peer_is_dialled_where_the_command_says(cluster: Cluster) -> None:
 
 @pytest.fixture
 def taken() -> Iterator[Callable[[int], None]]:
-    """Give a function that takes a port."""
+    """Provide a function that occupies a port."""
     held: list[socket.socket] = []
 
     def take(port: int) -> None:
@@ -213,7 +213,9 @@ def taken() -> Iterator[Callable[[int], None]]:
 
 
 @pytest.mark.parametrize("offset", [0, 1_000], ids=["requests", "http"])
-def test_a_port_in_use_is_named(alone: Nodes, taken: Callable[[int], None], offset: int) -> None:
+def test_error_names_the_port_that_is_in_use(
+    alone: Nodes, taken: Callable[[int], None], offset: int
+) -> None:
     port = alone.node("n1").port + offset
     taken(port)
     said = refused(alone)
@@ -224,19 +226,21 @@ def test_a_port_in_use_is_named(alone: Nodes, taken: Callable[[int], None], offs
 # ---- the data directory --------------------------------------------------------------------------
 
 
-def test_a_folder_in_use_is_refused_with_its_process(cluster: Cluster) -> None:
+def test_data_directory_in_use_is_rejected_with_the_pid_of_its_user(cluster: Cluster) -> None:
     nodes = cluster(1)
     said = refused(nodes, "--listen", f"127.0.0.1:{free_base(1)}", data=nodes.node("n1").folder)
     assert f"in use by process {nodes.pid('n1')}" in said
     assert nodes.status("n1").state == "up"
 
 
-def test_a_file_in_the_folders_place_is_refused(alone: Nodes, tmp_path: Path) -> None:
+def test_data_directory_that_is_a_file_is_rejected(alone: Nodes, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     assert "is a file" in refused(alone, data=tmp_path / "file")
 
 
-def test_a_folder_of_something_else_is_refused_and_left_alone(alone: Nodes, tmp_path: Path) -> None:
+def test_directory_with_unrelated_files_is_rejected_and_left_unchanged(
+    alone: Nodes, tmp_path: Path
+) -> None:
     (tmp_path / "photos").mkdir()
     (tmp_path / "photos" / "cat.jpg").touch()
     assert "does not belong to kvnode" in refused(alone, data=tmp_path / "photos")
@@ -244,7 +248,7 @@ def test_a_folder_of_something_else_is_refused_and_left_alone(alone: Nodes, tmp_
 
 
 def identity(alone: Nodes, folder: Path, **changes: object) -> Path:
-    """Make a data directory of this cluster's n1, but for `changes`."""
+    """Create a data directory with the identity of this cluster's n1, modified by `changes`."""
     folder.mkdir()
     known = {
         "cluster_id": alone.birth.cluster_id.hex(),
@@ -266,7 +270,7 @@ def identity(alone: Nodes, folder: Path, **changes: object) -> Path:
     ],
     ids=["cluster", "node", "newer", "damaged"],
 )
-def test_a_folder_that_is_not_its_own_is_refused(
+def test_data_directory_with_a_mismatched_or_damaged_identity_is_rejected(
     alone: Nodes, tmp_path: Path, change: dict[str, object], words: str
 ) -> None:
     folder = identity(alone, tmp_path / "folder", **change)
@@ -277,11 +281,11 @@ def test_a_folder_that_is_not_its_own_is_refused(
 # ---- the configuration -------------------------------------------------------------------------
 
 
-def test_a_node_that_the_configuration_lacks_is_refused(alone: Nodes) -> None:
+def test_node_id_missing_from_the_configuration_is_rejected(alone: Nodes) -> None:
     assert "has no node 'n9'; it has n1" in refused(alone, node="n9")
 
 
-def test_a_broken_configuration_is_refused_with_its_place(alone: Nodes) -> None:
+def test_invalid_configuration_is_rejected_with_file_and_line(alone: Nodes) -> None:
     path = alone.local.directory / "cluster.toml"
     path.write_text("[cluster\nname = 'x'\n")
     assert f"{path}:1:" in refused(alone)
@@ -289,7 +293,7 @@ def test_a_broken_configuration_is_refused_with_its_place(alone: Nodes) -> None:
     assert f"file not found: {path}" in refused(alone)
 
 
-def test_a_file_that_gives_keys_other_owners_is_refused_and_the_start_says_why(
+def test_changed_partition_count_in_cluster_toml_is_rejected_at_startup(
     cluster: Cluster,
 ) -> None:
     nodes = cluster(1)
@@ -311,7 +315,9 @@ def test_a_missing_or_broken_key_file_is_refused(alone: Nodes) -> None:
     assert "cluster.key is missing" in refused(alone)
 
 
-def test_a_store_of_a_newer_kvnode_is_refused_and_not_taken_for_damaged(cluster: Cluster) -> None:
+def test_store_from_a_newer_version_is_rejected_and_not_rebuilt_as_damaged(
+    cluster: Cluster,
+) -> None:
     nodes = cluster(1)
     nodes.stop()
     options = rocksdict.Options(raw_mode=True)

@@ -1,5 +1,5 @@
-"""What a node serves to any gRPC or HTTP client, seen from outside: the names, health, figures,
-unary calls and raw frames.
+"""A node as any gRPC or HTTP client sees it: reflection, health, metrics, unary calls and
+frames.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def test_reflection_lists_and_describes_the_services(channel: grpc.Channel) -> N
 
 
 @pytest.mark.parametrize("service", ["", "kvnode.v1.KV", "kvnode.v1.Cluster", "kvnode.v1.Peer"])
-def test_a_ready_node_is_healthy_by_the_standard_service(
+def test_ready_node_reports_serving_to_the_grpc_health_service(
     channel: grpc.Channel, service: str
 ) -> None:
     assert health(channel, service) == SERVING
@@ -67,7 +67,9 @@ def health(channel: grpc.Channel, service: str) -> int:
     return answer.status
 
 
-def test_who_watches_a_nodes_health_hears_that_it_stops(cluster: Callable[..., Nodes]) -> None:
+def test_health_watch_reports_not_serving_when_the_node_stops(
+    cluster: Callable[..., Nodes],
+) -> None:
     nodes = cluster(1)
     with nodes.channel("n1") as channel:
         watch = channel.unary_stream(
@@ -81,7 +83,7 @@ def test_who_watches_a_nodes_health_hears_that_it_stops(cluster: Callable[..., N
         assert next(states).status == NOT_SERVING
 
 
-def test_probes_and_figures_are_served_over_http(trio: Nodes) -> None:
+def test_probes_and_metrics_are_served_over_http(trio: Nodes) -> None:
     assert trio.page("n1", "/live") == (200, "ok\n")
     assert trio.page("n1", "/ready") == (200, "ok\n")
     assert trio.page("n1", "/none")[0] == http.client.NOT_FOUND
@@ -93,8 +95,8 @@ def test_probes_and_figures_are_served_over_http(trio: Nodes) -> None:
     assert trio.metric("n1", "proven") == 1
 
 
-def test_alerts_and_the_board_ask_for_figures_that_there_are(trio: Nodes) -> None:
-    """A name that nobody tells parses as well, and its alert is never raised."""
+def test_alerts_and_dashboard_use_only_metrics_that_exist(trio: Nodes) -> None:
+    """A query for a metric that does not exist still parses, but its alert never fires."""
     deploy = Path(__file__).resolve().parents[2] / "docs/deploy"
     texts = [(deploy / name).read_text() for name in ("alerts.yml", "grafana.json")]
     asked = set(re.findall(r"\b(?:kvnode|process)_[a-z_]+\b(?=[{\[ )])", " ".join(texts)))
@@ -107,14 +109,14 @@ def test_alerts_and_the_board_ask_for_figures_that_there_are(trio: Nodes) -> Non
     }, "only a node that uses TLS has these"
 
 
-def test_figures_count_what_a_node_does(trio: Nodes, channel: grpc.Channel) -> None:
+def test_operations_metric_counts_requests(trio: Nodes, channel: grpc.Channel) -> None:
     before = trio.metric("n1", "operations")
     for _ in range(5):
         call(channel, "KV/Get", kv_pb2.GetRequest(key=b"counted"))
     assert trio.metric("n1", "operations") == before + 5
 
 
-def test_a_node_that_has_stopped_serves_no_page(cluster: Callable[..., Nodes]) -> None:
+def test_stopped_node_closes_its_http_port(cluster: Callable[..., Nodes]) -> None:
     nodes = cluster(1)
     nodes.stop("n1")
     with pytest.raises(ConnectionRefusedError):
@@ -122,7 +124,7 @@ def test_a_node_that_has_stopped_serves_no_page(cluster: Callable[..., Nodes]) -
 
 
 @pytest.mark.slow
-def test_a_node_without_its_peers_is_ready_and_says_who_is_down(
+def test_restarted_node_is_ready_without_its_peers_and_reports_them_down(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3)
@@ -136,24 +138,24 @@ def test_a_node_without_its_peers_is_ready_and_says_who_is_down(
 
 
 @pytest.mark.slow
-def test_a_new_node_without_its_peers_waits_for_them_and_says_so(
+def test_new_node_is_not_ready_until_it_reaches_a_majority(
     cluster: Callable[..., Nodes],
 ) -> None:
-    """They may hold what it would say is not there."""
+    """Its peers may hold keys that it would report as not found."""
     nodes = cluster(3, start=False)
     nodes.local.start(["n1"])
     (why,) = nodes.local.wait_ready(["n1"]).values()
     assert "n1 is new and has not reached n2 and n3 yet" in why
     status, said = nodes.page("n1", "/ready")
     assert (status, said) == (503, f"no: {nodes.status('n1').why}\n")
-    nodes.start("n2")  # most of them, so the cluster begins
+    nodes.start("n2")  # A majority is enough to bootstrap the cluster.
     assert nodes.local.wait_ready(["n1"]) == {}
 
 
 # ---- unary calls -------------------------------------------------------------------------------
 
 
-def test_what_is_put_by_hand_is_got_by_hand_at_any_node(trio: Nodes) -> None:
+def test_unary_put_at_one_node_is_read_at_another(trio: Nodes) -> None:
     with trio.channel("n1") as first, trio.channel("n3") as third:
         put = call(first, "KV/Put", kv_pb2.PutRequest(key=b"unary", value=b"one"))
         assert {"n1", "n2", "n3"} >= set(put.acked_by)
@@ -162,19 +164,19 @@ def test_what_is_put_by_hand_is_got_by_hand_at_any_node(trio: Nodes) -> None:
         assert (got.found, got.value, got.timestamp) == (True, b"one", put.timestamp)
 
 
-def test_an_absent_key_is_an_answer_and_no_failure(channel: grpc.Channel) -> None:
+def test_get_of_a_missing_key_succeeds_with_found_false(channel: grpc.Channel) -> None:
     got = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"never put"))
     assert isinstance(got, kv_pb2.GetResponse)
     assert not got.found
 
 
-def test_an_empty_value_is_a_value(channel: grpc.Channel) -> None:
+def test_empty_value_is_stored_and_found(channel: grpc.Channel) -> None:
     call(channel, "KV/Put", kv_pb2.PutRequest(key=b"empty", value=b""))
     got = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"empty"))
     assert (got.found, got.value) == (True, b"")
 
 
-def test_what_is_deleted_is_absent_and_may_be_put_again(channel: grpc.Channel) -> None:
+def test_deleted_key_is_not_found_and_can_be_written_again(channel: grpc.Channel) -> None:
     for value in (b"one", b"two"):
         call(channel, "KV/Put", kv_pb2.PutRequest(key=b"gone", value=value))
         assert call(channel, "KV/Get", kv_pb2.GetRequest(key=b"gone")).value == value
@@ -182,7 +184,9 @@ def test_what_is_deleted_is_absent_and_may_be_put_again(channel: grpc.Channel) -
         assert not call(channel, "KV/Get", kv_pb2.GetRequest(key=b"gone")).found
 
 
-def test_a_context_replaces_exactly_what_it_has_seen(channel: grpc.Channel) -> None:
+def test_put_with_a_context_replaces_only_the_versions_that_were_read(
+    channel: grpc.Channel,
+) -> None:
     call(channel, "KV/Put", kv_pb2.PutRequest(key=b"seen", value=b"one"))
     seen = call(channel, "KV/Get", kv_pb2.GetRequest(key=b"seen")).context
     for value in (b"two", b"three"):
@@ -192,7 +196,7 @@ def test_a_context_replaces_exactly_what_it_has_seen(channel: grpc.Channel) -> N
     assert len(got.detail.explain.replicas) == 3
 
 
-def test_of_two_clients_that_create_a_key_with_its_context_neither_is_lost(trio: Nodes) -> None:
+def test_concurrent_creations_of_a_key_with_contexts_are_both_kept(trio: Nodes) -> None:
     with kvclient.Client(trio.seeds) as one, kvclient.Client(trio.seeds) as other:
         for key in ("never there", "deleted"):
             if key == "deleted":
@@ -206,7 +210,7 @@ def test_of_two_clients_that_create_a_key_with_its_context_neither_is_lost(trio:
             assert {sibling.value for sibling in record.siblings} >= {b"1", b"2"}
 
 
-def test_a_write_id_makes_a_retry_elsewhere_the_same_write(trio: Nodes) -> None:
+def test_retry_with_the_same_write_id_at_another_node_is_the_same_write(trio: Nodes) -> None:
     request = kv_pb2.PutRequest(key=b"again", value=b"v", write_id=b"w" * 16, timestamp=wire.hlc())
     for name in ("n1", "n2", "n3"):
         with trio.channel(name) as channel:
@@ -217,7 +221,7 @@ def test_a_write_id_makes_a_retry_elsewhere_the_same_write(trio: Nodes) -> None:
     assert got.confidence == kv_pb2.AGREED
 
 
-def test_a_failure_travels_in_the_trailer(channel: grpc.Channel) -> None:
+def test_failure_details_are_in_the_trailing_metadata(channel: grpc.Channel) -> None:
     answer = call(channel, "KV/Delete", kv_pb2.DeleteRequest(key=b"k", keyspace="carts"))
     assert isinstance(answer, Refusal)
     assert answer.code is StatusCode.NOT_FOUND
@@ -227,7 +231,7 @@ def test_a_failure_travels_in_the_trailer(channel: grpc.Channel) -> None:
     assert answer.failure.message == answer.text
 
 
-def test_without_a_quorum_a_write_is_unavailable_and_says_how_many_were_missing(
+def test_write_without_a_quorum_is_unavailable_and_reports_the_replica_count(
     cluster: Callable[..., Nodes],
 ) -> None:
     nodes = cluster(3)
@@ -242,10 +246,12 @@ def test_without_a_quorum_a_write_is_unavailable_and_says_how_many_were_missing(
     assert "write quorum not met: 1 of 2 required replicas are reachable" in answer.text
 
 
-# ---- what a node tells of the cluster ----------------------------------------------------------
+# ---- cluster information -------------------------------------------------------------------------
 
 
-def test_a_node_tells_the_topology(trio: Nodes, channel: grpc.Channel) -> None:
+def test_get_topology_returns_members_epoch_and_preference_lists(
+    trio: Nodes, channel: grpc.Channel
+) -> None:
     topology = call(channel, "Cluster/GetTopology", kv_pb2.GetTopologyRequest())
     assert [member.id for member in topology.members] == list(trio.ids)
     assert topology.epoch == 1
@@ -253,7 +259,7 @@ def test_a_node_tells_the_topology(trio: Nodes, channel: grpc.Channel) -> None:
     assert len(topology.walk) == topology.partitions * topology.walk_length == 256 * 3
 
 
-def test_a_node_tells_its_state(trio: Nodes) -> None:
+def test_get_status_returns_the_nodes_state_and_its_peers(trio: Nodes) -> None:
     status = trio.status("n2")
     assert (status.node, status.state, status.pid) == ("n2", "up", trio.pid("n2"))
     assert {peer.node: peer.state for peer in status.peers} == {"n1": "up", "n3": "up"}
@@ -268,10 +274,10 @@ def test_an_open_conflict_is_listed(channel: grpc.Channel, trio: Nodes) -> None:
     assert {sibling.value for sibling in found.siblings} == {b"left", b"right"}
 
 
-# ---- the pipeline, by hand ---------------------------------------------------------------------
+# ---- raw pipeline frames -------------------------------------------------------------------------
 
 
-def test_a_frame_of_puts_and_gets_is_answered_by_columns(channel: grpc.Channel) -> None:
+def test_pipeline_answers_frames_of_puts_and_gets_in_columns(channel: grpc.Channel) -> None:
     pairs = {b"p%d" % number: b"v%d" % number for number in range(50)}
     with Stream(channel, "KV/Pipeline") as stream:
         written: set[int] = set()
@@ -301,7 +307,7 @@ def test_a_pipeline_that_is_half_closed_still_gets_its_answers(channel: grpc.Cha
     assert sorted(answered) == [1, 2]
 
 
-def test_a_client_that_knows_no_topology_is_given_it(channel: grpc.Channel) -> None:
+def test_pipeline_sends_the_topology_only_to_a_client_that_lacks_it(channel: grpc.Channel) -> None:
     with Stream(channel, "KV/Pipeline") as stream:
         first = stream.ask(wire.gets(b"k"))
         assert first.topology.epoch == first.epoch == 1

@@ -1,6 +1,7 @@
-"""A session store: keys expire as fast as they come, on small disks; now and then a node is killed.
+"""A session store on small disks: keys expire as fast as they are written, and nodes are killed.
 
-Short here; ten minutes of a thousand keys a second in `python -m tests.soak "session store"`.
+CI runs a short version. `python -m tests.soak "session store"` writes a thousand keys a second for
+ten minutes.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def memory_mb(nodes: Nodes, name: str) -> float:
 
 
 def figures(nodes: Nodes) -> dict[str, float]:
-    """Return the highest of any node."""
+    """Return the highest disk usage, memory and record count of any node."""
     return {
         "disk": max(used_mib(nodes.node(name).folder) for name in nodes.ids),
         "memory": max(memory_mb(nodes, name) for name in nodes.ids),
@@ -55,7 +56,7 @@ def figures(nodes: Nodes) -> dict[str, float]:
 
 @pytest.mark.root
 @pytest.mark.timeout(1_800)
-def test_what_expires_is_dropped_as_fast_as_it_comes(cluster: Cluster) -> None:
+def test_expired_keys_are_removed_as_fast_as_new_ones_are_written(cluster: Cluster) -> None:
     nodes = cluster(5, start=False, settings=_SETTINGS)
     load = Sessions(_RATE, _TTL_S, seed=derive(run_seed(), "sessions"))
 
@@ -92,5 +93,5 @@ def test_what_expires_is_dropped_as_fast_as_it_comes(cluster: Cluster) -> None:
             soak_bound(f"{figure} in the last quarter", late, at_most=1.2 * earlier)
         late, earlier = load.p99_ms(0.75, 1), load.p99_ms(0.25, 0.5)
         soak_bound("p99 in the last quarter, in ms", late, at_most=2 * earlier)
-        # Nobody writes any more, and yet all is dropped.
+        # All records are removed although there are no more writes.
         until(lambda: figures(nodes)["records"] == 0, within_s=3 * kept_s + 20, what="dropping all")

@@ -1,4 +1,4 @@
-"""A conflict on real nodes: open, then settled, then still told of after everything was killed."""
+"""Conflicts on real nodes are settled, and stay in the conflict log after all nodes are killed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _WITHIN_S = 60.0
 
 
 def tear(db: kvclient.Client, key: str) -> None:
-    """Write two values, neither of which has seen the other."""
+    """Create a conflict by writing two concurrent values."""
     base = db.put(key, b"base").context
     for value in (b"left", b"right"):
         db.put(key, value, context=base)
@@ -32,19 +32,19 @@ def settled(db: kvclient.Client, *keys: str) -> list[kvclient.Conflict]:
 
 
 def walks(nodes: Nodes) -> list[float]:
-    """Return how often each living node has looked through its open conflicts."""
+    """Return how many passes over its open conflicts each running node has made."""
     return [nodes.metric(name, "conflict_walks") for name in ("n1", "n2")]
 
 
 def shown(nodes: Nodes) -> list[list[str]]:
-    """Return what `kvnode conflicts` prints, without its heading."""
+    """Return the rows that `kvnode conflicts` prints, without the header."""
     process = nodes.command("conflicts", "--seeds", nodes.seeds)
     output, _ = process.communicate(timeout=20)
     assert process.returncode == 0, output
     return [line.split("\t") for line in output.splitlines()[1:]]
 
 
-def test_a_conflict_is_settled_listed_and_outlives_the_processes(cluster: Cluster) -> None:
+def test_conflict_is_settled_and_still_listed_after_all_nodes_restart(cluster: Cluster) -> None:
     nodes = cluster(settings=_BRISK)
     with nodes.client() as db:
         for key in ("one", "two"):
@@ -71,13 +71,13 @@ def test_a_conflict_is_settled_listed_and_outlives_the_processes(cluster: Cluste
     ]
 
 
-def test_a_conflict_with_an_owner_away_waits_for_it(cluster: Cluster) -> None:
+def test_conflict_is_not_settled_while_a_replica_is_down(cluster: Cluster) -> None:
     nodes = cluster(settings=_BRISK)
     nodes.kill("n3")
     with nodes.client("n1", "n2") as db:
         tear(db, "k")
         assert db.get("k") == b"right"
-        # Two looks at all open conflicts settle what can be settled.
+        # Two passes over the open conflicts are enough to settle any that can be settled.
         before = walks(nodes)
         until(lambda: min(walks(nodes)) > max(before) + 4, within_s=_WITHIN_S)
         assert {one.key for one in db.conflicts(state="open")} == {b"k"}
@@ -87,7 +87,7 @@ def test_a_conflict_with_an_owner_away_waits_for_it(cluster: Cluster) -> None:
         assert db.get("k") == b"right"
 
 
-def test_a_loser_is_told_of_after_the_node_that_logged_it_has_left() -> None:
+def test_conflict_log_entries_survive_the_removal_of_their_node() -> None:
     single = "[keyspace.single]\nn = 1\nr = 1\nw = 1\n"
     keys = [f"k{number}" for number in range(64)]
     with kvclient.testing.Cluster(4, settings=single + _BRISK) as nodes, nodes.client() as db:

@@ -1,4 +1,4 @@
-"""A node whose disk is slow, and one that halts for a while: what others notice of it."""
+"""The effect on clients of one node with a slow disk, and of one that is paused for a while."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ pytestmark = pytest.mark.slow
 _TIMEOUT_S = 10.0
 
 
-# ---- 25: a slow disk ---------------------------------------------------------------------------
+# ---- a slow disk ---------------------------------------------------------------------------------
 
 
-def test_nobody_waits_for_one_slow_disk() -> None:
+def test_no_request_waits_for_a_single_slow_disk() -> None:
     # In CI a sync takes longer than the client's timeout, so an operation that waits for it fails.
     delay_ms = 300 if is_soak() else 1_000 * (_TIMEOUT_S + 2)
     with Cluster(5, links=False) as cluster:
@@ -48,33 +48,33 @@ def test_nobody_waits_for_one_slow_disk() -> None:
 
 
 async def around(cluster: Cluster, change: Callable[[], None]) -> tuple[Tally, Tally]:
-    """Put the same load on a cluster before and after something has happened to it."""
+    """Apply the same load before and after `change`, and return both tallies."""
     rate, seconds = scaled(150, soak=500), scaled(2, soak=30)
     async with cluster.async_client(timeout=_TIMEOUT_S) as client:
         pressure = Pressure(client)
         await pressure.prepare()
         before = await pressure.open(rate, seconds)
         await asyncio.to_thread(change)
-        await pressure.open(rate, 1)  # nodes and clients learn how late it is
+        await pressure.open(rate, 1)  # Let nodes and clients adapt to the delay.
         return before, await pressure.open(rate, scaled(3, soak=30))
 
 
 def slow_down(cluster: Cluster, delay_ms: float) -> None:
-    """Slow one disk; return when its node has seen that."""
+    """Slow down one node's disk, and wait until the node has applied the delay."""
     cluster.slow_disk("n2", delay_ms)
     until(lambda: "sync_delay_ms=" in cluster.log("n2"), what="the slow disk")
 
 
-# ---- 25: a node that halts ----------------------------------------------------------------------
+# ---- a paused node -------------------------------------------------------------------------------
 
 
-def test_a_strict_history_around_a_halted_node_is_fresh_and_in_time() -> None:
+def test_strict_quorum_operations_stay_fresh_and_fast_while_a_node_is_paused() -> None:
     pauses = [(0.5, 3.0)] if not is_soak() else [(20.0, 5.0), (35.0, 30.0), (75.0, 60.0)]
     load = Load(
         workloads=("mixed", "register"),
         seconds=pauses[-1][0] + pauses[-1][1] + 1.0,
         rate=scaled(200, soak=1_000),
-        workers=scaled(24, soak=192),  # so many that the load goes on while some wait
+        workers=scaled(24, soak=192),  # Enough that the load continues while some wait.
         timeout_s=_TIMEOUT_S,
         is_strict=True,
     )
@@ -83,7 +83,7 @@ def test_a_strict_history_around_a_halted_node_is_fresh_and_in_time() -> None:
         trial = suffer(cluster, load, faults)
     halts = trial.suffered_ms()
     begun_ms = halts[0][0]
-    # The first half of the time before is left to clients and stores that warm up.
+    # Skip the first half of the time before the pause, in which clients and stores warm up.
     healthy_p99_ms = percentile(trial.took_ms(begun_ms / 2, begun_ms), 0.99)
     halted = [trial.took_ms(*halt) for halt in halts]
     p99_ms = [percentile(took, 0.99) for took in halted]
@@ -99,12 +99,12 @@ def test_a_strict_history_around_a_halted_node_is_fresh_and_in_time() -> None:
     for (_, for_s), took in zip(pauses, halted, strict=True):
         waited = [each for each in took if each >= 1_000 * for_s / 2]
         soak_bound("operations that waited for the node", len(waited), at_most=0.01 * len(took))
-    # Of five seconds alone, those that began before the silence was noticed are a hundredth.
+    # Pool all pauses. In a five-second pause alone, 1 % of operations begin before it is detected.
     overall_p99_ms = percentile([each for took in halted for each in took], 0.99)
     soak_bound("p99 with a halted node, in ms", overall_p99_ms, at_most=2 * healthy_p99_ms)
 
 
-def test_what_a_halted_node_was_asked_is_neither_late_nor_stale_when_it_goes_on() -> None:
+def test_resumed_node_neither_applies_expired_writes_nor_serves_stale_reads() -> None:
     keys = [f"k{number}" for number in range(20)]
     with Cluster(3, settings=KEYSPACES, links=False) as cluster, cluster.client() as db:
         strict = db.keyspace("strict")
@@ -118,7 +118,7 @@ def test_what_a_halted_node_was_asked_is_neither_late_nor_stale_when_it_goes_on(
             done = strict.put_many(dict.fromkeys(keys, b"new"))
             assert all("n1" not in result.acked_by for result in done)
             reads = [ask(channel, "Get", a_get(key), 2 * _TIMEOUT_S) for key in keys]
-            # What was on the links is read all the same, when the node goes on.
+            # On resuming, the node still reads the frames that were already on its links.
             until(lambda: are_given_up(cluster), what="giving up the links to the halted node")
 
             cluster.resume("n1")
@@ -132,12 +132,12 @@ def test_what_a_halted_node_was_asked_is_neither_late_nor_stale_when_it_goes_on(
 
 
 def are_given_up(cluster: Cluster) -> bool:
-    """Tell whether both others have ended their streams to n1, which was silent for so long."""
+    """Return whether both peers have closed their streams to the unresponsive n1."""
     return all("link_lost peer=n1" in cluster.log(name) for name in ("n2", "n3"))
 
 
 def a_put(key: str, value: bytes) -> kv_pb2.PutRequest:
-    """Return a put as a client of any language makes it, which may be retried."""
+    """Return a raw put request with a write id, which makes it safe to retry."""
     return kv_pb2.PutRequest(
         keyspace="strict",
         key=key.encode(),
@@ -156,7 +156,7 @@ def ask(
     method: str,
     request: kv_pb2.PutRequest | kv_pb2.GetRequest,
     timeout_s: float,
-) -> Any:  # a grpc.Future that is a call too, which no stub can say
-    """Begin a call that waits for one node and no other."""
+) -> Any:  # Both a grpc.Future and a grpc.Call, which the type stubs cannot express.
+    """Start an asynchronous call to one node, without failover."""
     begin: Any = channel.unary_unary(f"/kvnode.v1.KV/{method}")
     return begin.future(request.SerializeToString(), timeout=timeout_s)

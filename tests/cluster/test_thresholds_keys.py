@@ -233,7 +233,7 @@ def test_hash_trees_are_reloaded_from_a_wrapped_ring_and_rebuilt_in_slices(tmp_p
         crowd = rig.names_in_one_partition("crowded ", 2 * leaves._SPARSE_BELOW + 100, "thin")
         assert len(crowd) > max(tree_rebuild.SLICE, constants.TREE_STEP)
         rig.put(dict.fromkeys(crowd, b"first"), keyspace="thin")
-        for key in rig.names("single ", 2 * ring):  # each takes a turn, and so a slot of the ring
+        for key in rig.names("single ", 2 * ring):  # Each takes a turn, and so a slot of the ring.
             rig.db.put(key, b"first", w=3)
             rig.expect(key, b"first")
 

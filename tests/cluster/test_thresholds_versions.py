@@ -77,7 +77,7 @@ def test_records_with_the_most_siblings_reach_a_restarted_node(
     huge = [bytes([number]) * value_bytes for number in range(4)]
     rewrites = 3 * (
         constants.WRITER_DOTS_MAX + 2
-    )  # the limit applies to each of three coordinators
+    )  # The limit applies to each of three coordinators.
     few = many[: constants.SIBLINGS_KEPT + 3]
     heavy = huge[: kept_bytes // value_bytes + 1]
     with rig_for(tmp_path, recovery, limits=limits, keyspaces=KEPT, lowered=lowered) as rig:
@@ -97,7 +97,7 @@ def test_records_with_the_most_siblings_reach_a_restarted_node(
             # Where the store decides, the oldest siblings move to the conflict log.
             put_siblings(rig, crowded, few[3:])
             put_siblings(rig, weighty, heavy)
-            # A writer beside a sibling replaces its own value again and again.
+            # A writer repeatedly replaces its own value while another sibling exists.
             put_siblings(rig, chained, [b"other"], "kept")
             contexts = [b""]
             for number in range(rewrites):

@@ -1,4 +1,4 @@
-"""Touches on real nodes: by both clients, by the command and by gRPC, while a node is dead."""
+"""Touch on real nodes: through both clients, the CLI and gRPC, and while a node is dead."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvproto import kv_pb2, kv_pb2_grpc
 from tests.support.nodes import Nodes
 
 
-def test_a_value_is_renewed_as_it_is(survivors: Nodes) -> None:
+def test_touch_changes_the_ttl_and_keeps_the_value(survivors: Nodes) -> None:
     survivors.kill("n2")
     with kvclient.Client(survivors.seeds, timeout=10) as db:
         db.put("session:1", b"ada", ttl=60)
@@ -19,7 +19,7 @@ def test_a_value_is_renewed_as_it_is(survivors: Nodes) -> None:
         assert db.touch("session:1", ttl=3_600)
         assert 3_500 < (db.ttl("session:1") or 0) <= 3_600
         assert db.get("session:1") == b"ada"
-        # Another request of the session puts back what it had read before: it replaces all of it.
+        # A put with a context that was read before the touch replaces both value and TTL.
         db.put("session:1", b"lovelace", context=record.context, ttl=60)
         after = db.get_record("session:1", explain=True)
         assert after is not None
@@ -32,11 +32,11 @@ def test_a_value_is_renewed_as_it_is(survivors: Nodes) -> None:
         room = db.collection("room:7")
         room.put("guest", b"bob")
         assert room.touch("guest", ttl=0.05)
-        while room.ttl("guest") is not None:  # it ends
+        while room.ttl("guest") is not None:  # Wait for the key to expire.
             pass
 
 
-def test_other_clients_touch_too(survivors: Nodes) -> None:
+def test_touch_works_through_the_async_client_and_grpc(survivors: Nodes) -> None:
     async def calls() -> None:
         async with kvclient.AsyncClient(survivors.seeds, timeout=10) as db:
             await db.put("k", b"v", ttl=60)

@@ -194,7 +194,7 @@ def probe(cluster: Cluster) -> None:
         page.close()
 
 
-def test_500_misbehaving_connections_stay_within_the_bound_and_disturb_nobody(cluster):
+def test_500_misbehaving_connections_stay_within_bounds_and_do_not_disturb_clients(cluster):
     node, web = targets(cluster)
     on_both = (raw.stay_silent, raw.leave_handshake_unfinished, raw.send_after_bad_record)
     on_node = (

@@ -1,4 +1,4 @@
-"""Carts in many tabs at once, against real nodes."""
+"""Concurrent `update` calls on one shopping cart, against real nodes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def merged(carts: Sequence[bytes]) -> bytes:
     return json.dumps(sorted({item for cart in carts for item in json.loads(cart)})).encode()
 
 
-def test_no_item_that_anybody_adds_is_lost(trio: Nodes) -> None:
+def test_concurrent_updates_with_a_merge_function_lose_no_item(trio: Nodes) -> None:
     async def add(db: kvclient.AsyncClient, name: str) -> None:
         for number in range(10):
             item = json.dumps([f"{name}.{number}"]).encode()

@@ -1,4 +1,4 @@
-"""Users of a secured cluster: by certificate or password, by any port, and only where they may."""
+"""Users of a secured cluster: authentication and permissions, on the gRPC and HTTP ports."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def secured() -> Iterator[Cluster]:
-    """Give three nodes, a keyspace beside the usual one, and users."""
+    """Provide three secured nodes with a second keyspace and several users."""
     with Cluster(3, links=False, is_secured=True) as cluster, cluster.client() as db:
         db.create_keyspace("carts")
         db.put("user:1", b"ada")
@@ -82,7 +82,7 @@ def test_a_reader_reads_everything_and_changes_nothing(secured):
         assert db.get("user:1") == b"ada"
 
 
-def test_a_right_below_a_prefix_ends_there(secured):
+def test_right_on_a_prefix_grants_nothing_outside_it(secured):
     with client(secured, "shop", "s") as db:
         carts = db.keyspace("carts")
         carts.put("cart:2", b"tea")
@@ -105,7 +105,7 @@ def test_a_right_below_a_prefix_ends_there(secured):
         assert isinstance(caught.value.errors["order:1"], kvclient.PermissionDenied)
 
 
-def test_a_wrong_name_and_a_wrong_password_look_alike(secured):
+def test_wrong_name_and_wrong_password_give_the_same_error(secured):
     told = []
     for name, password in (("reader", "wrong"), ("nobody", "r")):
         with pytest.raises(kvclient.Unauthenticated) as caught:
@@ -115,7 +115,7 @@ def test_a_wrong_name_and_a_wrong_password_look_alike(secured):
     assert told[0] == told[1]
 
 
-def test_any_grpc_client_gives_name_and_password_as_http_does(secured):
+def test_plain_grpc_client_authenticates_with_a_basic_authorization_header(secured):
     ca = (certs(secured) / "ca.crt").read_bytes()
     basic = "Basic " + base64.b64encode(b"reader:r").decode()
     with grpc.secure_channel(secured.node("n1").address, grpc.ssl_channel_credentials(ca)) as to:
@@ -149,15 +149,15 @@ def page(cluster: Cluster, path: str, login: str = "") -> int:
         return error.code if is_asked is (error.code == 401) else 0
 
 
-def test_pages_are_behind_a_login(secured):
+def test_http_routes_require_a_login(secured):
     assert page(secured, "/") == page(secured, "/metrics", "reader:wrong") == 401
     assert page(secured, "/") == 401
     assert page(secured, "/", "idle:i") == page(secured, "/metrics", "idle:i") == 200
-    assert page(secured, "/cluster.json", "idle:i") == 403  # it names keys
+    assert page(secured, "/cluster.json", "idle:i") == 403  # This route shows key names.
     assert page(secured, "/cluster.json", "reader:r") == 200
 
 
-def test_the_command_manages_users_and_what_it_did_is_written_down(secured):
+def test_user_commands_manage_users_and_write_the_audit_log(secured):
     words = ("user", "add", "ann", "--read", "--write", "carts", "--password")
     granted = "ann may read in all keyspaces, write in carts\n"
     assert command(secured, *words, said="pw\n") == (0, granted)
@@ -181,7 +181,7 @@ def test_the_command_manages_users_and_what_it_did_is_written_down(secured):
     assert "pw" not in audit.replace("pwd", "")
 
 
-def test_users_outlive_their_nodes(secured):
+def test_users_survive_a_restart_of_every_node(secured):
     with client(secured, "reader", "r") as db:
         for name in secured.ids:
             secured.restart(name)
@@ -190,7 +190,7 @@ def test_users_outlive_their_nodes(secured):
     assert "reader" in command(secured, "user", "list")[1]
 
 
-def test_users_change_under_load_and_nobody_else_notices(secured):
+def test_changing_users_under_load_does_not_affect_open_connections(secured):
     failed: list[BaseException] = []
     done, over = [0], threading.Event()
 
@@ -201,7 +201,7 @@ def test_users_change_under_load_and_nobody_else_notices(secured):
                 done[0] += 1
             except kvclient.KVError as error:
                 failed.append(error)
-            over.wait(0.01)  # a load that leaves the nodes room for what is to be noticed
+            over.wait(0.01)  # Keep the load light, so that the nodes have capacity for the changes.
 
     with client(secured, "shop", "s") as db, secured.client() as admin:
         workers = [threading.Thread(target=work, args=(db,)) for _ in range(4)]
@@ -216,7 +216,8 @@ def test_users_change_under_load_and_nobody_else_notices(secured):
                     admin.alter_user(name, rights=["read"])
                     with pytest.raises(kvclient.PermissionDenied):
                         other.put("other", b"w")
-                admin.alter_user("shop", password=f"new{number}")  # counts for new connections
+                # This affects only new connections.
+                admin.alter_user("shop", password=f"new{number}")
                 admin.remove_user(name)
             until(lambda: done[0] > 100, what="100 writes")
         finally:
@@ -227,7 +228,7 @@ def test_users_change_under_load_and_nobody_else_notices(secured):
     assert failed == []
 
 
-def test_who_is_removed_and_made_again_says_anew_who_they_are(secured):
+def test_client_authenticates_again_after_its_user_is_removed_and_recreated(secured):
     with secured.client() as admin:
         admin.create_user("bob", password="b", rights=["read"])
         with client(secured, "bob", "b") as db:

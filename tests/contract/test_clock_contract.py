@@ -93,7 +93,7 @@ def test_an_offset_moves_only_the_wall_clock(node: Clock, offset_ms: int) -> Non
 
     wall_before, before = node.wall_ms(), node.now_us()
     node.set_wall_offset(offset_ms)
-    node.set_wall_offset(offset_ms)  # offsets replace each other and do not add up
+    node.set_wall_offset(offset_ms)  # Offsets replace each other and do not add up.
     assert days_since(wall_before) == offset_ms // DAY_MS
     assert 0 <= node.now_us() - before < 1_000 * DAY_MS // 2
     node.set_wall_offset(0)

@@ -49,11 +49,11 @@ class Machine(ABC):
 
     @abstractmethod
     def kill(self) -> None:
-        """End the process without a word and start it again."""
+        """Kill the process abruptly, and start it again."""
 
     @abstractmethod
     def lose_power(self) -> None:
-        """Lose what no sync covered, and start again."""
+        """Discard all unsynced data, and start again."""
 
     @abstractmethod
     def fail_next_sync(self, patch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ class RocksMachine(Machine):
         self._start()
 
     def lose_power(self) -> None:
-        # From a copy of the open store: RocksDB syncs everything when it is closed.
+        # Use a copy of the open store, because RocksDB syncs everything when it is closed.
         before = self._store
         self._life += 1
         copy_live(before, self._store)
@@ -191,14 +191,16 @@ def _slice(engine: Engine, start: bytes = b"", end: bytes | None = None) -> list
     return [key for key, _ in engine.scan(Family.RECORDS, start, end, 100)]
 
 
-def test_values_come_back_in_the_order_asked_with_none_for_absence(engine: Engine) -> None:
+def test_multi_get_returns_values_in_request_order_and_none_for_missing_keys(
+    engine: Engine,
+) -> None:
     put(engine, (b"a", b"1"), (b"b", b""))
     found = engine.multi_get(Family.RECORDS, [b"b", b"absent", b"a", b"b"])
     assert found == [b"", None, b"1", b""]
     assert engine.multi_get(Family.RECORDS, ()) == []
 
 
-def test_to_ask_what_is_cold_and_to_warm_it_changes_nothing(engine: Engine) -> None:
+def test_cold_and_warm_do_not_change_the_stored_data(engine: Engine) -> None:
     put(engine, (b"a", b"1"))
     asked = [b"a", b"absent"]
     reads: list[tuple[bytes, bytes | None]] = []
@@ -208,7 +210,7 @@ def test_to_ask_what_is_cold_and_to_warm_it_changes_nothing(engine: Engine) -> N
     assert engine.multi_get(Family.RECORDS, asked) == [b"1", None]
 
 
-def test_a_scan_ends_early_once_it_holds_enough_and_says_so(engine: Engine) -> None:
+def test_scan_stops_at_the_byte_limit_and_is_not_taken_for_the_end(engine: Engine) -> None:
     large = bytes(SCAN_BYTES // 2)
     put(engine, *((name, large) for name in (b"a", b"b", b"c")))
     first = engine.scan(Family.RECORDS, b"", None, 100)
@@ -222,24 +224,24 @@ def test_a_scan_ends_early_once_it_holds_enough_and_says_so(engine: Engine) -> N
 
 
 def test_the_byte_bound_of_a_scan_counts_keys_and_staged_values(engine: Engine) -> None:
-    put_ahead(engine, b"a", bytes(SCAN_BYTES - 2))  # with its key, one byte below the bound
+    put_ahead(engine, b"a", bytes(SCAN_BYTES - 2))  # With its key, one byte below the limit.
     put(engine, (b"b", b""), (b"c", b""))
     assert _slice(engine) == [b"a", b"b"]
 
 
-def test_a_value_larger_than_a_scan_may_hold_is_a_slice_of_its_own(engine: Engine) -> None:
+def test_value_above_the_scan_byte_limit_is_returned_alone(engine: Engine) -> None:
     put(engine, (b"a", bytes(2 * SCAN_BYTES)), (b"b", b""))
     assert [key for key, _ in engine.scan(Family.RECORDS, b"", None, 100)] == [b"a"]
 
 
-def test_a_batch_stores_what_it_says_whatever_was_written_ahead(engine: Engine) -> None:
+def test_batch_stores_its_own_values_regardless_of_what_was_staged(engine: Engine) -> None:
     large, other = os.urandom(200_000), os.urandom(200_000)
     put_ahead(engine, b"a", b"1" + large)
     put_ahead(engine, b"b", b"1" + large)
     for _ in engine.stage(Family.RECORDS, b"b", other):
-        pass  # and it never comes
+        pass  # This staged value is never written.
     for _, _ in zip(range(2), engine.stage(Family.RECORDS, b"c", other), strict=False):
-        pass  # nor is it whole
+        pass  # This value is only partly staged.
     put(engine, (b"b", b"small"), (b"c", b"1" + other))
     assert engine.multi_get(Family.RECORDS, [b"b", b"a", b"c"]) == [
         b"small", b"1" + large, b"1" + other,
@@ -247,7 +249,7 @@ def test_a_batch_stores_what_it_says_whatever_was_written_ahead(engine: Engine) 
     assert len(engine.scan(Family.RECORDS, b"", None, 9)) == 3
 
 
-def test_a_range_takes_along_what_was_written_ahead(machine: Machine) -> None:
+def test_range_delete_removes_staged_records_but_not_a_put_in_its_batch(machine: Machine) -> None:
     engine = machine.engine
     large = os.urandom(200_000)
     for name in (b"a", b"b"):
@@ -263,14 +265,16 @@ def test_a_range_takes_along_what_was_written_ahead(machine: Machine) -> None:
     assert found == [b"1" + large, None, b"2" + large]
 
 
-def test_all_slices_of_a_family_are_walked(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scan_all_returns_every_page_of_a_family(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(port, "_PAGE", 3)
     pairs = [(b"%02d" % number, b"v") for number in range(9)]
     put(engine, *pairs)
     assert list(scan_all(engine, Family.RECORDS)) == pairs
 
 
-def test_families_are_separate_spaces(engine: Engine) -> None:
+def test_column_families_keep_the_same_key_separate(engine: Engine) -> None:
     batch = WriteBatch()
     for family in Family:
         batch.put(family, b"key", family.name.encode())
@@ -290,7 +294,7 @@ def test_the_last_change_of_a_key_in_a_batch_wins(engine: Engine) -> None:
     assert engine.scan(Family.RECORDS, b"", None, 9) == [(b"twice", b"2")]
 
 
-def test_a_range_goes_before_what_its_batch_puts_whatever_the_order(engine: Engine) -> None:
+def test_range_delete_is_applied_before_the_puts_of_its_batch(engine: Engine) -> None:
     put(engine, *((name, b"old") for name in (b"a", b"b", b"c", b"d")))
     batch = WriteBatch()
     batch.put(Family.RECORDS, b"c", b"new")
@@ -300,7 +304,7 @@ def test_a_range_goes_before_what_its_batch_puts_whatever_the_order(engine: Engi
     assert engine.multi_get(Family.RECORDS, [b"b", b"c"]) == [None, b"new"]
 
 
-def test_a_range_without_an_end_empties_the_rest_of_its_family_alone(engine: Engine) -> None:
+def test_open_ended_range_delete_affects_only_its_own_family(engine: Engine) -> None:
     batch = WriteBatch()
     last = b"\xff" * 8 + "\U0010ffff".encode()  # no storage key is higher
     for family in (Family.RECORDS, Family.FLOORS):
@@ -314,7 +318,7 @@ def test_a_range_without_an_end_empties_the_rest_of_its_family_alone(engine: Eng
     assert len(engine.scan(Family.FLOORS, b"", None, 9)) == 3
 
 
-def test_a_range_comes_back_with_its_batch_when_power_is_cut(machine: Machine) -> None:
+def test_range_delete_survives_a_power_cut_only_if_it_was_flushed(machine: Machine) -> None:
     put(machine.engine, (b"a", b"1"), (b"b", b"1"))
     machine.engine.flush()
     batch = WriteBatch()
@@ -343,7 +347,7 @@ def test_a_scan_of_an_empty_or_reversed_range_returns_nothing(engine: Engine) ->
             assert engine.scan(Family.RECORDS, start, end, 9, is_reverse=is_reverse) == []
 
 
-def test_a_scan_in_slices_meets_every_key_once(engine: Engine) -> None:
+def test_paged_scan_returns_every_key_once(engine: Engine) -> None:
     keys = [b"%03d" % number for number in range(10)]
     put(engine, *((key, b"v") for key in keys))
     met: list[bytes] = []
@@ -449,7 +453,7 @@ def test_a_full_disk_refuses_a_write_without_applying_it(
     assert (_slice(engine), engine.written, engine.fenced) == ([], 0, None)
 
 
-def test_a_damaged_record_is_a_failure_and_never_an_absence(
+def test_damaged_record_is_reported_as_a_failure_never_as_missing(
     machine: Machine, rng: random.Random
 ) -> None:
     stored = {b"%04d" % number: rng.randbytes(200) for number in range(500)}
@@ -547,7 +551,7 @@ def test_keys_and_batches_have_no_size_limit(engine: Engine) -> None:
     assert engine.scan(RECORDS, b"", None, 1 << 40) == pairs
 
 
-def test_sizes_are_about_right(engine: Engine) -> None:
+def test_count_and_size_estimates_are_roughly_right(engine: Engine) -> None:
     before = engine.size_bytes()
     put(engine, *((b"%04d" % number, bytes(100)) for number in range(1_000)))
     assert 500 <= engine.approximate_count() <= 2_000
@@ -564,7 +568,7 @@ Image = dict[tuple[Family, bytes], bytes]
 
 
 class _AgainstModel(RuleBasedStateMachine):
-    """What is visible is a dict; what a power cut leaves is that dict as of the last flush."""
+    """Models the visible data as a dict. A power cut reverts it to its state at the last flush."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
@@ -595,7 +599,7 @@ class _AgainstModel(RuleBasedStateMachine):
 
     @rule(key=_KEYS, value=_VALUES, ahead=_VALUES, steps=st.integers(0, 9))
     def write_ahead(self, key: bytes, value: bytes, ahead: bytes, steps: int) -> None:
-        """Often what is written ahead is how the record ends."""
+        """Stage some bytes, often the real end of the value, and then write the record."""
         engine = self.machine.engine
         engine.multi_get(Family.RECORDS, [key])
         for _ in zip(
@@ -613,7 +617,7 @@ class _AgainstModel(RuleBasedStateMachine):
     @rule()
     def kill(self) -> None:
         self.machine.kill()
-        # The log of the life before is replayed into tables: synced by now.
+        # Reopening replays the previous log into table files, which makes everything durable.
         self.durable = dict(self.visible)
 
     @rule()

@@ -136,7 +136,7 @@ class RealNetwork(Network):
 
     async def _start(self, cluster: Cluster) -> dict[int, server.Server]:
         starts = (self._stack.enter_async_context(cluster.node(n)) for n in (SENDER, RECEIVER))
-        async with AsyncExitStack() as founder:  # all three found the cluster, then one stops
+        async with AsyncExitStack() as founder:  # All three bootstrap the cluster, then one stops.
             third = founder.enter_async_context(cluster.node(ABSENT))
             sender, receiver, _ = await asyncio.gather(*starts, third)
             cores = sender.server.node, receiver.server.node

@@ -54,7 +54,7 @@ HINTS = "tests/cluster/test_hints.py"
 SLOW = "tests/cluster/test_slow_nodes.py"
 MUTANTS = "tests/sim/test_mutants.py"
 RETURNING = "tests/cluster/test_returning.py"
-ROLLING = "test_faults_in_turn_cost_no_operation_and_no_data"
+ROLLING = "test_rolling_faults_fail_no_operation_and_lose_no_data"
 JOBS = (
     Job("main job", ("tests/cluster/test_main_job.py", "tests/cluster/test_readme.py")),
     Job("readiness", (f"{COMMAND}::test_up_starts_five_nodes_and_reports_the_startup_time",)),
@@ -82,19 +82,19 @@ JOBS = (
     Job("size thresholds", (
         "tests/cluster/test_thresholds_values.py", "tests/cluster/test_thresholds_versions.py",
     )),
-    Job("slow disk", (f"{SLOW}::test_nobody_waits_for_one_slow_disk",)),
+    Job("slow disk", (f"{SLOW}::test_no_request_waits_for_a_single_slow_disk",)),
     Job("halted nodes", (
-        f"{SLOW}::test_a_strict_history_around_a_halted_node_is_fresh_and_in_time",
-        f"{SLOW}::test_what_a_halted_node_was_asked_is_neither_late_nor_stale_when_it_goes_on",
+        f"{SLOW}::test_strict_quorum_operations_stay_fresh_and_fast_while_a_node_is_paused",
+        f"{SLOW}::test_resumed_node_neither_applies_expired_writes_nor_serves_stale_reads",
     )),
     Job("hints", (
-        f"{RETURNING}::test_hints_all_arrive_under_a_load_and_no_faster_than_their_rate",
+        f"{RETURNING}::test_all_hints_are_delivered_under_load_within_the_rate_limit",
     )),
     Job("hint kills", (f"{HINTS}::test_acknowledged_hint_survives_a_power_cut_during_any_sync",)),
     Job("users", ("tests/cluster/test_users.py",)),
     Job("rights", ("tests/cluster/test_rights_property.py",)),
     Job("session store", ("tests/cluster/test_sessions.py",)),
-    Job("absence", (f"{RETURNING}::test_after_an_absence_all_owners_are_equal_again",)),
+    Job("absence", (f"{RETURNING}::test_replicas_converge_after_an_outage_with_and_without_hints",)),
     # The short forms, as in CI: what takes long there has a job of its own.
     Job("every test on real processes", ("tests/cluster",), runs=3, settings={VARIABLE: "0"}),
     Job("unit tests", ("tests/unit", "tests/contract"), runs=3, settings={VARIABLE: "0"}),
